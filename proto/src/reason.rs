@@ -101,6 +101,8 @@ reasons! {
     TxnAborted = "TXN_ABORTED", Aborted;
     /// Another transaction holds a conflicting lock, and the request timed out or its wait policy forbids waiting.
     Locked = "LOCKED", FailedPrecondition;
+    /// A write required that its key does not exist, but it does.
+    KeyExists = "KEY_EXISTS", AlreadyExists;
     /// An earlier step of the transaction failed. Roll back, either entirely or to a savepoint.
     TxnFailed = "TXN_FAILED", FailedPrecondition;
     /// The transaction exceeded the limit on locked keys or written bytes.

@@ -17,6 +17,7 @@ mod lock_wait_queue;
 mod membership;
 mod non_voters;
 mod read_pool;
+mod one_phase_commit;
 mod reads;
 mod reports;
 mod sleep;

@@ -186,7 +186,7 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     let mut options = paced_writeback_options()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
-    options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix));
+    options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
     // This gives at least ten bits per version, unless versions are very small. Every put updates the filter, so it
     // should fit in the CPU cache.
     options.set_memtable_prefix_bloom_ratio(0.02);

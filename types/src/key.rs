@@ -287,6 +287,12 @@ impl KeySpan {
         self.start < other.end && other.start < self.end
     }
 
+    /// Returns the smallest span that covers both spans.
+    #[must_use]
+    pub fn hull(&self, other: &Self) -> Self {
+        Self { start: (&self.start).min(&other.start).clone(), end: (&self.end).max(&other.end).clone() }
+    }
+
     /// Returns the keys that both spans contain, or `None` if they do not overlap.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Option<Self> {

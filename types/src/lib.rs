@@ -22,6 +22,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod counter;
 mod descriptor;
 mod descriptor_record;
 mod error;
@@ -61,8 +62,8 @@ pub use request::{
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,
-    Increment, Isolation, LockRecord, LockedBy, Outcome, OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn,
-    RecordOp, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp,
-    TxnOpResult, TxnRecord, TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
+    Increment, Isolation, LockRecord, LockedBy, OnePhaseCommit, Outcome, OwnValue, Priority, PushKind, PushResult,
+    PushTxn, QueryTxn, RecordOp, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, TxnDedupRecord, TxnHeader,
+    TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
 };
 pub use version::{ClusterVersion, VersionRange};

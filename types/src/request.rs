@@ -273,6 +273,25 @@ pub struct ScanResult {
     pub resume: Option<Key>,
 }
 
+impl ScanResult {
+    /// Drops the rows beyond the limits of a scan, and moves the resume key back to the first of them. `rows_max` is 0
+    /// for no limit. The row that brings the total size to `bytes_max` is kept.
+    pub fn truncate(&mut self, reverse: bool, rows_max: u64, bytes_max: u64) {
+        let rows_max = if rows_max == 0 { usize::MAX } else { usize::try_from(rows_max).unwrap_or(usize::MAX) };
+        let mut bytes = 0;
+        let fits = |row: &&Row| {
+            let fits = bytes < bytes_max;
+            bytes += row.size_bytes();
+            fits
+        };
+        let keep = self.rows.iter().take(rows_max).take_while(fits).count();
+        if let Some(next) = self.rows.get(keep) {
+            self.resume = Some(if reverse { next.key.next() } else { next.key.clone() });
+            self.rows.truncate(keep);
+        }
+    }
+}
+
 /// The result of a [`Write`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteResult {
@@ -343,8 +362,8 @@ pub enum Reply {
         /// The timestamp of the locks that the operation acquired, if any. The transaction must commit at or above it.
         locked: Option<Timestamp>,
     },
-    /// The transaction's final outcome, according to its record. Returned for `RecordOp::End` and `RecordOp::Recover`,
-    /// including retries that arrive after the transaction has ended.
+    /// The transaction's final outcome, according to its record. Returned for `RecordOp::End`, `RecordOp::Recover` and
+    /// `TxnOp::Commit`, including retries that arrive after the transaction has ended.
     Ended(Outcome),
     /// The result of `EndKind::Stage`: the staging record was written.
     Staged,
@@ -421,6 +440,9 @@ impl Command {
             Self::Read { read: Read::Get { key }, .. } => Some(KeySpan::point(key.clone())),
             Self::Read { read: Read::Scan { span, .. } | Read::Protect { span, .. }, .. } => Some(span.clone()),
             Self::Write { write, .. } => write.span(),
+            Self::Txn { header, op: op @ TxnOp::Commit(_) } => {
+                Some(op.span().hull(&KeySpan::point(header.meta.anchor.clone())))
+            }
             Self::Txn { op, .. } => Some(op.span()),
             Self::Record(op) => Some(op.span()),
             Self::Resolve(resolve) => resolve.span(),
@@ -439,9 +461,10 @@ impl Command {
             // Only the leaseholder can acknowledge a protection, regardless of the timestamp.
             Self::Read { read: Read::Protect { .. }, .. } => None,
             Self::Read { at: ReadAt::Timestamp { timestamp, limit }, .. } if timestamp == limit => Some(*timestamp),
-            Self::Txn { header, op: TxnOp::Get { lock: None, .. } | TxnOp::Scan { .. } } if header.historical => {
-                Some(header.read)
-            }
+            Self::Txn {
+                header,
+                op: TxnOp::Get { lock: None, .. } | TxnOp::GetMany { lock: None, .. } | TxnOp::Scan { .. },
+            } if header.historical => Some(header.read),
             _ => None,
         }
     }
@@ -478,14 +501,20 @@ impl RangeRequest {
         let values = match &self.command {
             Command::Write { write, .. } => write_size(write),
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
-            Command::Txn { op: TxnOp::Batch { writes }, .. } => {
-                writes.iter().map(|(_, value)| 64 + length(value)).sum()
+            Command::Txn { op: TxnOp::GetMany { keys, .. }, .. } => 64 * keys.len(),
+            Command::Txn { op: TxnOp::Batch { writes }, .. } => writes_size(writes),
+            Command::Txn { op: TxnOp::Commit(commit), .. } => {
+                writes_size(&commit.writes) + 64 * (commit.locks.len() + commit.read_spans().len())
             }
             Command::Txn { op: TxnOp::CompareAndSet { expected, new, .. }, .. } => length(expected) + length(new),
             _ => 0,
         };
         256 + values
     }
+}
+
+fn writes_size(writes: &[(Key, Option<Bytes>)]) -> usize {
+    writes.iter().map(|(_, value)| 64 + length(value)).sum()
 }
 
 fn write_size(write: &Write) -> usize {

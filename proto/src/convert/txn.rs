@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use flotilla_types::{
     AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
-    Isolation, Key, KeySpan, LockedBy, Outcome, Priority, PushKind, PushTxn, QueryTxn, RecordOp, RequestId, Resolve,
-    ResolveTarget, Seq, SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRejection, Wait,
-    WaitsFor,
+    Isolation, Key, KeySpan, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind, PushTxn, QueryTxn, RecordOp,
+    RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp,
+    TxnRejection, Wait, WaitsFor,
 };
 
 use super::request::key_in;
@@ -190,14 +190,18 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
     use txn_step::Op;
     let was_read = matches!(op, TxnOp::Write { was_read: true, .. });
     let op = match op {
-        TxnOp::Get { key, lock } => {
-            let lock = match lock {
-                None => v1::LockStrength::Unspecified,
-                Some(Strength::Shared) => v1::LockStrength::Share,
-                Some(Strength::Exclusive | Strength::Intent) => v1::LockStrength::Update,
-            };
-            Op::Get(wire::TxnGet { key: key_out(key), lock: lock.into() })
-        }
+        TxnOp::Get { key, lock } => Op::Get(wire::TxnGet { key: key_out(key), lock: lock_out(*lock).into() }),
+        TxnOp::GetMany { keys, lock, bytes_max } => Op::GetMany(wire::GetMany {
+            keys: keys.iter().map(key_out).collect(),
+            lock: lock_out(*lock).into(),
+            bytes_max: *bytes_max,
+        }),
+        TxnOp::Commit(commit) => Op::Commit(wire::OnePhaseCommit {
+            writes: writes_out(&commit.writes),
+            locks: commit.locks.iter().map(key_out).collect(),
+            has_all_reads: commit.reads.is_some(),
+            reads: spans_out(commit.read_spans()),
+        }),
         TxnOp::Scan { span, reverse, rows_max, bytes_max } => Op::Scan(wire::Scan {
             at: None,
             span: Some(span.into()),
@@ -206,10 +210,7 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             bytes_max: *bytes_max,
         }),
         TxnOp::Write { key, value, .. } => Op::Write(wire::KeyValue { key: key_out(key), value: value.clone() }),
-        TxnOp::Batch { writes } => {
-            let ops = writes.iter().map(|(key, value)| wire::KeyValue { key: key_out(key), value: value.clone() });
-            Op::Batch(wire::Batch { ops: ops.collect() })
-        }
+        TxnOp::Batch { writes } => Op::Batch(wire::Batch { ops: writes_out(writes) }),
         TxnOp::QueryIntent { key, seq, at } => {
             Op::QueryIntent(wire::QueryIntent { key: key_out(key), seq: seq.0, at: Some((*at).into()) })
         }
@@ -233,13 +234,17 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
     use txn_step::Op;
     let header = Box::new(required(step.header, "a transaction's header")?.try_into()?);
     let op = match required(step.op, "a transaction's operation")? {
-        Op::Get(get) => {
-            let lock = match get.lock() {
-                v1::LockStrength::Unspecified => None,
-                v1::LockStrength::Share => Some(Strength::Shared),
-                v1::LockStrength::Update => Some(Strength::Exclusive),
-            };
-            TxnOp::Get { key: key_in(get.key)?, lock }
+        Op::Get(get) => TxnOp::Get { lock: get.lock().strength(), key: key_in(get.key)? },
+        Op::GetMany(get) => {
+            let (lock, keys) = (get.lock().strength(), keys_in(get.keys)?);
+            check_ascending(keys.iter())?;
+            TxnOp::GetMany { keys, lock, bytes_max: get.bytes_max }
+        }
+        Op::Commit(commit) => {
+            let (writes, locks) = (writes_in(commit.writes)?, keys_in(commit.locks)?);
+            check_ascending(writes.iter().map(|(key, _)| key))?;
+            let reads = commit.has_all_reads.then(|| spans_in(commit.reads)).transpose()?;
+            TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks, reads }))
         }
         Op::Scan(scan) => TxnOp::Scan {
             span: required(scan.span, "a scan's span")?.try_into()?,
@@ -249,8 +254,7 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
         },
         Op::Write(write) => TxnOp::Write { key: key_in(write.key)?, value: write.value, was_read: step.was_read },
         Op::Batch(batch) => {
-            let writes = batch.ops.into_iter().map(|op| Ok((key_in(op.key)?, op.value)));
-            let writes: Vec<_> = writes.collect::<Result<_, WireError>>()?;
+            let writes = writes_in(batch.ops)?;
             if writes.is_empty() {
                 return Err(WireError::new("a batch is empty"));
             }
@@ -276,6 +280,46 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
         },
     };
     Ok(Command::Txn { header, op })
+}
+
+impl v1::LockStrength {
+    /// Returns the strength of the lock that a read acquires, or `None` for a non-locking read.
+    #[must_use]
+    pub const fn strength(self) -> Option<Strength> {
+        match self {
+            Self::Unspecified => None,
+            Self::Share => Some(Strength::Shared),
+            Self::Update => Some(Strength::Exclusive),
+        }
+    }
+}
+
+const fn lock_out(lock: Option<Strength>) -> v1::LockStrength {
+    match lock {
+        None => v1::LockStrength::Unspecified,
+        Some(Strength::Shared) => v1::LockStrength::Share,
+        Some(Strength::Exclusive | Strength::Intent) => v1::LockStrength::Update,
+    }
+}
+
+fn keys_in(keys: Vec<Bytes>) -> Result<Vec<Key>, WireError> {
+    keys.into_iter().map(key_in).collect()
+}
+
+fn writes_out(writes: &[(Key, Option<Bytes>)]) -> Vec<wire::KeyValue> {
+    writes.iter().map(|(key, value)| wire::KeyValue { key: key_out(key), value: value.clone() }).collect()
+}
+
+fn writes_in(writes: Vec<wire::KeyValue>) -> Result<Vec<(Key, Option<Bytes>)>, WireError> {
+    writes.into_iter().map(|write| Ok((key_in(write.key)?, write.value))).collect()
+}
+
+/// Rejects the keys of a batch unless there is at least one and they are distinct and in ascending order.
+fn check_ascending<'a>(keys: impl ExactSizeIterator<Item = &'a Key>) -> Result<(), WireError> {
+    if keys.len() > 0 && keys.is_sorted_by(|a, b| a < b) {
+        return Ok(());
+    }
+    Err(WireError::new("the keys of a batch are missing, repeated or out of order"))
 }
 
 impl From<&Increment> for wire::Increment {

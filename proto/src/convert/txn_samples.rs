@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use flotilla_types::{
     AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
-    Isolation, Key, KeySpan, LockedBy, Outcome, Priority, PushKind, PushResult, PushTxn, QueryTxn, RangeError,
-    RecordOp, Reply, RequestId, Resolve, ResolveTarget, Row, ScanResult, Seq, SeqRange, Staged, Strength, Timestamp,
-    TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Wait, WaitsFor, Write, WriteResult, keys,
+    Isolation, Key, KeySpan, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, PushTxn, QueryTxn,
+    RangeError, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Row, ScanResult, Seq, SeqRange, Staged, Strength,
+    Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Wait, WaitsFor, Write,
+    WriteResult, keys,
 };
 
 fn key(n: u8) -> Key {
@@ -96,6 +97,10 @@ pub(super) fn commands() -> Vec<Command> {
             force: kind == PushKind::End,
         }))
     };
+    let commit = |reads| {
+        let writes = vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))];
+        op(TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: vec![key(3)], reads })))
+    };
     let own = || meta(Isolation::Serializable, Priority::Normal);
     vec![
         op(TxnOp::Get { key: key(1), lock: None }),
@@ -109,6 +114,10 @@ pub(super) fn commands() -> Vec<Command> {
         op(TxnOp::DeleteRange { span: span(), keys_max: 7 }),
         op(TxnOp::Refresh { span: span(), from: at(3), to: at(4) }),
         op(TxnOp::Batch { writes: vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))] }),
+        op(TxnOp::GetMany { keys: vec![key(1), key(2)], lock: Some(Strength::Shared), bytes_max: 9 }),
+        commit(None),
+        commit(Some(Vec::new())),
+        commit(Some(vec![span()])),
         op(TxnOp::QueryIntent { key: key(1), seq: Seq(3), at: at(4) }),
         end(EndKind::Stage(staged()), Vec::new()),
         record(RecordOp::Recover { meta: own(), at: at(4), all_intents_found: true }),

@@ -21,8 +21,8 @@ pub(crate) enum Evaluated {
     NeedsPool(ReadWindow),
     /// Respond immediately. There is nothing to write.
     Respond(RangeReply),
-    /// Add this unreplicated lock to the leader's memory, and respond immediately.
-    UnreplicatedLock(Box<(Key, LockRecord)>, RangeReply),
+    /// Add these unreplicated locks to the leader's memory, and respond immediately.
+    UnreplicatedLocks(Vec<(Key, LockRecord)>, RangeReply),
     /// Propose the command, and respond once it is applied.
     Propose(Command, RangeReply),
 }

@@ -123,7 +123,9 @@ fn written_key(op: &TxnOp) -> Option<&Key> {
         | TxnOp::CompareAndSet { key, new: Some(_), .. }
         | TxnOp::Increment(Increment { key, .. }) => Some(key),
         TxnOp::Batch { writes } => writes.iter().find(|(_, value)| value.is_some()).map(|(key, _)| key),
+        TxnOp::Commit(commit) => commit.writes.iter().find(|(_, value)| value.is_some()).map(|(key, _)| key),
         TxnOp::Get { .. }
+        | TxnOp::GetMany { .. }
         | TxnOp::Scan { .. }
         | TxnOp::Write { .. }
         | TxnOp::CompareAndSet { .. }

@@ -5,11 +5,13 @@
 
 mod conditional;
 mod lock;
+mod one_phase;
 mod record;
 mod request;
 
 pub use conditional::{Compare, ConditionalOp, ConditionalTxn};
 pub use lock::{HISTORY_MAX, LockRecord, OwnValue, Strength};
+pub use one_phase::OnePhaseCommit;
 pub use record::{AbortCause, AbortedBy, InFlightWrite, Staged, TxnDedupRecord, TxnRecord, TxnStatus};
 pub use request::{
     EndKind, EndTxn, Increment, LockedBy, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, Resolve, ResolveTarget,

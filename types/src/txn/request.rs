@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{InFlightWrite, Isolation, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
+use super::{InFlightWrite, Isolation, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
 use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
 
 /// The transaction state that accompanies every [`TxnOp`].
@@ -36,7 +36,7 @@ pub struct TxnHeader {
     /// The behaviour on encountering another transaction's lock.
     pub wait: Wait,
     /// Whether the range may acknowledge a write before it is applied. The coordinator verifies the write later with
-    /// `QueryIntent`.
+    /// `QueryIntent`. Only binaries that predate cluster version 3 set this.
     pub pipelined: bool,
     /// Whether locks without a value are replicated, so that they survive a leader change. Below SERIALIZABLE they
     /// always are.
@@ -52,6 +52,16 @@ pub enum TxnOp {
         key: Key,
         /// The lock to acquire, `Shared` or `Exclusive`. `None` for a non-locking read.
         lock: Option<Strength>,
+    },
+    /// Reads several keys and optionally locks them. If a lock blocks one of them, none is read. Needs cluster
+    /// version 3.
+    GetMany {
+        /// Distinct keys in ascending order. Must not be empty.
+        keys: Vec<Key>,
+        /// The lock to acquire on each key, `Shared` or `Exclusive`. `None` for a non-locking read.
+        lock: Option<Strength>,
+        /// The read stops after the row that brings the total size of keys and values to this many bytes.
+        bytes_max: u64,
     },
     /// Reads the rows of a span in ascending or descending key order.
     Scan {
@@ -117,6 +127,9 @@ pub enum TxnOp {
         /// The intent must be at or below this timestamp.
         at: Timestamp,
     },
+    /// Writes versions and commits the transaction, at or above its write timestamp. The response is `Reply::Ended`.
+    /// Needs cluster version 3.
+    Commit(Box<OnePhaseCommit>),
 }
 
 /// Adds to a counter, which is stored as an 8-byte big-endian signed integer. A missing key counts as 0.
@@ -133,7 +146,7 @@ pub struct Increment {
 pub enum TxnOpResult {
     /// The result of `Get`. `None` if the key does not exist.
     Row(Option<Row>),
-    /// The result of `Scan`.
+    /// The result of `Scan` and `GetMany`. The resume key of `GetMany` is the first of its keys that was not read.
     Rows(ScanResult),
     /// The result of `Write` and `Batch`.
     Written,
@@ -209,7 +222,7 @@ pub struct EndTxn {
     /// are resolved atomically with the record update.
     pub local: Vec<Key>,
     /// Pipelined writes in the anchor range that have not been verified yet. The commit succeeds only if their intents
-    /// exist.
+    /// exist. Only binaries that predate cluster version 3 pipeline writes.
     pub unverified_writes: Vec<InFlightWrite>,
     /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
@@ -486,26 +499,37 @@ impl TxnOp {
             | Self::CompareAndSet { key, .. }
             | Self::Increment(Increment { key, .. })
             | Self::QueryIntent { key, .. } => KeySpan::point(key.clone()),
-            Self::Batch { writes } => {
-                let (first, last) = (writes.iter().map(|(key, _)| key).min(), writes.iter().map(|(key, _)| key).max());
-                let (first, last) = (first.cloned().unwrap_or_default(), last.map(Key::next).unwrap_or_default());
-                KeySpan { start: first, end: last }
+            Self::GetMany { keys, .. } => covering(keys.iter()),
+            Self::Batch { writes } => covering(writes.iter().map(|(key, _)| key)),
+            Self::Commit(commit) => {
+                commit.read_spans().iter().fold(covering(commit.keys()), |all, read| all.hull(read))
             }
             Self::Scan { span, .. } | Self::DeleteRange { span, .. } | Self::Refresh { span, .. } => span.clone(),
         }
     }
 
-    /// Returns whether the operation acquires locks.
+    /// Returns the keys of a batch, or `None` for any other operation. A batch does not access the keys in between.
+    #[must_use]
+    pub fn batch_keys(&self) -> Option<Vec<&Key>> {
+        match self {
+            Self::GetMany { keys, .. } => Some(keys.iter().collect()),
+            Self::Batch { writes } => Some(writes.iter().map(|(key, _)| key).collect()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the operation acquires locks, or writes and so waits for the locks of others.
     #[must_use]
     pub const fn locks(&self) -> bool {
         match self {
-            Self::Get { lock, .. } => lock.is_some(),
+            Self::Get { lock, .. } | Self::GetMany { lock, .. } => lock.is_some(),
             Self::Scan { .. } | Self::Refresh { .. } | Self::QueryIntent { .. } => false,
             Self::Write { .. }
             | Self::Batch { .. }
             | Self::CompareAndSet { .. }
             | Self::Increment(_)
-            | Self::DeleteRange { .. } => true,
+            | Self::DeleteRange { .. }
+            | Self::Commit(_) => true,
         }
     }
 
@@ -513,6 +537,14 @@ impl TxnOp {
     #[must_use]
     pub const fn reads(&self) -> bool {
         !matches!(self, Self::Write { was_read: false, .. } | Self::Batch { .. })
+    }
+}
+
+/// Returns the smallest span that covers `keys`. It is empty if there are none.
+fn covering<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> KeySpan {
+    KeySpan {
+        start: keys.clone().min().cloned().unwrap_or_default(),
+        end: keys.max().map(Key::next).unwrap_or_default(),
     }
 }
 

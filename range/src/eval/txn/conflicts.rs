@@ -10,7 +10,7 @@ use super::lock_view::LockView;
 use crate::eval::outcome::Blocker;
 
 /// Number of blockers after which the search stops. The request waits for these and finds any others when it retries.
-const BLOCKERS_MAX: usize = 8;
+pub(super) const BLOCKERS_MAX: usize = 8;
 
 /// The transactions that one request has pushed successfully, so that it may read past their intents. Each maps to the
 /// highest push timestamp and the highest uncertainty limit of those pushes.

@@ -1,10 +1,11 @@
 //! Evaluation of transactional requests on the leaseholder (docs/design/transactions.md).
 //!
 //! ```text
-//!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops
+//!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops, get_many
 //!   end, heartbeat, push, query ──► transaction record          record, deadlock
 //!   known outcome ──► versions replace intents                  resolve
 //!   one-shot within one range ──► versions                      conditional
+//!   buffered writes and commit within one range ──► versions    one_phase
 //! ```
 //! Evaluation is pure: it reads state through a `Reader`, receives time and the leader's in-memory state as values, and
 //! returns edits for the Raft log. The replica queues the requests that are blocked by locks.
@@ -12,7 +13,9 @@
 pub(crate) mod conditional;
 pub(crate) mod conflicts;
 pub(crate) mod deadlock;
+mod get_many;
 pub(crate) mod lock_view;
+pub(crate) mod one_phase;
 pub(crate) mod ops;
 pub(crate) mod record;
 pub(crate) mod resolve;

@@ -73,6 +73,7 @@ impl Evaluation<'_> {
         match op {
             TxnOp::Get { key, lock: None } => self.get(key),
             TxnOp::Get { key, lock: Some(strength) } => self.get_and_lock(key, *strength),
+            TxnOp::GetMany { keys, lock, bytes_max } => self.get_many(keys, *lock, *bytes_max),
             TxnOp::Scan { span, reverse, rows_max, bytes_max } => {
                 let bounds = ScanBounds { reverse: *reverse, rows_max: *rows_max, bytes_max: *bytes_max };
                 self.scan(span, bounds)
@@ -84,6 +85,7 @@ impl Evaluation<'_> {
             TxnOp::Increment(increment) => self.increment(increment),
             TxnOp::DeleteRange { span, keys_max } => self.delete_range(span, *keys_max),
             TxnOp::Refresh { span, from, to } => self.refresh(span, *from, *to),
+            TxnOp::Commit(_) => unreachable!("a one-phase commit is evaluated together with the transaction's record"),
         }
     }
 
@@ -97,7 +99,7 @@ impl Evaluation<'_> {
     }
 
     /// Builds the response. `locked` is the highest timestamp of the locks that the operation holds, if any.
-    fn reply(&self, result: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
+    pub(super) fn reply(&self, result: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
         RangeReply { timestamp: self.read, reply: Reply::Txn { result, locked } }
     }
 
@@ -116,7 +118,7 @@ impl Evaluation<'_> {
         }
     }
 
-    fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
+    pub(super) fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
         let found = self.locks.on_key(key)?;
         let blockers: Vec<_> = found.iter().filter_map(|lock| self.blocks_read(key, lock, self.window())).collect();
         if !blockers.is_empty() {
@@ -177,19 +179,7 @@ impl Evaluation<'_> {
         result.rows.retain(|row| self.own_row(&row.key, own.get(&row.key)).is_none());
         result.rows.extend(own.iter().filter_map(|(key, lock)| self.own_row(key, Some(lock))).flatten());
         result.rows.sort_by(|a, b| if bounds.reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) });
-        let rows_max = if bounds.rows_max == 0 { u64::MAX } else { bounds.rows_max };
-        let mut bytes = 0;
-        let fits = result.rows.iter().take_while(|row| {
-            let fits = bytes < bounds.bytes_max;
-            bytes += row.size_bytes();
-            fits
-        });
-        let keep = fits.count().min(usize::try_from(rows_max).unwrap_or(usize::MAX));
-        if result.rows.len() > keep {
-            let next = result.rows[keep].key.clone();
-            result.rows.truncate(keep);
-            result.resume = Some(if bounds.reverse { next.next() } else { next });
-        }
+        result.truncate(bounds.reverse, bounds.rows_max, bounds.bytes_max);
     }
 
     /// Finds the own lock and the blockers on a key that is to be locked with `strength`.
@@ -212,7 +202,7 @@ impl Evaluation<'_> {
         }
     }
 
-    fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
+    pub(super) fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
         let existing = self.locks_on(key, strength)?;
         if !existing.blockers.is_empty() {
             return Ok(Evaluated::Blocked(existing.blockers));
@@ -226,7 +216,7 @@ impl Evaluation<'_> {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
                 let (txn, acquired_at) = (self.header.meta.clone(), self.now);
                 let lock = LockRecord { txn, ts, acquired_at, seq, strength, value: None, history };
-                Ok(Evaluated::UnreplicatedLock(Box::new((key.clone(), lock)), self.reply(result, Some(ts))))
+                Ok(Evaluated::UnreplicatedLocks(vec![(key.clone(), lock)], self.reply(result, Some(ts))))
             }
             own => {
                 let (edits, ts) = self.acquire(key, own, strength, None, self.read)?;
@@ -473,7 +463,7 @@ pub(crate) fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
 }
 
 /// Returns the writer of a version: the transaction id for an interactive transaction, and the request id otherwise.
-fn writer(version: &Version) -> Option<TxnId> {
+pub(super) fn writer(version: &Version) -> Option<TxnId> {
     version.request.map(TxnId::from)
 }
 

@@ -65,6 +65,12 @@ pub(crate) enum Decision {
     Wait,
 }
 
+/// The state of a transaction that may be committing in one phase.
+pub(super) enum OnePhaseState {
+    Open { has_record: bool },
+    Ended(Outcome),
+}
+
 impl RecordContext {
     fn floor(&self) -> Timestamp {
         Timestamp::from_wall(self.floor_ms.saturating_mul(1_000_000))
@@ -158,7 +164,7 @@ impl RecordContext {
     }
 
     /// Returns the edit that stores the outcome in a dedup record under `id`.
-    fn dedup_edit(
+    pub(super) fn dedup_edit(
         &self,
         meta: &TxnMeta,
         id: RequestId,
@@ -234,6 +240,22 @@ impl RecordContext {
                 self.propose(vec![record], Reply::Staged)
             }
             _ => self.commit(reader, end, &records, commit_at),
+        }
+    }
+
+    /// Checks the record of a transaction that is about to commit in one phase.
+    pub(super) fn check_one_phase(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<OnePhaseState, EvalError> {
+        let records = self.load(reader, meta)?;
+        if let Some((outcome, ..)) = self.ended(meta, &records) {
+            return Ok(OnePhaseState::Ended(outcome));
+        }
+        match &records.open {
+            None if !self.creatable(meta) => Err(EvalError::TooOld(self.floor())),
+            // The coordinator has moved on to a parallel commit, so this request is a delayed duplicate.
+            Some(open) if staged(open).is_some() => {
+                Err(RangeError::Txn(TxnRejection::StaleWrite { key: meta.anchor.clone() }).into())
+            }
+            open => Ok(OnePhaseState::Open { has_record: open.is_some() }),
         }
     }
 

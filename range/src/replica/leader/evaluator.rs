@@ -135,6 +135,7 @@ impl Evaluator<'_> {
                 self.read(&span, *at, read, window, proof, pushed_txns)
             }
             RangeCommand::Write { id, write } => self.write(&span, *id, write, proof, &mut pool.sample),
+            RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => self.one_phase_commit(header, commit, proof),
             RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
             RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
@@ -144,7 +145,7 @@ impl Evaluator<'_> {
 
     /// Records a read in the timestamp cache, so that no write is placed at or below it. Writes of the transaction
     /// `owner` are exempt.
-    fn record_read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
+    pub(super) fn record_read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
         self.caches.reads.read(span, at, owner);
         self.core.record_served(at);
     }
@@ -156,7 +157,7 @@ impl Evaluator<'_> {
     }
 
     /// Rejects a timestamp that no correct clock can have produced yet.
-    fn check_not_in_future(&self, timestamp: Timestamp) -> Result<(), RangeError> {
+    pub(super) fn check_not_in_future(&self, timestamp: Timestamp) -> Result<(), RangeError> {
         let limit = self.ctx.now.plus(self.core.group.max_offset()).max(self.core.state.lease.start);
         if timestamp > limit { Err(RangeError::FutureTimestamp { timestamp }) } else { Ok(()) }
     }
@@ -351,7 +352,9 @@ impl Evaluator<'_> {
         if let Some(uncertain) = uncertain {
             read = read.max(self.above_uncertain(uncertain, header.limit));
         }
-        let floor = self.min_txn_write_timestamp(span, op, txn);
+        let points = op.batch_keys().map(|keys| keys.into_iter().cloned().map(KeySpan::point).collect::<Vec<_>>());
+        let spans = points.as_deref().unwrap_or(std::slice::from_ref(span));
+        let floor = spans.iter().map(|span| self.min_txn_write_timestamp(span, txn)).max().unwrap_or_default();
         let short = reads::if_short(self.engine);
         let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
         let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
@@ -385,28 +388,32 @@ impl Evaluator<'_> {
             if counts_as_read && !matches!(result, Ok(Evaluated::Blocked(_))) {
                 // A failed read is recorded too, because its error reveals something about the keys. An intent that
                 // QueryIntent found missing must never be written later, not even by its own transaction.
-                self.record_read(span, window.at, (!is_query_intent).then_some(txn));
+                spans.iter().for_each(|span| self.record_read(span, window.at, (!is_query_intent).then_some(txn)));
             }
             if let Ok(Evaluated::Propose(Command::Edit(edits), _)) = &result {
-                self.garbage.record_locks(&engine, edits, ctx.now);
+                self.garbage.record_txn_writes(&engine, edits, ctx.now);
             }
             return result;
         }
     }
 
-    /// Returns the lowest timestamp at which `txn` may lock or write the keys of `op`.
-    fn min_txn_write_timestamp(&self, span: &KeySpan, op: &TxnOp, txn: TxnId) -> Timestamp {
-        let above_reads = |span: &KeySpan| self.caches.reads.floor(span, Some(txn));
-        let above_reads = match op {
-            TxnOp::Batch { writes } => {
-                writes.iter().map(|(key, _)| above_reads(&KeySpan::point(key.clone()))).max().unwrap_or_default()
-            }
-            _ => above_reads(span),
-        };
+    /// Returns the lowest timestamp at which `txn` may lock or write the keys in `span`.
+    pub(super) fn min_txn_write_timestamp(&self, span: &KeySpan, txn: TxnId) -> Timestamp {
+        let above_reads = self.caches.reads.floor(span, Some(txn));
         // A GC threshold that is proposed before this lock is applied cannot take the lock into account. Thresholds are
         // a full TTL old, so a lock that is at most half a TTL old stays above them.
         let above_gc = self.ctx.now.minus(self.gc_ttl / 2).max(self.core.state.thresholds.gc.next());
         above_reads.max(above_gc).max(self.core.state.lease.start).max(self.closed.next())
+    }
+
+    /// Returns the inputs for evaluating an operation on the record of `txn`.
+    pub(super) fn record_context(&self, txn: TxnId) -> RecordContext {
+        RecordContext {
+            range: self.core.range(),
+            now: self.ctx.now,
+            floor_ms: self.core.state.thresholds.dedup_floor_ms,
+            min_commit_ts: self.caches.txns.min_commit_ts.get(txn),
+        }
     }
 
     /// Evaluates an operation on a transaction record.
@@ -416,13 +423,8 @@ impl Evaluator<'_> {
         proof: Option<LeadershipProof>,
         effects: &mut Vec<Effect>,
     ) -> Result<Evaluated, EvalError> {
+        let rules = self.record_context(op.meta().id);
         let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
-        let rules = RecordContext {
-            range: self.core.range(),
-            now: ctx.now,
-            floor_ms: self.core.state.thresholds.dedup_floor_ms,
-            min_commit_ts: txns.min_commit_ts.get(meta.id),
-        };
         let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
         match rules.decide(self.engine, op)? {
             Decision::Pass { min_commit_ts, up_to } => {
@@ -494,7 +496,7 @@ impl Evaluator<'_> {
     /// Records a read at the commit timestamp for each lock that is released without writing a version. Transactions
     /// below SERIALIZABLE do not refresh their reads, and rely on such a key being unchanged up to their commit.
     /// Returns the window to wait for if leadership has to be confirmed first.
-    fn record_released_locks(
+    pub(super) fn record_released_locks(
         &mut self,
         isolation: Isolation,
         commit: Timestamp,

@@ -117,9 +117,9 @@ impl GarbageTracker {
         self.record(garbage);
     }
 
-    /// Records the versions that new locks will overwrite, assuming that their transaction commits, as most do.
-    pub(super) fn record_locks(&mut self, reader: &MeteredReader<'_>, edits: &[Edit], at: Timestamp) {
-        if edits.iter().any(|edit| matches!(edit, Edit::PutLock { .. })) {
+    /// Records the versions that a transaction's new locks or versions overwrite, assuming that it commits, as most do.
+    pub(super) fn record_txn_writes(&mut self, reader: &MeteredReader<'_>, edits: &[Edit], at: Timestamp) {
+        if edits.iter().any(|edit| matches!(edit, Edit::PutLock { .. } | Edit::Version { .. })) {
             self.record(Overwrite { at, bytes: reader.point_bytes(), tombstones: 0 });
         }
     }

@@ -603,7 +603,8 @@ const fn is_write(pending: &PendingRequest) -> bool {
 }
 
 fn is_shared(pending: &PendingRequest) -> bool {
-    matches!(&pending.request.command, RangeCommand::Txn { op: TxnOp::Get { lock: Some(Strength::Shared), .. }, .. })
+    let RangeCommand::Txn { op, .. } = &pending.request.command else { return false };
+    matches!(op, TxnOp::Get { lock, .. } | TxnOp::GetMany { lock, .. } if *lock == Some(Strength::Shared))
 }
 
 /// Returns whether the request joins the key's queue when it is blocked. Plain readers wait for the lock itself.

@@ -31,6 +31,7 @@ mod gc;
 mod lock_waits;
 mod metered_reader;
 mod pool_tasks;
+mod one_phase;
 mod proposals;
 mod read_waits;
 mod sequencer;
@@ -335,9 +336,8 @@ impl Leader {
         match result {
             Ok(Evaluated::Propose(command, reply)) => return Some((command, reply, pending)),
             Ok(Evaluated::Respond(reply)) => core.reply(ctx, pending.caller, reply, pending.deadline, effects),
-            Ok(Evaluated::UnreplicatedLock(lock, reply)) => {
-                let (key, lock) = *lock;
-                self.caches.txns.unreplicated.insert(&key, lock);
+            Ok(Evaluated::UnreplicatedLocks(locks, reply)) => {
+                locks.into_iter().for_each(|(key, lock)| self.caches.txns.unreplicated.insert(&key, lock));
                 core.reply(ctx, pending.caller, reply, pending.deadline, effects);
             }
             Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx.mono, effects),

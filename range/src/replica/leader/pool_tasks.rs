@@ -5,13 +5,12 @@
 //! - A **read** is evaluated in the pool. It was checked against the lease and recorded in the timestamp cache while it
 //!   held its latches, and its engine snapshot dates from that moment, so it no longer needs the latches.
 //! - A **prefetch** is a dry run of any other request, whose result depends on more of the leader's state. It only
-//! loads
-//!   the request's data into the caches. The raftstore then evaluates the request again, so no stale data can enter a
-//!   command.
+//!   loads the request's data into the caches. The raftstore then evaluates the request again, so no stale data can
+//!   enter a command.
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Command as RangeCommand, RangeError, RangeId, ReadAt, Timestamp, TxnHeader};
+use flotilla_types::{Command as RangeCommand, RangeError, RangeId, ReadAt, Timestamp, TxnHeader, TxnOp};
 
 use super::txn_state::TxnState;
 use crate::concurrency::latches::LatchId;
@@ -21,7 +20,7 @@ use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::RecordContext;
-use crate::eval::txn::resolve;
+use crate::eval::txn::{one_phase, resolve};
 use crate::eval::{self, Blocker, EvalError, Evaluated, reads};
 use crate::event::{ReadHandle, ReadTask, Waiter};
 use crate::replica::core::ReplicaCore;
@@ -104,17 +103,18 @@ impl DetachedRequest {
     /// Reads what the evaluation of the request will read. Errors are ignored, because that evaluation meets them too.
     fn dry_run(&self, reader: &dyn Reader) {
         let now = self.now;
+        let rules = RecordContext { range: self.range, now, floor_ms: 0, min_commit_ts: Timestamp::ZERO };
         match &self.command {
+            RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
+                drop(one_phase::evaluate(&rules, self.locks(reader), header, commit, now));
+            }
             // At an older timestamp, the dry run could stop at a version that the real evaluation moves above.
             RangeCommand::Txn { header, op } => drop(self.evaluation(reader, header, now.max(header.limit)).run(op)),
             RangeCommand::Write { id, write } => {
                 drop(conflicts::for_write(self.locks(reader), write));
                 drop(eval::write(reader, &self.requests, *id, write, now, now, WriteHint::Unknown));
             }
-            RangeCommand::Record(op) => {
-                let rules = RecordContext { range: self.range, now, floor_ms: 0, min_commit_ts: Timestamp::ZERO };
-                drop(rules.decide(reader, op));
-            }
+            RangeCommand::Record(op) => drop(rules.decide(reader, op)),
             RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, now)),
             command @ (RangeCommand::Read { .. } | RangeCommand::Admin(_)) => {
                 unreachable!("{command:?} needs no prefetch")

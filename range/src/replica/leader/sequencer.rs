@@ -297,10 +297,14 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
             txn.accessed_keys().into_iter().map(|(key, writes)| (KeySpan::point(key.clone()), access(writes))).collect()
         }
         RangeCommand::Write { .. } => vec![(span, Access::Write)],
-        RangeCommand::Txn { op: TxnOp::Batch { writes }, .. } => {
-            writes.iter().map(|(key, _)| write_latch(key)).collect()
+        RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
+            let reads = commit.read_spans().iter().map(|span| (span.clone(), Access::Read));
+            commit.keys().map(write_latch).chain(reads).chain([record_latch(header.meta.id.0)]).collect()
         }
-        RangeCommand::Txn { op, .. } => vec![(span, access(op.locks()))],
+        RangeCommand::Txn { op, .. } => match op.batch_keys() {
+            Some(keys) => keys.into_iter().map(|key| (KeySpan::point(key.clone()), access(op.locks()))).collect(),
+            None => vec![(span, access(op.locks()))],
+        },
         RangeCommand::Record(op) => {
             let meta = op.meta();
             let mut spans = vec![record_latch(meta.id.0)];

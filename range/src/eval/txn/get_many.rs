@@ -1,0 +1,83 @@
+//! Batched reads: several point reads of one transaction, evaluated as one request.
+//!
+//! Each key is read, and locked, exactly as by a single get. The batch is all or nothing: if a lock blocks one key, or
+//! one key has a version that is too new, the request acquires no lock and is evaluated again as a whole.
+
+use flotilla_types::{
+    Key, RangeError, RangeReply, Reply, Row, ScanResult, Strength, Timestamp, TxnOpResult, TxnRejection,
+};
+
+use super::conflicts::BLOCKERS_MAX;
+use super::ops::Evaluation;
+use crate::codec::command::Command;
+use crate::eval::outcome::{EvalError, Evaluated};
+
+impl Evaluation<'_> {
+    /// Reads `keys` in order, up to and including the row that brings the total size to `bytes_max`.
+    pub(super) fn get_many(
+        &self,
+        keys: &[Key],
+        lock: Option<Strength>,
+        bytes_max: u64,
+    ) -> Result<Evaluated, EvalError> {
+        let (mut found, mut bytes, mut highest) = (ScanResult::default(), 0, None);
+        let (mut blockers, mut unreplicated, mut edits, mut conflicts) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for key in keys {
+            if (bytes >= bytes_max && !found.rows.is_empty()) || blockers.len() >= BLOCKERS_MAX {
+                found.resume = Some(key.clone());
+                break;
+            }
+            let reply = match lock.map_or_else(|| self.get(key), |strength| self.get_and_lock(key, strength)) {
+                Ok(Evaluated::Respond(reply)) => reply,
+                Ok(Evaluated::UnreplicatedLocks(locks, reply)) => {
+                    unreplicated.extend(locks);
+                    reply
+                }
+                Ok(Evaluated::Propose(Command::Edit(more), reply)) => {
+                    edits.extend(more);
+                    reply
+                }
+                Ok(Evaluated::Blocked(more)) => {
+                    blockers.extend(more);
+                    continue;
+                }
+                Ok(other) => unreachable!("a get was evaluated to {other:?}"),
+                Err(error) if newer_version(&error).is_some() => {
+                    conflicts.push(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let RangeReply { reply: Reply::Txn { result: TxnOpResult::Row(row), locked }, .. } = reply else {
+                unreachable!("a get returned {reply:?}")
+            };
+            highest = highest.max(locked);
+            bytes += row.as_ref().map_or(0, Row::size_bytes);
+            found.rows.extend(row);
+        }
+        if !blockers.is_empty() {
+            return Ok(Evaluated::Blocked(blockers));
+        }
+        // Report the newest version, so that one move of the read timestamp gets above all of them.
+        if let Some(newest) = conflicts.into_iter().max_by_key(newer_version) {
+            return Err(newest);
+        }
+        let reply = self.reply(TxnOpResult::Rows(found), highest);
+        if unreplicated.is_empty() {
+            return Ok(Evaluated::edit(edits, reply));
+        }
+        assert!(edits.is_empty(), "a batch replicates {} edits, but not all of its locks", edits.len());
+        Ok(Evaluated::UnreplicatedLocks(unreplicated, reply))
+    }
+}
+
+/// Returns the timestamp of the version above the read timestamp that caused `error`, if that is the cause.
+const fn newer_version(error: &EvalError) -> Option<Timestamp> {
+    match error {
+        EvalError::Rejected(
+            RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
+        ) => Some(*existing),
+        _ => None,
+    }
+}

@@ -1,0 +1,48 @@
+//! Applies the rules of the lease to a one-phase commit, which is a write, a refresh and a commit at once.
+
+use flotilla_storage::mvcc::ReadWindow;
+use flotilla_types::{KeySpan, OnePhaseCommit, Outcome, RangeReply, Reply, TxnHeader};
+
+use super::evaluator::Evaluator;
+use super::metered_reader::MeteredReader;
+use crate::codec::command::Command;
+use crate::eval::txn::one_phase;
+use crate::eval::{EvalError, Evaluated};
+use crate::replica::request::LeadershipProof;
+
+impl Evaluator<'_> {
+    /// Evaluates the one-phase commit of an interactive transaction.
+    pub(super) fn one_phase_commit(
+        &mut self,
+        header: &TxnHeader,
+        commit: &OnePhaseCommit,
+        proof: Option<LeadershipProof>,
+    ) -> Result<Evaluated, EvalError> {
+        let (ctx, txn) = (self.ctx, header.meta.id);
+        self.check_not_in_future(header.read)?;
+        if !commit.read_spans().is_empty() {
+            self.core.state.check_gc_threshold(header.read)?;
+        }
+        let written = commit.writes.iter().map(|(key, _)| KeySpan::point(key.clone()));
+        let floor = written.map(|span| self.min_txn_write_timestamp(&span, txn)).max().unwrap_or_default();
+        let (engine, may_have_locks) = (MeteredReader::new(self.engine), self.core.may_have_locks(ctx, self.engine)?);
+        let locks = self.caches.txns.locks(&engine, may_have_locks);
+        let evaluated = one_phase::evaluate(&self.record_context(txn), locks, header, commit, floor)?;
+        let Evaluated::Propose(Command::Edit(edits), RangeReply { reply, .. }) = &evaluated else {
+            return Ok(evaluated);
+        };
+        let Reply::Ended(Outcome::Committed { at }) = reply else { unreachable!("a commit was proposed as {reply:?}") };
+        let (refreshed, window) = (if *at > header.read { commit.read_spans() } else { &[] }, ReadWindow::exactly(*at));
+        // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
+        // to a quorum, so any later lease starts above it.
+        if !refreshed.is_empty() && *at > ctx.now && !self.core.can_serve(ctx, window, proof) {
+            return Ok(Evaluated::NeedsReadIndex(window));
+        }
+        if let Some(window) = self.record_released_locks(header.meta.isolation, *at, edits, proof) {
+            return Ok(Evaluated::NeedsReadIndex(window));
+        }
+        refreshed.iter().for_each(|span| self.record_read(span, *at, Some(txn)));
+        self.garbage.record_txn_writes(&engine, edits, ctx.now);
+        Ok(evaluated)
+    }
+}
