@@ -23,8 +23,6 @@ pub enum RetryReason {
     Pushed,
     /// The response to one of the transaction's operations was lost.
     ResponseLost,
-    /// A pipelined write was acknowledged but never applied.
-    WriteLost,
 }
 
 impl RetryReason {
@@ -37,7 +35,6 @@ impl RetryReason {
             Self::WriteTooOld => "write_too_old",
             Self::Pushed => "pushed",
             Self::ResponseLost => "response_lost",
-            Self::WriteLost => "write_lost",
         }
     }
 }
@@ -151,6 +148,18 @@ pub enum KvError {
     /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
+    /// A write required that its key does not exist, but it does.
+    #[error("{key} already exists")]
+    KeyExists {
+        /// The key that exists.
+        key: Key,
+    },
+    /// The rows of a batched read exceed its size limit.
+    #[error("the keys and values found exceed the limit of {max} bytes: read fewer keys at a time")]
+    ResultTooLarge {
+        /// The limit, in bytes.
+        max: u64,
+    },
     /// An earlier attempt with the same request id has already committed, under another transaction id.
     #[error("an earlier attempt of this request committed at {at}")]
     AlreadyCommitted {

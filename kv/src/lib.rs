@@ -55,5 +55,8 @@ pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::{Router, RouterConfig};
 pub use trace::{Attempt, Trace};
-pub use txn::{AsOf, Committed, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions, TxnResult};
+pub use txn::{
+    AsOf, Committed, GetManyRequest, KeyWrite, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions,
+    TxnResult,
+};
 pub use write::DeleteResult;

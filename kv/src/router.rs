@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{Key, RangeDescriptor, RequestId, StoreId, nanoseconds};
+use flotilla_types::{ClusterVersion, Key, RangeDescriptor, RequestId, StoreId, nanoseconds};
 
 use crate::backoff::{Backoff, JitterRng};
 use crate::cache::RangeCache;
 use crate::replicas::Replicas;
+use crate::txn::buffer::BufferMemory;
 use crate::txn::limiter::CleanupLimiter;
 use crate::txn::registry::{Registry, Waits};
 use crate::{Clock, KvError, Tasks, Transport, TxnConfig};
@@ -68,6 +69,10 @@ pub(crate) struct Shared {
     pub(crate) waits: Waits,
     /// Limits the background cleanup of ended transactions.
     pub(crate) cleanup_limiter: CleanupLimiter,
+    /// The memory of the write buffers of all transactions.
+    pub(crate) buffer_memory: Arc<BufferMemory>,
+    /// See [`Router::cluster_version`].
+    cluster_version: AtomicU32,
     /// The counter part of the next request id.
     request_counter: AtomicU32,
     /// A limit on `TxnConfig::age_max`, in nanoseconds.
@@ -90,6 +95,7 @@ impl Router {
         let cache = RangeCache::default();
         let request_counter = AtomicU32::new(0);
         let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
+        let buffer_memory = Arc::new(BufferMemory::new(config.txn.buffer_memory_max));
         let shared = Shared {
             transport,
             clock,
@@ -101,6 +107,8 @@ impl Router {
             registry,
             waits,
             cleanup_limiter,
+            buffer_memory,
+            cluster_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             request_counter,
             txn_age_cap: AtomicU64::new(u64::MAX),
             slow_request_threshold: AtomicU64::new(0),
@@ -124,6 +132,17 @@ impl Router {
         let descriptor = self.shared.cache.owner(key)?;
         let leader = self.shared.replicas.leader(descriptor.range)?;
         Some((descriptor, leader))
+    }
+
+    /// Returns the newest cluster version that is known to be active. The router sends only what that version allows.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion(self.shared.cluster_version.load(Ordering::Acquire))
+    }
+
+    /// Records that `version` is active. Does nothing if a newer one is known.
+    pub fn raise_cluster_version(&self, version: ClusterVersion) {
+        self.shared.cluster_version.fetch_max(version.0, Ordering::AcqRel);
     }
 
     /// Limits the age of transactions, including open ones, to `cap` if that is below [`TxnConfig::age_max`]. Replaces

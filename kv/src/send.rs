@@ -101,7 +101,6 @@ impl From<Failed> for KvError {
                 reason: match &rejection {
                     TxnRejection::RefreshFailed { .. } => RetryReason::RefreshFailed,
                     TxnRejection::Pushed { .. } => RetryReason::Pushed,
-                    TxnRejection::IntentMissing { .. } => RetryReason::WriteLost,
                     _ => RetryReason::WriteTooOld,
                 },
                 message: rejection.to_string(),
@@ -188,10 +187,10 @@ impl Attempts {
     ///
     /// For a single key, the rejection is definite: had the earlier attempt been applied, this one would have found the
     /// transaction's own lock first. A `DeleteRange` stays ambiguous, because other transactions can insert keys
-    /// between the keys that it locked.
+    /// between the keys that it locked. So does a one-phase commit, because a deposed leader may have rejected it.
     fn reject_txn_op(&self, command: &Command, rejection: Failed) -> Next {
         match (&self.maybe_applied, command) {
-            (Some(message), Command::Txn { op: TxnOp::DeleteRange { .. }, .. }) => {
+            (Some(message), Command::Txn { op: TxnOp::DeleteRange { .. } | TxnOp::Commit(_), .. }) => {
                 Next::Fail(KvError::Ambiguous { message: message.clone() }.into())
             }
             _ => Next::Fail(rejection),

@@ -56,7 +56,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts stores 1 to `stores`, with all ranges replicated on the first three, and runs until leaders are elected.
-    /// Each node enables a random subset of the commit optimisations.
+    /// Each node enables a random subset of the commit optimisations, and has a random size of write buffer.
     #[must_use]
     pub fn new(seed: u64, stores: u64) -> Self {
         Self::warmed_up(World::new(seed, &Setup::without_driver(stores)))

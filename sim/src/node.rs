@@ -29,7 +29,7 @@ use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
     CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
-    ReplicaHash, StoreHealth, StoreId, Timestamp,
+    ReplicaHash, StoreHealth, StoreId, Timestamp, VersionRange,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -266,19 +266,25 @@ impl Host {
         let liveness =
             Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
-        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
+        // Some nodes have not learned yet that an upgrade was finalized, and must keep to the older operations.
+        let is_current = self.txn.is_some() || env.random.random_bool(0.85);
+        let version = if is_current { VersionRange::BINARY.max } else { VersionRange::BINARY.min };
+        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone(), version });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
         // Enable each commit optimisation independently, so that all combinations are tested.
         let drawn = TxnConfig {
             one_phase: env.random.random_bool(0.7),
             parallel_commit: env.random.random_bool(0.7),
-            pipelining: env.random.random_bool(0.7),
+            // A buffer of 400 bytes holds one or two writes.
+            buffer_bytes_max: [0, 400, 1 << 20, 1 << 20, 1 << 20][env.random.random_range(0..5)],
+            buffer_memory_max: if env.random.random_bool(0.2) { 1000 } else { 64 << 20 },
             local_commit: env.random.random_bool(0.7),
             ..TxnConfig::default()
         };
         let txn = self.txn.unwrap_or(drawn);
         let config = RouterConfig { seed: env.random.random(), txn, ..RouterConfig::default() };
         let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
+        router.raise_cluster_version(version);
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
         self.node = Some(Node {

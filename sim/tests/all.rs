@@ -14,3 +14,4 @@ mod savepoints;
 mod seeds;
 mod single_faults;
 mod txn_edge_cases;
+mod write_buffer;

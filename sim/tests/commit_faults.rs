@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig, TxnHandle, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Wait, keys};
+use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Strength, Wait, keys};
 
 const LONG: Duration = Duration::from_secs(20);
 /// Number of steps to keep testing after the client has its response, so that asynchronous cleanup is also disrupted.
@@ -21,13 +21,17 @@ const EXTRA_STEPS: u64 = 12;
 enum Path {
     /// A one-shot transaction on a single range.
     OnePhase,
-    /// An interactive transaction on a single range. Its locks are resolved together with its record.
+    /// An interactive transaction on a single range, with a locking read and buffered writes.
+    BufferedOnePhase,
+    /// An unbuffered transaction on a single range. Its locks are resolved together with its record.
     Local,
     /// A one-shot transaction on two ranges. Its record is staged in parallel with its writes.
     Parallel,
-    /// An interactive transaction with pipelined writes, which are verified in parallel with staging the record.
-    Pipelined,
-    /// An interactive transaction whose record is committed after all its writes have been replicated.
+    /// An interactive transaction on two ranges. Its record is staged in parallel with its buffered writes.
+    BufferedParallel,
+    /// Like `BufferedParallel`, but the buffer holds only one write, so the earlier ones are already intents.
+    Flushed,
+    /// An unbuffered transaction whose record is committed after all its writes have been replicated.
     Explicit,
 }
 
@@ -49,13 +53,17 @@ enum Side {
 
 impl Path {
     fn config(self) -> TxnConfig {
-        let fast = matches!(self, Self::Parallel | Self::Pipelined);
-        TxnConfig { parallel_commit: fast, pipelining: self == Self::Pipelined, ..TxnConfig::default() }
+        let buffer_bytes_max = match self {
+            Self::Local | Self::Explicit => 0,
+            Self::Flushed => 250,
+            _ => TxnConfig::default().buffer_bytes_max,
+        };
+        TxnConfig { buffer_bytes_max, ..TxnConfig::default() }
     }
 
     /// Returns the two keys for the `n`th transaction. Each transaction uses new keys.
     fn keys(self, n: u64) -> [Key; 2] {
-        let other = if matches!(self, Self::OnePhase | Self::Local) { "a" } else { "z" };
+        let other = if matches!(self, Self::OnePhase | Self::BufferedOnePhase | Self::Local) { "a" } else { "z" };
         [format!("a{n:04}-1"), format!("{other}{n:04}-2")].map(|name| keys::user(name.as_bytes()))
     }
 
@@ -72,10 +80,11 @@ fn rolled_back_key(keys: &[Key; 2]) -> Key {
     Key::new([keys[1].as_bytes(), b"-discarded"].concat())
 }
 
-/// Writes both keys. Between them, writes a third key and rolls that write back to a savepoint.
+/// Locks the first key and writes both. Between them, writes a third key and rolls that write back to a savepoint.
 async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle: Handle) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions::default())?;
     let value = Some(Bytes::from_static(b"1"));
+    txn.get_and_lock(keys[0].clone(), Strength::Exclusive, Wait::Block, deadline).await?;
     txn.write(keys[0].clone(), value.clone(), Wait::Block, deadline).await?;
     *handle.lock().unwrap() = txn.handle();
     let savepoint = txn.savepoint()?;
@@ -256,7 +265,8 @@ impl Case {
 }
 
 fn at_every_step(fault: Fault) {
-    for path in [Path::OnePhase, Path::Local, Path::Parallel, Path::Pipelined, Path::Explicit] {
+    use Path::{BufferedOnePhase, BufferedParallel, Explicit, Flushed, Local, OnePhase, Parallel};
+    for path in [OnePhase, BufferedOnePhase, Local, Parallel, BufferedParallel, Flushed, Explicit] {
         let (mut case, mut step, mut responded) = (Case::new(path, fault), 0, 0);
         while responded < EXTRA_STEPS {
             responded += u64::from(case.run(step));

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router, TxnOptions};
+use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, Wait, Write, WriteResult, keys};
+use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, Strength, Wait, Write, WriteResult, keys};
 
 /// One-way delay between datacenters.
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -52,13 +52,17 @@ enum Request {
     ComparedOverRanges,
     InteractiveOnePut,
     InteractiveTenPuts,
+    UnbufferedTenPuts,
+    ReadModifyWrite,
+    LockedBatch,
+    Inserts,
     /// A batch over five ranges, sent while the previous batch still holds its locks on the same keys.
     BatchRepeated,
 }
 
 /// Each request kind, its label, and its maximum round trips with the leaders in (1) the client's datacenter, (2) one
 /// remote datacenter, (3) all three datacenters.
-const REQUESTS: [(Request, &str, [f64; 3]); 9] = [
+const REQUESTS: [(Request, &str, [f64; 3]); 13] = [
     (Request::Put, "one put", [1.0, 2.0, 1.0]),
     (Request::BatchInOneRange, "batch: 10 keys, one range", [1.0, 2.0, 1.0]),
     (Request::ComparedInOneRange, "comparison and 10 puts, one range", [1.0, 2.0, 1.0]),
@@ -67,8 +71,12 @@ const REQUESTS: [(Request, &str, [f64; 3]); 9] = [
     // The batch waits until the previous one has committed its record and resolved its locks.
     (Request::BatchRepeated, "batch: 10 keys, 5 ranges, repeated immediately", [3.0, 4.0, 6.0]),
     (Request::ComparedOverRanges, "5 comparisons and 10 puts, 5 ranges", [2.0, 5.0, 5.0]),
-    (Request::InteractiveOnePut, "interactive: one put", [2.0, 4.0, 2.0]),
-    (Request::InteractiveTenPuts, "interactive: 10 puts, 5 ranges", [11.0, 22.0, 20.0]),
+    (Request::InteractiveOnePut, "interactive: one put", [1.0, 2.0, 1.0]),
+    (Request::InteractiveTenPuts, "interactive: 10 puts, 5 ranges", [1.0, 2.0, 2.0]),
+    (Request::UnbufferedTenPuts, "interactive: 10 puts, 5 ranges, unbuffered", [11.0, 22.0, 20.0]),
+    (Request::ReadModifyWrite, "interactive: get for update and put", [1.0, 3.0, 1.0]),
+    (Request::LockedBatch, "interactive: lock 10 keys and put them, 5 ranges", [1.0, 3.0, 3.0]),
+    (Request::Inserts, "interactive: insert 10 keys, 5 ranges", [1.0, 3.0, 3.0]),
 ];
 /// Allowance, in round trips, for local work: fsyncs, raftstore iterations and messages within a node.
 const LOCAL_WORK: f64 = 0.2;
@@ -111,8 +119,19 @@ impl Request {
                 )
                 .await
             }
-            Self::InteractiveOnePut => interactive(router, vec![key(RANGES[0], 0)], round, deadline).await,
-            Self::InteractiveTenPuts => interactive(router, multi_range_keys(), round, deadline).await,
+            Self::InteractiveOnePut => interactive(router, vec![key(RANGES[0], 0)], false, round, deadline).await,
+            Self::InteractiveTenPuts => interactive(router, multi_range_keys(), false, round, deadline).await,
+            Self::UnbufferedTenPuts => interactive(router, multi_range_keys(), true, round, deadline).await,
+            Self::ReadModifyWrite => update(router, vec![key(RANGES[0], 0)], round, deadline).await,
+            Self::LockedBatch => update(router, multi_range_keys(), round, deadline).await,
+            Self::Inserts => {
+                let keys = (0..10).map(|n| key(RANGES[1 + n % 5], 1000 * (round + 1) + n));
+                let inserts =
+                    keys.map(|key| KeyWrite { key, value: Some(value(round)), must_be_absent: true }).collect();
+                let mut txn = router.begin(TxnOptions::default())?;
+                txn.write_many(inserts, Wait::Block, deadline).await?;
+                txn.commit(deadline).await.map(drop)
+            }
         }
     }
 }
@@ -135,8 +154,25 @@ async fn transact(router: &Router, one_shot: ConditionalTxn, deadline: Duration)
     Ok(())
 }
 
-async fn interactive(router: &Router, keys: Vec<Key>, round: usize, deadline: Duration) -> Result<(), KvError> {
+/// Reads and locks the keys in one batch, and then writes them.
+async fn update(router: &Router, keys: Vec<Key>, round: usize, deadline: Duration) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions::default())?;
+    let request = GetManyRequest { keys: keys.clone(), lock: Some(Strength::Exclusive), bytes_max: 1 << 20 };
+    txn.get_many(request, Wait::Block, deadline).await?;
+    for key in keys {
+        txn.write(key, Some(value(round)), Wait::Block, deadline).await?;
+    }
+    txn.commit(deadline).await.map(drop)
+}
+
+async fn interactive(
+    router: &Router,
+    keys: Vec<Key>,
+    unbuffered: bool,
+    round: usize,
+    deadline: Duration,
+) -> Result<(), KvError> {
+    let mut txn = router.begin(TxnOptions { unbuffered, ..TxnOptions::default() })?;
     for key in keys {
         txn.write(key, Some(value(round)), Wait::Block, deadline).await?;
     }
@@ -252,4 +288,22 @@ fn spread_leaders_cost_as_much_as_the_farthest() {
     let latencies = measure(&mut cluster(0, |index| u64::try_from(index).unwrap() % 3 + 1));
     print("10 ms one way, leaders in all three datacenters (single-range requests are local)", &latencies);
     assert_round_trips(&latencies, 2);
+}
+
+#[test]
+fn transaction_in_one_range_takes_one_log_entry() {
+    let mut cluster = cluster(0, |_| 2);
+    for request in [Request::InteractiveOnePut, Request::ReadModifyWrite] {
+        let entries = (0..ROUNDS).map(|round| {
+            let before = cluster.count("flotilla_proposals_total");
+            time(&mut cluster, request, round);
+            // Include any cleanup that follows the commit.
+            cluster.run_for(PAUSE);
+            cluster.count("flotilla_proposals_total") - before
+        });
+        let mut entries: Vec<_> = entries.collect();
+        entries.sort_unstable();
+        // The counter also includes the other ranges' periodic entries, which fall into few of the rounds.
+        assert_eq!((entries[0], entries[ROUNDS / 2]), (1, 1), "{request:?}: {entries:?}");
+    }
 }

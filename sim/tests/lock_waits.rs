@@ -56,7 +56,7 @@ fn long_wait_for_first_lock_does_not_expire_transaction() {
 
 /// Writes the key, holds the lock for 75 s and commits.
 async fn writer(router: Router, deadline: Duration) -> Result<(), KvError> {
-    let mut txn = router.begin(TxnOptions::default())?;
+    let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
     txn.write(key(), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;
     router.clock().sleep(Duration::from_secs(75)).await;
     txn.commit(deadline).await.map(drop)

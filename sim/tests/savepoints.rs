@@ -54,7 +54,7 @@ fn range_delete_rejected_by_lock_has_no_partial_effect() {
         assert_eq!(cluster.put(1, &key(name), "old", LONG).unwrap().result, Ok(()));
     }
     let done = run(&mut cluster, |router, deadline| async move {
-        let mut other = router.begin(TxnOptions::default())?;
+        let mut other = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
         other.write(key("z"), value("other"), Wait::Block, deadline).await?;
         let mut txn = router.begin(TxnOptions::default())?;
         // The unreplicated lock remains alongside the intent and must not be mistaken for it.
@@ -79,7 +79,7 @@ fn range_delete_rejected_by_lock_has_no_partial_effect() {
 fn rejected_first_lock_still_sets_anchor() {
     let mut cluster = Cluster::new(1, 3);
     let done = run(&mut cluster, |router, deadline| async move {
-        let mut other = router.begin(TxnOptions::default())?;
+        let mut other = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
         other.write(key("a"), value("other"), Wait::Block, deadline).await?;
         let mut txn = router.begin(TxnOptions::default())?;
         let rejected = txn.write(key("a"), value("new"), Wait::Error, deadline).await;

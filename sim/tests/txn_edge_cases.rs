@@ -211,7 +211,7 @@ fn retry_reports_the_branch_that_took_effect() {
     let id = id(&mut cluster, 0);
     // Hold a lock on `z`, so that the first attempt blocks after its comparison.
     let hold = |router: Router, deadline: Duration| async move {
-        let mut txn = router.begin(TxnOptions::default())?;
+        let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
         txn.write(key("z"), Some(Bytes::from_static(b"held")), Wait::Block, deadline).await?;
         router.clock().sleep(Duration::from_millis(300)).await;
         txn.rollback().await;

@@ -1,23 +1,28 @@
 //! Commit and rollback (docs/design/transactions.md, "Ways to commit").
 //!
-//! A SERIALIZABLE transaction first refreshes its reads to the commit timestamp. The commit then takes one of four
-//! paths:
+//! A SERIALIZABLE transaction must refresh its reads to the commit timestamp. The commit takes one of five paths:
 //! - Read-only: the transaction has no record, so nothing is written.
-//! - Local: all locks are in the record's range, and one request commits and resolves them.
-//! - Parallel: the record is staged while the pipelined writes are verified.
-//! - Explicit: the record is committed after all writes are known to be applied.
+//! - One-phase: the buffered writes and all locks are in the record's range. One request refreshes the reads there,
+//!   writes versions, commits, and resolves the locks.
+//! - Parallel: the record is staged while the buffered writes become intents.
+//! - Local: all writes are intents in the record's range, and one request commits and resolves them.
+//! - Explicit: the record is committed after all writes are known to be intents.
 //!
 //! Once a commit may have been sent, a failure is reported only after the record confirms the abort. If the record
 //! cannot be reached, the result is `CommitUnknown`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    AbortCause, Command, EndKind, EndTxn, KeySpan, Outcome, RangeDescriptor, RecordOp, Reply, Timestamp, TxnMeta,
-    TxnRejection, TxnState,
+    AbortCause, ClusterVersion, Command, EndKind, EndTxn, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp,
+    Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
 
+use super::buffer::Mutation;
 use super::heartbeat::spans;
+use super::parallel::{GROUP_MAX, Writes};
+use super::refresh::refresh_failed;
 use super::{Phase, REQUEST_BYTES_MAX, Txn, TxnHandle, metrics};
 use crate::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason, Router};
@@ -26,6 +31,9 @@ use crate::{KvError, RetryReason, Router};
 const COMMIT_ATTEMPTS_MAX: u32 = 10;
 /// Maximum number of locks that a local commit resolves.
 const LOCAL_MAX: usize = 256;
+/// Maximum number of scanned spans that a one-phase commit refreshes. Each can take thousands of steps on the raftstore
+/// thread.
+const ONE_PHASE_SCANS_MAX: usize = 4;
 
 /// Time limit for asking the record why the transaction was aborted. After it, the error is returned without details.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -67,7 +75,7 @@ impl Router {
 }
 
 impl Txn {
-    /// Commits the transaction.
+    /// Commits the transaction. If it has buffered writes, this waits for their locks until the deadline.
     ///
     /// # Errors
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
@@ -120,32 +128,153 @@ impl Txn {
         })
     }
 
-    async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
-        for attempt in 0..COMMIT_ATTEMPTS_MAX {
-            if self.heartbeat.is_aborted() {
-                return Err(self.aborted());
+    /// Returns the timestamp at which to attempt the commit, after refreshing the reads to it if necessary.
+    async fn prepare_commit(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
+        if self.heartbeat.is_aborted() {
+            return Err(self.aborted());
+        }
+        let timestamps = self.timestamps()?;
+        let at = timestamps.write.max(timestamps.read);
+        self.check_age(at)?;
+        if self.is_serializable() {
+            self.refresh_to(at, deadline).await?;
+        }
+        Ok(at)
+    }
+
+    fn raise_write_timestamp(&mut self, to: Timestamp) {
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.write = timestamps.write.max(to);
+        }
+    }
+
+    /// Sends the buffered writes together with the commit. Returns the commit timestamp, or `None` if there were no
+    /// such writes, or if they are now intents and the record must be committed explicitly.
+    async fn commit_with_buffer(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Option<Timestamp>, KvError> {
+        self.savepoints.clear();
+        let Some(layer) = self.buffer.oldest_layer(&[]) else { return Ok(None) };
+        self.check_usable(true)?;
+        if !self.is_serializable() || self.reads.spans.is_empty() {
+            // A later timestamp costs no refresh, and is less likely to be below another transaction's read.
+            let now = self.router.shared.clock.now()?;
+            self.raise_write_timestamp(now);
+        }
+        if let Some(at) = self.commit_in_one_phase(meta, &layer.writes, deadline).await? {
+            self.heartbeat.stop();
+            metrics::count_commit("one_phase");
+            return Ok(Some(at));
+        }
+        self.prepare_commit(deadline).await?;
+        let writes = Writes { blind: layer.writes, increments: Vec::new() };
+        let stage = self.router.shared.config.txn.parallel_commit && writes.may_stage();
+        let committed = self.write_parallel(writes, stage, Wait::Block, deadline).await?.committed;
+        Ok(committed.inspect(|at| self.finish_parallel_commit(*at)))
+    }
+
+    /// Attempts a one-phase commit of the last `writes`. Returns `None` if they must become intents instead.
+    ///
+    /// If the range cannot refresh the reads itself, the coordinator does so and tries once more. After that, intents
+    /// keep readers from pushing the commit any further.
+    async fn commit_in_one_phase(
+        &mut self,
+        meta: &TxnMeta,
+        writes: &[Mutation],
+        deadline: Duration,
+    ) -> Result<Option<Timestamp>, KvError> {
+        let Some(mut commit) = self.one_phase_request(meta, writes, deadline).await else { return Ok(None) };
+        for _ in 0..2 {
+            if commit.reads.is_none() {
+                self.prepare_commit(deadline).await?;
             }
-            let timestamps = self.timestamps()?;
-            let at = timestamps.write.max(timestamps.read);
-            self.check_age(at)?;
-            if self.is_serializable() {
-                self.refresh_to(at, deadline).await?;
-            }
-            if !self.in_flight.is_empty() && !self.can_commit_locally(deadline).await? {
-                let committed = self.commit_in_parallel(meta, at, deadline).await?;
-                if let Some(at) = committed {
-                    self.finish_parallel_commit(at);
-                    metrics::count_commit("parallel");
-                    return Ok(at);
+            let was_sent = std::mem::replace(&mut self.commit_sent, true);
+            match self.send_one_phase(meta, commit.clone(), deadline).await {
+                Ok(Outcome::Committed { at }) => return Ok(Some(at)),
+                Ok(Outcome::Aborted) => return Err(self.aborted()),
+                Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
+                    // Every duplicate of the request fails too, so the record need not confirm this.
+                    self.commit_sent = was_sent;
+                    metrics::count_refresh(false);
+                    return Err(refresh_failed(key, other));
                 }
-                continue;
+                Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
+                    let now = self.router.shared.clock.now()?;
+                    self.raise_write_timestamp(above.next().max(now));
+                    commit.reads = None;
+                }
+                Err(Failed::Kv(KvError::CrossesRanges { .. })) => break,
+                // The caller reports this only if it succeeds in aborting the record.
+                Err(Failed::Kv(KvError::Ambiguous { message })) => {
+                    return Err(KvError::RetryTxn {
+                        reason: RetryReason::ResponseLost,
+                        message,
+                        key: None,
+                        other: None,
+                    });
+                }
+                Err(failed) => return Err(failed.into()),
             }
+        }
+        metrics::count_one_phase_fallback();
+        Ok(None)
+    }
+
+    /// Builds a one-phase commit, unless the transaction is too large for one or does not lie in the record's range.
+    async fn one_phase_request(
+        &self,
+        meta: &TxnMeta,
+        writes: &[Mutation],
+        deadline: Duration,
+    ) -> Option<OnePhaseCommit> {
+        let router = &self.router;
+        let is_enabled = router.shared.config.txn.one_phase && router.cluster_version() >= ClusterVersion::BATCHED_TXNS;
+        let is_small = writes.len().max(self.heartbeat.locks().len()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
+        if !is_enabled || !is_small {
+            return None;
+        }
+        let owner = router.find(&Target::Key(meta.anchor.clone()), deadline).await.ok()?;
+        let locks = self.heartbeat.locks().iter().filter(|key| !self.buffer.contains(key)).cloned().collect();
+        let reads = if self.is_serializable() { &self.reads.spans[..] } else { &[] };
+        let is_refreshable = reads.len() <= GROUP_MAX
+            && reads.iter().filter(|span| !span.is_point()).count() <= ONE_PHASE_SCANS_MAX
+            && reads.iter().all(|span| owner.span.covers(span));
+        let reads = is_refreshable.then(|| reads.iter().filter(|span| span.start < span.end).cloned().collect());
+        let commit = OnePhaseCommit { writes: writes.to_vec(), locks, reads };
+        let is_local = commit.keys().all(|key| owner.span.contains(key));
+        is_local.then_some(commit)
+    }
+
+    async fn send_one_phase(
+        &mut self,
+        meta: &TxnMeta,
+        commit: OnePhaseCommit,
+        deadline: Duration,
+    ) -> Result<Outcome, Failed> {
+        self.seq = self.seq.next();
+        let header = Box::new(self.header(&meta.anchor, self.seq, Wait::Block)?);
+        let command = Command::Txn { header, op: TxnOp::Commit(Box::new(commit)) };
+        let build = |owner: &RangeDescriptor| {
+            if command.span().is_some_and(|span| owner.span.covers(&span)) {
+                Action::Send(command.clone())
+            } else {
+                Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() })
+            }
+        };
+        let (target, heartbeat) = (Target::Key(meta.anchor.clone()), Arc::clone(&self.heartbeat));
+        let Some(sent) = heartbeat.unless_aborted(self.router.send(&target, deadline, build)).await else {
+            return Err(self.aborted().into());
+        };
+        let Reply::Ended(outcome) = sent?.0.reply else { return Err(self.unexpected_reply().into()) };
+        Ok(outcome)
+    }
+
+    async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
+        if let Some(at) = self.commit_with_buffer(meta, deadline).await? {
+            return Ok(at);
+        }
+        for attempt in 0..COMMIT_ATTEMPTS_MAX {
+            let at = self.prepare_commit(deadline).await?;
             self.commit_sent = true;
             match self.end(meta, EndKind::Commit(at), deadline).await {
-                Err(Failed::Kv(KvError::CrossesRanges { .. })) => {
-                    // The range has split since the check, so the in-flight writes must be verified separately.
-                    self.verify_writes_in(&KeySpan::ALL, deadline).await?;
-                }
                 Ok(Outcome::Committed { at }) => {
                     self.heartbeat.stop();
                     return Ok(at);
@@ -179,14 +308,9 @@ impl Txn {
         let covering = locks.first().zip(locks.last());
         let covering = covering.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
         let (may_be_local, mut local) = (self.may_be_local(), false);
-        let unverified = if matches!(kind, EndKind::Commit(_)) { self.in_flight_writes() } else { Vec::new() };
         let build = |owner: &RangeDescriptor| {
             local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
-            if !local && !unverified.is_empty() {
-                return Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() });
-            }
             let end = EndTxn {
-                unverified_writes: unverified.clone(),
                 succeeded: self.succeeded,
                 ignored: self.ignored.clone(),
                 local: if local { locks.clone() } else { Vec::new() },
@@ -209,20 +333,6 @@ impl Txn {
     pub(super) fn may_be_local(&self) -> bool {
         let is_small = self.heartbeat.locks().len() <= LOCAL_MAX && self.bytes <= REQUEST_BYTES_MAX;
         is_small && self.router.shared.config.txn.local_commit
-    }
-
-    /// Returns whether a local commit is possible, which also verifies the in-flight writes in the same request.
-    async fn can_commit_locally(&self, deadline: Duration) -> Result<bool, KvError> {
-        let may_be_local = self.may_be_local();
-        let covering = {
-            let locks = self.heartbeat.locks();
-            let (Some(first), Some(last)) = (locks.first(), locks.last()) else { return Ok(true) };
-            may_be_local.then(|| KeySpan { start: first.clone(), end: last.next() })
-        };
-        match covering {
-            Some(covering) => self.router.is_one_range(&covering, deadline).await,
-            None => Ok(false),
-        }
     }
 
     /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
@@ -280,8 +390,11 @@ impl Txn {
         }
         let sending = self.sending.as_ref();
         if let Some(meta) = self.meta.as_ref().or(sending.map(|(meta, _)| meta)) {
-            let locks = self.heartbeat.locks().iter().chain(sending.map(|(_, key)| key)).cloned().collect();
-            self.router.abandon(meta.clone(), self.ignored.clone(), locks);
+            let locks: Vec<_> = self.heartbeat.locks().iter().chain(sending.map(|(_, key)| key)).cloned().collect();
+            // A short transaction that has only buffered writes has left nothing in any range.
+            if !locks.is_empty() || self.commit_sent || self.heartbeat.was_sent() {
+                self.router.abandon(meta.clone(), self.ignored.clone(), locks);
+            }
         }
     }
 }

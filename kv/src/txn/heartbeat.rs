@@ -1,5 +1,5 @@
-//! Transaction heartbeats. From its first lock on, a transaction heartbeats its record once a second to show that its
-//! coordinator is alive. The response also reveals whether the transaction has been aborted.
+//! Transaction heartbeats. From its first write or lock on, a transaction heartbeats its record once a second to show
+//! that its coordinator is alive. The response also reveals whether the transaction has been aborted.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -35,6 +35,8 @@ pub(super) struct Heartbeat {
     aborted: AtomicBool,
     /// Wakes the running operation when `aborted` is set.
     abort_waker: AtomicWaker,
+    /// Set before the first heartbeat is sent, which creates the record.
+    sent: AtomicBool,
     /// The keys that the transaction has, or may have, locked.
     locks: Mutex<BTreeSet<Key>>,
     /// The key of the transaction record. Set when the heartbeats start.
@@ -44,6 +46,11 @@ pub(super) struct Heartbeat {
 impl Heartbeat {
     pub(super) fn is_aborted(&self) -> bool {
         self.aborted.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a heartbeat may have created the transaction's record.
+    pub(super) fn was_sent(&self) -> bool {
+        self.sent.load(Ordering::Acquire)
     }
 
     /// Runs `work`, but returns `None` as soon as the transaction is known to be aborted. At most one call may be
@@ -101,6 +108,7 @@ impl Heartbeat {
             }
             let deadline = router.shared.clock.mono() + INTERVAL * 2;
             let op = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: spans(&self.locks()) };
+            self.sent.store(true, Ordering::Release);
             // Ignore errors: the next heartbeat follows soon.
             if let Ok(Reply::Ended(outcome)) = router.send_to_record(op, deadline).await {
                 if outcome == Outcome::Aborted {

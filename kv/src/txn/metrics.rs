@@ -59,6 +59,16 @@ pub(super) fn count_refresh(passed: bool) {
     }
 }
 
+/// Counts a flush of a write buffer before the commit.
+pub(super) fn count_flush(reason: &'static str) {
+    counter!("flotilla_txn_buffer_flushes_total", "reason" => reason).increment(1);
+}
+
+/// Counts a transaction that attempted a one-phase commit and has to write intents after all.
+pub(super) fn count_one_phase_fallback() {
+    counter!("flotilla_txn_one_phase_fallbacks_total").increment(1);
+}
+
 /// Records the duration of a commit wait.
 pub(super) fn record_commit_wait(time: Duration) {
     histogram!("flotilla_txn_commit_wait_seconds").record(time);

@@ -2,47 +2,56 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `operations` | sends the reads and writes of a [`Txn`], range by range |
+//! | `operations` | sends single operations and scans of a [`Txn`], range by range |
+//! | `get_many` | reads, and optionally locks, several keys with one request per range |
+//! | `writes`, `buffer` | keep writes at the gateway until the commit, or send them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
-//! | `pipeline` | tracks pipelined writes and verifies them later |
-//! | `heartbeat` | heartbeats the transaction record from the first lock on |
+//! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
 //! | `commit` | commits or rolls back |
 //! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
-//! | `one_shot`, `parallel` | run and retry transactions that are submitted as a whole |
+//! | `parallel` | writes intents with one request per range, and stages the record along with them |
+//! | `one_shot` | runs and retries transactions that are submitted as a whole |
 //! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
 //! | `registry`, `metrics` | expose open transactions, lock waits and counters |
 //!
-//! Beginning a transaction writes nothing, and a transaction that locks nothing needs no record. The coordinator lives
+//! Beginning a transaction writes nothing, and a transaction that only reads needs no record. The coordinator lives
 //! only as long as its [`Txn`]: dropping that without a commit rolls the transaction back. If the node dies, the
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
+pub(crate) mod buffer;
 mod cleanup;
 mod commit;
 mod deadlock;
+mod get_many;
 mod heartbeat;
 pub(crate) mod limiter;
 mod metrics;
 mod one_shot;
 mod operations;
 mod parallel;
-mod pipeline;
 mod push;
 mod refresh;
 pub(crate) mod registry;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait};
+use flotilla_types::{
+    Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
+};
 
 use crate::{KvError, RetryReason, Router};
+use buffer::WriteBuffer;
 use heartbeat::Heartbeat;
 use metrics::Cause;
 
 pub use commit::Committed;
+pub use get_many::GetManyRequest;
 pub use one_shot::TxnResult;
 pub use registry::{LockWait, OpenTxn};
+pub use writes::KeyWrite;
 
 /// Options for one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -62,6 +71,12 @@ pub struct TxnOptions {
     /// consensus round each. SERIALIZABLE transactions need this only to avoid a restart. The weaker isolation levels
     /// depend on their locks and always replicate them.
     pub durable_locks: bool,
+    /// Whether every write locks its key before its step returns, at the cost of one consensus round per step.
+    ///
+    /// By default the coordinator buffers writes and sends them with the commit, which may therefore wait for locks.
+    /// Later steps see the buffered writes. A write is never buffered if its step must not wait for locks, or if the
+    /// isolation level is not SERIALIZABLE, unless the transaction already holds an exclusive lock on the key.
+    pub unbuffered: bool,
 }
 
 /// The timestamp of a historical transaction. All reads use that one timestamp and go to the nearest replica that has
@@ -87,12 +102,14 @@ pub struct TxnConfig {
     /// Locks per second that this gateway resolves in the background for large transactions. The first few hundred
     /// locks of each transaction are exempt.
     pub resolved_per_second: u32,
-    /// Whether a one-shot transaction within one range runs as a single write (one-phase commit).
+    /// Maximum memory of one transaction's write buffer, in bytes. Zero turns buffering off.
+    pub buffer_bytes_max: usize,
+    /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
+    pub buffer_memory_max: usize,
+    /// Whether a transaction within one range commits with a single write (one-phase commit).
     pub one_phase: bool,
     /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
     pub parallel_commit: bool,
-    /// Whether blind writes are acknowledged before they are applied and verified later (write pipelining).
-    pub pipelining: bool,
     /// Whether the commit request itself resolves the locks if they all lie in the range of the transaction record
     /// (local commit).
     pub local_commit: bool,
@@ -106,9 +123,10 @@ impl Default for TxnConfig {
             age_max: Duration::from_secs(3600),
             // About half a CPU core on a store, at 25 microseconds per lock.
             resolved_per_second: 20_000,
+            buffer_bytes_max: 1 << 20,
+            buffer_memory_max: 64 << 20,
             one_phase: true,
             parallel_commit: true,
-            pipelining: true,
             local_commit: true,
         }
     }
@@ -167,7 +185,7 @@ pub struct Txn {
     /// The read and commit timestamps. `None` until the first operation, which also adds the transaction to the
     /// registry.
     timestamps: Option<Timestamps>,
-    /// The metadata that is stored with every lock. `None` until the first lock is acquired.
+    /// The metadata that is stored with every lock. `None` until the first write or lock.
     meta: Option<TxnMeta>,
     /// The sequence number of the last operation.
     seq: Seq,
@@ -175,6 +193,9 @@ pub struct Txn {
     savepoints: Vec<Seq>,
     /// The sequence numbers of writes that were rolled back.
     ignored: Vec<SeqRange>,
+    buffer: WriteBuffer,
+    /// The layers of the buffer that were flushed after a later savepoint, oldest first.
+    flushed: Vec<FlushedLayer>,
     reads: Reads,
     /// The resume key of the last scan, if that scan is incomplete.
     scan_resume: Option<Key>,
@@ -184,8 +205,8 @@ pub struct Txn {
     /// locking request sets it, even if that request fails.
     anchor: Option<Key>,
     heartbeat: Arc<Heartbeat>,
-    /// Pipelined writes that have not been verified yet.
-    in_flight: BTreeMap<Key, Seq>,
+    /// The exclusive locks and intents that ranges have confirmed. An unreplicated lock may have been lost since.
+    held: BTreeMap<Key, Strength>,
     /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
     sending: Option<(TxnMeta, Key)>,
     /// Whether a request to stage the record (parallel commit) was sent. If so, the transaction may be implicitly
@@ -200,6 +221,16 @@ pub struct Txn {
     /// For a conditional transaction, whether all its comparisons were true, and hence which branch it runs. `None` if
     /// there are no comparisons. This is unrelated to whether the transaction commits.
     succeeded: Option<bool>,
+}
+
+/// Buffered writes that became intents under a new sequence number. A rollback to a savepoint between the two numbers
+/// must keep them.
+#[derive(Debug, Clone, Copy)]
+struct FlushedLayer {
+    /// The sequence number of the last step that wrote to the layer.
+    written: Seq,
+    /// The sequence number of the intents.
+    sent: Seq,
 }
 
 /// The timestamps of a transaction.
@@ -226,9 +257,9 @@ struct Reads {
 /// Size of the read spans, in bytes, above which they are condensed.
 const READS_BYTES: usize = 256 << 10;
 
-/// Number of most recent read spans that a write searches for its key, to recognise a read-modify-write. Such a write
-/// is not pipelined, and the range rejects it at once if the key has changed since the read. Missing an older read is
-/// safe: it only delays the detection of the conflict.
+/// Number of most recent read spans that an unbuffered write searches for its key, to recognise a read-modify-write.
+/// The range rejects such a write at once if the key has changed since the read. Missing an older read is safe: it only
+/// delays the detection of the conflict.
 const RECENT_READS: usize = 64;
 
 impl Reads {
@@ -327,12 +358,14 @@ impl Router {
             seq: Seq::default(),
             savepoints: Vec::new(),
             ignored: Vec::new(),
+            buffer: WriteBuffer::new(self.shared.config.txn.buffer_bytes_max, Arc::clone(&self.shared.buffer_memory)),
+            flushed: Vec::new(),
             reads: Reads::default(),
             scan_resume: None,
             bytes: 0,
             anchor: None,
             heartbeat: Arc::default(),
-            in_flight: BTreeMap::new(),
+            held: BTreeMap::new(),
             sending: None,
             staging_sent: false,
             commit_sent: false,
@@ -349,7 +382,7 @@ impl Txn {
         self.id
     }
 
-    /// Returns the handle for querying the transaction's outcome, or `None` if it has not locked anything yet.
+    /// Returns the handle for querying the transaction's outcome, or `None` if it has not written or locked a key.
     #[must_use]
     pub fn handle(&self) -> Option<TxnHandle> {
         self.meta.as_ref().map(TxnHandle::from)
@@ -397,16 +430,32 @@ impl Txn {
             return Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: None, other: None });
         }
         self.savepoints.truncate(savepoint.depth + 1);
-        // Writes that are rolled back need no verification.
-        self.in_flight.retain(|_, seq| *seq <= savepoint.seq);
-        if self.seq > savepoint.seq {
-            self.ignore(SeqRange { from: savepoint.seq.next(), to: self.seq });
+        self.buffer.remove(|seq| seq > savepoint.seq);
+        self.flushed.retain(|layer| layer.written <= savepoint.seq);
+        // Roll back all sequence numbers since the savepoint, except those under which older writes were flushed.
+        let kept: Vec<Seq> = self.flushed.iter().map(|layer| layer.sent).filter(|sent| *sent > savepoint.seq).collect();
+        let mut from = savepoint.seq.next();
+        for end in kept.into_iter().chain([self.seq.next()]) {
+            if from < end {
+                self.ignore(SeqRange { from, to: Seq(end.0 - 1) });
+            }
+            from = end.next();
         }
         (self.phase, self.cause) = (Phase::Active, None);
         Ok(())
     }
 
-    /// Marks a range of sequence numbers as rolled back, merging it with the ranges that it covers or touches.
+    /// Records that the buffered writes up to `written` have become intents with the current sequence number.
+    fn record_flushed_layer(&mut self, written: Seq) {
+        self.flushed.push(FlushedLayer { written, sent: self.seq });
+        let savepoints = &self.savepoints;
+        self.flushed.retain(|layer| {
+            let next = savepoints.partition_point(|savepoint| *savepoint < layer.written);
+            savepoints.get(next).is_some_and(|savepoint| *savepoint < layer.sent)
+        });
+    }
+
+    /// Marks a range of sequence numbers as rolled back. It replaces all ranges that start within it or after it.
     fn ignore(&mut self, rolled_back: SeqRange) {
         self.ignored.retain(|range| range.from < rolled_back.from);
         match self.ignored.last_mut() {
@@ -489,13 +538,11 @@ struct Call {
     /// Whether READ COMMITTED keeps its current snapshot instead of taking a new one. Set for the per-range requests of
     /// a scan, which together form one statement.
     keeps_snapshot: bool,
-    /// Whether the range may acknowledge the write before it is replicated.
-    pipelined: bool,
 }
 
 impl Call {
     const fn new(wait: Wait, deadline: Duration) -> Self {
-        Self { wait, deadline, locks: false, keeps_snapshot: false, pipelined: false }
+        Self { wait, deadline, locks: false, keeps_snapshot: false }
     }
 }
 

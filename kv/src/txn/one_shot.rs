@@ -10,7 +10,7 @@
 //! might take the other branch, and only a committed record can tell it that the request is done. A branch that names a
 //! key twice runs its operations in order.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use crate::error::not_empty;
 use crate::send::{Action, Target};
 use crate::{DeleteResult, KvError, Router};
 
-/// Number of attempts that send their writes concurrently. Later attempts take the locks one by one, which works better
+/// Number of attempts that send their writes concurrently. Later attempts take the locks in order, which works better
 /// under contention.
 const PARALLEL_ATTEMPTS: u32 = 2;
 
@@ -44,19 +44,19 @@ pub struct TxnResult {
 
 /// The reads and writes of a branch whose keys are distinct, so that they can run concurrently.
 struct Plan {
-    reads: Vec<Key>,
+    reads: BTreeSet<Key>,
     writes: Writes,
 }
 
 impl Plan {
     fn new(branch: &[ConditionalOp]) -> Option<Self> {
-        let (mut seen, mut plan) = (BTreeSet::new(), Self { reads: Vec::new(), writes: Writes::default() });
+        let (mut seen, mut plan) = (BTreeSet::new(), Self { reads: BTreeSet::new(), writes: Writes::default() });
         for step in branch {
             if !seen.insert(step.key()) {
                 return None;
             }
             match step.clone() {
-                ConditionalOp::Get(key) => plan.reads.push(key),
+                ConditionalOp::Get(key) => drop(plan.reads.insert(key)),
                 ConditionalOp::Write(key, value) => plan.writes.blind.push((key, value)),
                 ConditionalOp::Increment(key, by) => plan.writes.increments.push(Increment { key, by }),
             }
@@ -147,7 +147,7 @@ impl Router {
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
         for attempt in 1.. {
             let attempt_id = self.request_id()?;
-            let mut txn = self.begin_as(id, TxnOptions::default(), attempt_id.into());
+            let mut txn = self.begin_as(id, one_shot_options(), attempt_id.into());
             txn.anchor_at(anchor.clone());
             let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
             if let Err(error) = &done {
@@ -215,12 +215,12 @@ impl Router {
         if let Some((at, succeeded)) = self.peek(id, &span.start, deadline).await? {
             return Err(KvError::AlreadyCommitted { at, succeeded });
         }
-        let mut txn = self.begin_as(id, TxnOptions::default(), self.request_id()?.into());
+        let mut txn = self.begin_as(id, one_shot_options(), self.request_id()?.into());
         txn.anchor_at(span.start.clone());
         let (keys, resume) = txn.delete_range(span.clone(), keys_max, Wait::Block, deadline).await?;
         if keys == 0 {
             // Write a record anyway, or a delayed duplicate could delete keys that are written later.
-            txn.force_record(&span.start)?;
+            txn.require_record(&span.start)?;
         }
         let Committed { at: timestamp } = txn.commit(deadline).await?;
         Ok(DeleteResult { keys: Some(keys), resume, timestamp })
@@ -290,14 +290,14 @@ impl Txn {
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
         let compared: BTreeSet<Key> = conditional.compares.iter().map(|compare| compare.key.clone()).collect();
-        let found = self.read_parallel(compared.into_iter().collect(), deadline).await?;
-        let value = |key: &Key| found.get(key).and_then(Option::as_ref).map(|row| &row.value);
+        let found = self.read_all(compared, deadline).await?;
+        let value = |key: &Key| found.get(key).map(|row| &row.value);
         let succeeded = conditional.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
         self.succeeded = (!conditional.compares.is_empty()).then_some(succeeded);
         let branch = conditional.branch(succeeded);
         if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) {
             // Another attempt may take the other branch, before or after this one. The record decides which counts.
-            self.force_record(&conditional.keys().min().cloned().unwrap_or_default())?;
+            self.require_record(&conditional.keys().min().cloned().unwrap_or_default())?;
         }
         match Plan::new(branch) {
             Some(plan) if parallel => self.run_parallel(plan, branch, succeeded, deadline).await,
@@ -305,11 +305,14 @@ impl Txn {
         }
     }
 
-    /// Makes the transaction write a record at commit, even though it locks nothing.
-    fn force_record(&mut self, anchor: &Key) -> Result<(), KvError> {
-        let header = self.header(anchor, self.seq, Wait::Block)?;
-        self.start_heartbeat(header.meta);
-        Ok(())
+    /// Reads keys concurrently and returns the rows that exist.
+    async fn read_all(&mut self, keys: BTreeSet<Key>, deadline: Duration) -> Result<BTreeMap<Key, Row>, KvError> {
+        let max = ConditionalTxn::READ_BYTES_MAX as u64;
+        let found = self.read_keys(keys, None, max, Wait::Block, deadline).await?;
+        if found.values().map(Row::size_bytes).sum::<u64>() > max {
+            return Err(KvError::ResultTooLarge { max });
+        }
+        Ok(found)
     }
 
     async fn run_parallel(
@@ -319,10 +322,11 @@ impl Txn {
         succeeded: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let found = self.read_parallel(plan.reads, deadline).await?;
+        let found = self.read_all(plan.reads, deadline).await?;
+        self.count_bytes(plan.writes.size())?;
         let stage =
             self.router.shared.config.txn.parallel_commit && self.succeeded.is_none() && plan.writes.may_stage();
-        let outcome = match self.write_parallel(plan.writes, stage, deadline).await {
+        let outcome = match self.write_parallel(plan.writes, stage, Wait::Block, deadline).await {
             Ok(outcome) => outcome,
             Err(error) => {
                 let at = self.abort_or_confirm_commit(error, deadline).await?;
@@ -332,14 +336,13 @@ impl Txn {
         let at = match outcome.committed {
             Some(at) => {
                 self.finish_parallel_commit(at);
-                super::metrics::count_commit("parallel");
                 self.await_clock(at, deadline).await?;
                 at
             }
             None => self.commit_now(deadline).await?.at,
         };
         let rows = branch.iter().map(|step| match step {
-            ConditionalOp::Get(key) => found.get(key).cloned().flatten(),
+            ConditionalOp::Get(key) => found.get(key).cloned(),
             ConditionalOp::Write(..) => None,
             ConditionalOp::Increment(key, _) => outcome.numbers.get(key).map(|value| counter(key, *value, at)),
         });
@@ -352,12 +355,15 @@ impl Txn {
         succeeded: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let mut rows = Vec::new();
+        let (mut rows, mut unsent) = (Vec::new(), BTreeMap::new());
         for step in branch {
+            if !matches!(step, ConditionalOp::Write(..)) {
+                self.write_in_order(std::mem::take(&mut unsent), deadline).await?;
+            }
             rows.push(match step.clone() {
                 ConditionalOp::Get(key) => self.get(key, Wait::Block, deadline).await?,
                 ConditionalOp::Write(key, value) => {
-                    self.write(key, value, Wait::Block, deadline).await?;
+                    unsent.insert(key, value);
                     None
                 }
                 ConditionalOp::Increment(key, by) => {
@@ -366,9 +372,29 @@ impl Txn {
                 }
             });
         }
+        self.write_in_order(unsent, deadline).await?;
         let at = self.commit_now(deadline).await?.at;
         Ok(TxnResult { succeeded, rows, at })
     }
+
+    /// Writes to one range after another in key order, so that two such batches cannot deadlock.
+    async fn write_in_order(
+        &mut self,
+        mut writes: BTreeMap<Key, Option<Bytes>>,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        while let Some((first, _)) = writes.first_key_value() {
+            let owner = self.router.find(&Target::Key(first.clone()), deadline).await?;
+            let rest = writes.split_off(&owner.span.end);
+            self.write_keys(std::mem::replace(&mut writes, rest).into_iter().collect(), Wait::Block, deadline).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the options of a one-shot. It already has all its writes, and decides itself how to batch them.
+fn one_shot_options() -> TxnOptions {
+    TxnOptions { unbuffered: true, ..TxnOptions::default() }
 }
 
 fn counter(key: &Key, value: i64, timestamp: Timestamp) -> Row {

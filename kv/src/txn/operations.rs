@@ -1,16 +1,18 @@
-//! The read and write operations of a transaction.
+//! The gets, scans and range deletions of a transaction, and the sending of a single operation.
 //!
 //! An operation is sent to the range of its key, or range by range for a span. If it finds an uncertain or newer
 //! version, the coordinator moves the read timestamp forward and sends it again. That requires a refresh of the earlier
 //! reads, except under READ COMMITTED, which simply takes a new snapshot.
+//!
+//! Reads return the transaction's buffered writes in place of the stored rows. A range deletion has to lock what it
+//! finds, so it flushes the buffer first if that has a write in its span.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_types::{
-    Command, Increment, Isolation, Key, KeySpan, RangeDescriptor, RangeReply, Reply, Row, Seq, SeqRange, Strength,
+    Command, Isolation, Key, KeySpan, RangeDescriptor, RangeReply, Reply, Row, ScanResult, Seq, SeqRange, Strength,
     Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 use futures::future::{Either, select};
@@ -51,69 +53,31 @@ impl Txn {
         self.get_with(key, Some(strength), Call::new(wait, deadline)).await
     }
 
-    async fn get_with(&mut self, key: Key, lock: Option<Strength>, call: Call) -> Result<Option<Row>, KvError> {
-        match self.point(TxnOp::Get { key, lock }, call).await? {
-            TxnOpResult::Row(row) => Ok(row),
-            _ => Err(self.unexpected_reply()),
-        }
-    }
-
-    /// Sets a key, or deletes it if `value` is `None`.
-    ///
-    /// # Errors
-    /// See [`KvError`].
-    pub async fn write(
+    pub(super) async fn get_with(
         &mut self,
         key: Key,
-        value: Option<Bytes>,
-        wait: Wait,
-        deadline: Duration,
-    ) -> Result<(), KvError> {
-        // No other transaction can have written a key that this one has locked.
-        let already_locked = self.heartbeat.locks().contains(&key);
-        let was_read = self.reads.recently_read(&key) && !already_locked;
-        // Do not pipeline an overwrite while there is a savepoint. A rollback would drop the unverified write, and a
-        // delayed copy of it could then replace the earlier value.
-        let is_rollback_safe = !already_locked || self.savepoints.is_empty();
-        // Do not pipeline a read-modify-write either: the range must check the key for newer versions.
-        let pipelined = !was_read && is_rollback_safe && self.may_pipeline();
-        let call = Call { pipelined, ..Call::new(wait, deadline) };
-        let TxnOpResult::Written = self.point(TxnOp::Write { key: key.clone(), value, was_read }, call).await? else {
-            return Err(self.unexpected_reply());
+        lock: Option<Strength>,
+        call: Call,
+    ) -> Result<Option<Row>, KvError> {
+        let stored = if self.buffer_serves(&key, lock) {
+            let usable = self.check_usable(lock.is_some()).and_then(|()| self.start_statement());
+            self.end_step(usable).await?;
+            None
+        } else {
+            match self.point(TxnOp::Get { key: key.clone(), lock }, call).await? {
+                // A key that `Wait::Skip` skipped is reported as absent even if it has a buffered write.
+                (TxnOpResult::Row(_), None) if lock.is_some() => return Ok(None),
+                (TxnOpResult::Row(row), _) => row,
+                _ => return Err(self.unexpected_reply()),
+            }
         };
-        if pipelined {
-            self.in_flight.insert(key, self.seq);
-        }
-        Ok(())
+        let at = self.timestamps()?.write;
+        Ok(self.buffer.row(&key, at).unwrap_or(stored))
     }
 
-    /// Sets or deletes a key if its value equals `expected`. Returns whether it did, and the actual value if not.
-    ///
-    /// # Errors
-    /// See [`KvError`].
-    pub async fn compare_and_set(
-        &mut self,
-        key: Key,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-        wait: Wait,
-        deadline: Duration,
-    ) -> Result<(bool, Option<Bytes>), KvError> {
-        match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
-            TxnOpResult::Compared { swapped, actual } => Ok((swapped, actual)),
-            _ => Err(self.unexpected_reply()),
-        }
-    }
-
-    /// Adds `by` to a counter and returns the new value.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if the existing value is not a counter. See [`KvError`] for the rest.
-    pub async fn increment(&mut self, key: Key, by: i64, wait: Wait, deadline: Duration) -> Result<i64, KvError> {
-        match self.point(TxnOp::Increment(Increment { key, by }), Call::new(wait, deadline)).await? {
-            TxnOpResult::Number(value) => Ok(value),
-            _ => Err(self.unexpected_reply()),
-        }
+    /// Returns whether a read of `key` needs no request, because the buffer has its value and no lock is missing.
+    pub(super) fn buffer_serves(&self, key: &Key, lock: Option<Strength>) -> bool {
+        self.buffer.contains(key) && (lock.is_none() || self.holds_exclusively(key))
     }
 
     /// Deletes up to `keys_max` keys (0 for no limit) in `span`. Returns the number of keys deleted, and a resume key
@@ -128,7 +92,13 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<(u64, Option<Key>), KvError> {
-        self.verify_writes_in(&span, deadline).await?;
+        if self.buffer.newest_in(&span).next().is_some() {
+            let flushed = match self.check_usable(true) {
+                Ok(()) => self.flush("overlap", wait, deadline).await,
+                failed => failed,
+            };
+            self.end_step(flushed).await?;
+        }
         let (mut rest, mut removed, before) = (span, 0, self.seq);
         let keys_max = if keys_max == 0 { u64::MAX } else { keys_max };
         while rest.start < rest.end {
@@ -146,12 +116,15 @@ impl Txn {
                 // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
                 self.ignore(SeqRange { from: before.next(), to: self.seq });
             }
-            let (reply, locked) = piece?;
+            let (reply, _) = piece?;
             let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.unexpected_reply()) };
             let done =
                 KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
             removed += keys.len() as u64;
-            self.track_locks(keys, 0, locked)?;
+            self.confirm_locks(&keys, Strength::Intent);
+            let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
+            self.track_locks(keys)?;
+            self.count_bytes(bytes)?;
             rest.start = done.end.clone();
             self.reads.insert(done);
         }
@@ -170,13 +143,11 @@ impl Txn {
 
     async fn try_scan(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         self.timestamps()?;
-        self.verify_writes_in(&request.span, deadline).await?;
-        let snapshot_per_statement = self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none();
         let start = if request.reverse { &request.span.end } else { &request.span.start };
         let continues = self.scan_resume.as_ref() == Some(start);
         // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
-        if snapshot_per_statement && !(continues && self.is_certain()) {
-            self.new_statement()?;
+        if !(continues && self.is_certain()) {
+            self.start_statement()?;
         }
         loop {
             // If nothing has been read yet, the scan is free to switch to a later snapshot.
@@ -224,35 +195,40 @@ impl Txn {
         let cutoff = self.router.halfway_to(deadline);
         loop {
             let (rest, (rows_max, bytes_max)) = (&builder.rest, builder.bounds());
+            // Buffered deletions may remove rows from the response, so request as many more.
+            let deletions = || self.buffer.newest_in(rest).filter(|(_, value)| value.is_none()).count() as u64;
+            let stored_max = if rows_max == 0 { 0 } else { rows_max.saturating_add(deletions()) };
             let mut requested = rest.clone();
             let (result, _) = self
                 .step_at(&start_target(request, rest), &rest.start, call, |owner| {
                     requested = owner.span.intersection(rest)?;
                     let (span, reverse) = (requested.clone(), request.reverse);
-                    Some(TxnOp::Scan { span, reverse, rows_max, bytes_max })
+                    Some(TxnOp::Scan { span, reverse, rows_max: stored_max, bytes_max })
                 })
                 .await?;
-            let TxnOpResult::Rows(result) = result else { return Err(self.unexpected_reply()) };
+            let TxnOpResult::Rows(mut result) = result else { return Err(self.unexpected_reply()) };
+            if !self.buffer.is_empty() {
+                let (read, at) = (covered(&requested, &result, request.reverse), self.timestamps()?.write);
+                self.buffer.overlay(&read, request.reverse, at, &mut result.rows);
+                result.truncate(request.reverse, rows_max, bytes_max);
+            }
             // Record each piece immediately, because the next piece may trigger a refresh that must include it.
-            self.reads.insert(match &result.resume {
-                Some(next) => covered(&requested, next, request.reverse),
-                None => requested.clone(),
-            });
+            self.reads.insert(covered(&requested, &result, request.reverse));
             if builder.add(&requested, result) || self.router.shared.clock.mono() >= cutoff {
                 return Ok(builder.into_chunk(self.timestamps.map(|timestamps| timestamps.read).unwrap_or_default()));
             }
         }
     }
 
-    /// Executes an operation on a single key and records its read and its lock.
-    async fn point(&mut self, op: TxnOp, call: Call) -> Result<TxnOpResult, KvError> {
+    /// Executes an operation on a single key at its range, and records its read and its lock. Returns the result and
+    /// the timestamp of the lock, if any.
+    pub(super) async fn point(&mut self, op: TxnOp, call: Call) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         let span = op.span();
         let size = match &op {
             TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
             _ => 0,
         };
         let call = Call { locks: op.locks(), ..call };
-        self.verify_writes_in(&span, call.deadline).await?;
         let done = self.step(&span.start, call, |_| Some(op.clone())).await;
         let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
         let observed = match &done {
@@ -265,37 +241,69 @@ impl Txn {
             self.reads.insert(span.clone());
         }
         let (result, locked) = done?;
-        self.track_locks(if locked.is_some() { vec![span.start] } else { Vec::new() }, size, locked)?;
-        Ok(result)
+        if locked.is_some() {
+            let strength = match (&op, &result) {
+                (TxnOp::Get { lock, .. }, _) => *lock,
+                (_, TxnOpResult::Compared { swapped: false, .. }) => None,
+                _ => Some(Strength::Intent),
+            };
+            if let Some(strength) = strength {
+                self.confirm_locks([&span.start], strength);
+            }
+            let bytes = span.start.as_bytes().len() + size;
+            self.track_locks([span.start])?;
+            self.count_bytes(bytes)?;
+        }
+        Ok((result, locked))
     }
 
-    /// Records that `keys` are locked, at timestamp `locked` if known, and that `size` bytes were written. Fails the
-    /// transaction if it now exceeds its size limits.
-    pub(super) fn track_locks(
-        &mut self,
-        keys: Vec<Key>,
-        size: usize,
-        locked: Option<Timestamp>,
-    ) -> Result<(), KvError> {
-        if let (Some(timestamps), Some(locked)) = (&mut self.timestamps, locked) {
-            timestamps.write = timestamps.write.max(locked);
-        }
-        self.bytes += size;
-        for key in keys {
-            self.bytes += key.as_bytes().len();
-            self.heartbeat.locks().insert(key);
-        }
-        let limits = self.router.shared.config.txn;
-        let message = if self.heartbeat.locks().len() > limits.locks_max {
-            format!("it has locked more than {} keys (--txn-locks-max)", limits.locks_max)
-        } else if self.bytes > limits.bytes_max {
-            format!("it has written more than {} bytes (--txn-bytes-max)", limits.bytes_max)
-        } else {
-            return Ok(());
+    /// Records that `keys` are, or may be, locked. Fails the transaction if it now exceeds its limit on locks.
+    pub(super) fn track_locks(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<(), KvError> {
+        self.heartbeat.locks().extend(keys);
+        self.check_lock_count()
+    }
+
+    /// Fails the transaction if it has locked too many keys, counting those that its buffered writes will lock.
+    pub(super) fn check_lock_count(&mut self) -> Result<(), KvError> {
+        let max = self.router.shared.config.txn.locks_max;
+        let fits = {
+            let locks = self.heartbeat.locks();
+            let only_buffered = || self.buffer.keys().filter(|key| !locks.contains(*key)).count();
+            locks.len() + self.buffer.keys().len() <= max || locks.len() + only_buffered() <= max
         };
+        if fits { Ok(()) } else { Err(self.too_large(format!("it has locked more than {max} keys (--txn-locks-max)"))) }
+    }
+
+    /// Adds the size of keys and values that were written or locked. Fails the transaction if that exceeds its limit.
+    pub(super) fn count_bytes(&mut self, bytes: usize) -> Result<(), KvError> {
+        let max = self.router.shared.config.txn.bytes_max;
+        self.bytes += bytes;
+        if self.bytes <= max {
+            return Ok(());
+        }
+        Err(self.too_large(format!("it has written more than {max} bytes (--txn-bytes-max)")))
+    }
+
+    fn too_large(&mut self, message: String) -> KvError {
         let error = KvError::TxnTooLarge { message };
         self.fail(&error);
-        Err(error)
+        error
+    }
+
+    /// Records that a range has confirmed locks of `strength` on `keys`.
+    pub(super) fn confirm_locks<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>, strength: Strength) {
+        if strength == Strength::Shared {
+            return;
+        }
+        for key in keys {
+            let held = self.held.entry(key.clone()).or_insert(strength);
+            *held = strength.max(*held);
+        }
+    }
+
+    /// Returns whether a range has confirmed an exclusive lock or an intent on `key`.
+    pub(super) fn holds_exclusively(&self, key: &Key) -> bool {
+        self.held.contains_key(key)
     }
 
     /// Calls `step_at` for the range that contains the key `first`.
@@ -316,11 +324,31 @@ impl Txn {
         }
     }
 
-    /// Records the failure of an operation. `Locked` and `Invalid` leave the transaction usable, like a failed
-    /// statement in PostgreSQL after a rollback to the preceding savepoint. After any other error, only a rollback is
-    /// allowed.
-    pub(super) fn fail(&mut self, error: &KvError) {
-        if !matches!(error, KvError::Locked(_) | KvError::Invalid { .. }) {
+    /// Checks that the transaction can take another step. `locks` is set if the step writes or locks keys.
+    pub(super) fn check_usable(&mut self, locks: bool) -> Result<(), KvError> {
+        self.check_active()?;
+        let read = self.timestamps()?.read;
+        self.check_age(read)?;
+        if locks && self.options.as_of.is_some() {
+            let message = "a historical transaction cannot lock or write keys".to_owned();
+            return Err(KvError::Invalid { message });
+        }
+        if self.heartbeat.is_aborted() { Err(self.aborted()) } else { Ok(()) }
+    }
+
+    /// Records the failure of a step, unless that has been done, and adds the cause to `TxnAborted`.
+    pub(super) async fn end_step<T>(&mut self, done: Result<T, KvError>) -> Result<T, KvError> {
+        let error = match done {
+            Err(error) if self.phase == Phase::Active => self.explain_abort(error).await,
+            done => return done,
+        };
+        self.fail(&error);
+        Err(error)
+    }
+
+    /// Records the failure of an operation. After most errors, only a rollback is allowed.
+    fn fail(&mut self, error: &KvError) {
+        if !leaves_usable(error) {
             self.phase = Phase::Failed;
             self.record_cause(error);
         }
@@ -336,18 +364,13 @@ impl Txn {
         build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.check_active()?;
-        let done = match self.try_step(target, first, call, build).await {
-            Err(error) => Err(self.explain_abort(error).await),
-            done => done,
-        };
-        if let Err(error) = &done {
-            self.fail(error);
-            if call.locks && self.phase == Phase::Active {
-                // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the
-                // end.
-                self.ignore(SeqRange { from: self.seq, to: self.seq });
-                self.heartbeat.locks().insert(first.clone());
-            }
+        let before = self.seq;
+        let done = self.try_step(target, first, call, build).await;
+        let done = self.end_step(done).await;
+        if done.is_err() && call.locks && self.phase == Phase::Active && self.seq > before {
+            // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
+            self.ignore(SeqRange { from: self.seq, to: self.seq });
+            self.heartbeat.locks().insert(first.clone());
         }
         done
     }
@@ -359,16 +382,10 @@ impl Txn {
         call: Call,
         mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        let read = self.timestamps()?.read;
-        self.check_age(read)?;
-        if call.locks && self.options.as_of.is_some() {
-            let message = "a historical transaction cannot lock or write keys".to_owned();
-            return Err(KvError::Invalid { message });
-        }
-        let snapshot_per_statement =
-            self.options.isolation == Isolation::ReadCommitted && !call.keeps_snapshot && self.options.as_of.is_none();
+        self.check_usable(call.locks)?;
+        let snapshot_per_statement = self.has_snapshot_per_statement() && !call.keeps_snapshot;
         if snapshot_per_statement {
-            self.new_statement()?;
+            self.start_statement()?;
         }
         self.seq = self.seq.next();
         let statement = self.seq;
@@ -377,8 +394,7 @@ impl Txn {
             if self.heartbeat.is_aborted() {
                 return Err(self.aborted());
             }
-            let mut header = self.header(first, statement, call.wait)?;
-            header.pipelined = call.pipelined;
+            let header = self.header(first, statement, call.wait)?;
             if call.locks {
                 // Keep this anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
                 // point to the same record as later locks.
@@ -423,19 +439,14 @@ impl Txn {
                 }
                 Err(failed) => {
                     // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
-                    if matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_)) {
+                    if is_ambiguous(&failed) {
                         self.track_ambiguous_lock(&header.meta, first);
                     }
-                    // Do not make `TooOld` retryable: a one-shot would restart with the same request id and fail again.
-                    if let Failed::Kv(KvError::Ambiguous { message }) = failed {
-                        let (reason, key) = (RetryReason::ResponseLost, Some(first.clone()));
-                        return Err(KvError::RetryTxn { reason, message, key, other: None });
-                    }
-                    return Err(failed.into());
+                    return Err(step_error(failed, first));
                 }
             };
             if snapshot_per_statement {
-                self.new_statement()?;
+                self.start_statement()?;
                 continue;
             }
             let now = self.router.shared.clock.now()?;
@@ -446,8 +457,27 @@ impl Txn {
         Err(KvError::RetryTxn { reason, message, key: Some(key), other })
     }
 
-    /// Takes a new snapshot for the next READ COMMITTED statement.
-    fn new_statement(&mut self) -> Result<(), KvError> {
+    /// Interprets the failure of one of several concurrent requests, whose first key is `key`. Returns the timestamp of
+    /// the newer version that it conflicted with, if a later read timestamp may help.
+    pub(super) fn newer_version(&mut self, failed: Failed, key: &Key) -> Result<Timestamp, KvError> {
+        match failed {
+            Failed::Uncertain(_) | Failed::Rejected(TxnRejection::WriteTooOld { .. }) => failed.newer(),
+            failed => {
+                self.has_ambiguous_op |= is_ambiguous(&failed);
+                Err(step_error(failed, key))
+            }
+        }
+    }
+
+    fn has_snapshot_per_statement(&self) -> bool {
+        self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none()
+    }
+
+    /// Takes a new snapshot for the next statement under READ COMMITTED. Does nothing at the other levels.
+    pub(super) fn start_statement(&mut self) -> Result<(), KvError> {
+        if !self.has_snapshot_per_statement() {
+            return Ok(());
+        }
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
         if let Some(timestamps) = &mut self.timestamps {
@@ -497,7 +527,7 @@ impl Txn {
         let Reply::Txn { result, locked } = reply.reply else { return Err(self.unexpected_reply()) };
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.read = timestamps.read.max(reply.timestamp);
-            timestamps.write = timestamps.write.max(timestamps.read);
+            timestamps.write = timestamps.write.max(timestamps.read).max(locked.unwrap_or_default());
         }
         Ok((result, locked))
     }
@@ -516,6 +546,16 @@ impl Txn {
         self.heartbeat.locks().insert(key.clone());
     }
 
+    /// Makes the commit write a record, and so gives the transaction a handle, even if it locks nothing. `first`
+    /// becomes the anchor if none has been chosen yet.
+    pub(super) fn require_record(&mut self, first: &Key) -> Result<(), KvError> {
+        if self.meta.is_none() {
+            let header = self.header(first, self.seq, Wait::Block)?;
+            self.start_heartbeat(header.meta);
+        }
+        Ok(())
+    }
+
     /// Sets the transaction's metadata, which never changes afterwards, and starts heartbeating. Does nothing if the
     /// metadata is already set.
     pub(super) fn start_heartbeat(&mut self, meta: TxnMeta) {
@@ -531,11 +571,48 @@ impl Txn {
     }
 }
 
-/// Returns the part of `requested` that a scan has covered when it resumes at `next`.
-fn covered(requested: &KeySpan, next: &Key, reverse: bool) -> KeySpan {
-    if reverse {
-        KeySpan { start: next.clone(), end: requested.end.clone() }
-    } else {
-        KeySpan { start: requested.start.clone(), end: next.clone() }
+/// Returns the part of `requested` that `result` covers.
+fn covered(requested: &KeySpan, result: &ScanResult, reverse: bool) -> KeySpan {
+    match &result.resume {
+        None => requested.clone(),
+        Some(next) if reverse => KeySpan { start: next.clone(), end: requested.end.clone() },
+        Some(next) => KeySpan { start: requested.start.clone(), end: next.clone() },
     }
+}
+
+/// Returns whether the request that failed may have acquired locks anyway.
+const fn is_ambiguous(failed: &Failed) -> bool {
+    matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_))
+}
+
+/// Converts the failure of a request whose first key is `key`. A lost response is no reason to doubt the transaction's
+/// outcome, only to restart it.
+pub(super) fn step_error(failed: Failed, key: &Key) -> KvError {
+    match failed {
+        Failed::Kv(KvError::Ambiguous { message }) => {
+            KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: Some(key.clone()), other: None }
+        }
+        // Do not make `TooOld` retryable: a one-shot would restart with the same request id and fail again.
+        failed => failed.into(),
+    }
+}
+
+/// Returns whether a step that failed with `error` has written nothing and leaves its transaction usable, like a failed
+/// statement in PostgreSQL after a rollback to the preceding savepoint.
+const fn leaves_usable(error: &KvError) -> bool {
+    matches!(
+        error,
+        KvError::Locked(_) | KvError::Invalid { .. } | KvError::KeyExists { .. } | KvError::ResultTooLarge { .. }
+    )
+}
+
+/// Chooses the error to report for concurrent requests. One that fails the transaction must never be hidden.
+pub(super) fn more_severe(first: Option<KvError>, second: KvError) -> KvError {
+    first.filter(|first| !leaves_usable(first) || leaves_usable(&second)).unwrap_or(second)
+}
+
+/// Returns the error for a step that has used up its attempts.
+pub(super) fn repeated_conflict(key: &Key) -> KvError {
+    let message = format!("its read of {key} repeatedly conflicted with newer writes");
+    KvError::RetryTxn { reason: RetryReason::WriteTooOld, message, key: Some(key.clone()), other: None }
 }

@@ -1,40 +1,41 @@
-//! Concurrent execution of one-shot transactions, and the staging steps of a parallel commit.
+//! Batched writes of intents, and the staging steps of a parallel commit.
 //!
-//! All reads are sent in one round, and all writes in the next. For a parallel commit, the record is staged together
-//! with the writes. The transaction is then implicitly committed once the record is staged and every write that it
-//! lists is present at or below the staged timestamp.
+//! A set of writes is sent in one round, with one request per range and one sequence number. That serves the flush of
+//! a write buffer, a batch that is not buffered, and the last writes of any transaction. For a parallel commit, the
+//! record is staged together with those. The transaction is then implicitly committed once the record is staged and
+//! every write that it lists is present at or below the staged timestamp.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_types::{
-    Command, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor,
-    RangeReply, RecordOp, Reply, Row, Seq, SeqRange, Staged, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult,
-    TxnRejection, Wait,
+    Command, EndKind, EndTxn, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, RecordOp,
+    Reply, Seq, Staged, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
-use futures::future::{OptionFuture, join, join_all};
-use futures::stream::{self, StreamExt};
+use futures::future::{OptionFuture, join_all, join3};
 
+use super::buffer::{Mutation, write_bytes};
 use super::heartbeat::spans;
-use super::operations::OP_ATTEMPTS_MAX;
+use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
 use super::{Phase, REQUEST_BYTES_MAX, Txn};
 use crate::send::{Action, Failed, Target};
-use crate::{KvError, RetryReason, Router};
+use crate::{KvError, Router};
 
 /// Maximum number of in-flight writes that a staged record may list, and maximum bytes of their keys. A larger
 /// transaction commits explicitly.
-pub(super) const IN_FLIGHT_MAX: usize = 512;
-pub(super) const IN_FLIGHT_BYTES: usize = 64 << 10;
+const IN_FLIGHT_MAX: usize = 512;
+const IN_FLIGHT_BYTES: usize = 64 << 10;
 
-/// Maximum number of writes in one range request. This bounds the time for which it occupies the raftstore thread.
-const GROUP_MAX: usize = 1024;
+/// Maximum number of keys in one range request. This bounds the time for which it occupies the raftstore thread.
+pub(super) const GROUP_MAX: usize = 1024;
 
 /// A set of writes to distinct keys.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
-    /// Unconditional writes. `None` deletes the key.
-    pub(super) blind: Vec<(Key, Option<Bytes>)>,
+    /// Unconditional writes.
+    pub(super) blind: Vec<Mutation>,
     pub(super) increments: Vec<Increment>,
 }
 
@@ -47,17 +48,18 @@ pub(super) struct WriteOutcome {
     pub(super) committed: Option<Timestamp>,
 }
 
-/// Number of reads that are sent concurrently.
-const CONCURRENT_READS: usize = 64;
+/// The writes of one range request, and its result.
+type Sent = (Vec<Mutation>, Result<RangeReply, Failed>);
 
 impl Writes {
     fn keys(&self) -> impl Iterator<Item = &Key> {
         self.blind.iter().map(|(key, _)| key).chain(self.increments.iter().map(|increment| &increment.key))
     }
 
-    fn size(&self) -> usize {
-        let values = self.blind.iter().map(|(_, value)| value.as_ref().map_or(0, Bytes::len));
-        values.sum::<usize>() + self.keys().map(|key| key.as_bytes().len()).sum::<usize>()
+    /// Returns the total size of the keys and values, in bytes.
+    pub(super) fn size(&self) -> usize {
+        let blind = self.blind.iter().map(|(key, value)| write_bytes(key, value.as_ref()));
+        blind.chain(self.increments.iter().map(|increment| write_bytes(&increment.key, None))).sum()
     }
 
     /// Returns whether the writes are few and small enough for a staged record to list them.
@@ -67,98 +69,70 @@ impl Writes {
     }
 }
 
-impl Txn {
-    /// Reads distinct keys concurrently, refreshing and retrying those that find an uncertain version.
-    pub(super) async fn read_parallel(
-        &mut self,
-        keys: Vec<Key>,
+impl Router {
+    /// Divides `keys`, which are sorted and each have the size of their write, into consecutive groups that one request
+    /// of the transaction can carry. The groups follow the cached range boundaries, so they may be out of date.
+    pub(super) async fn group_by_range(
+        &self,
+        header: &TxnHeader,
+        keys: &[(&Key, usize)],
+        keys_max: usize,
         deadline: Duration,
-    ) -> Result<BTreeMap<Key, Option<Row>>, KvError> {
-        let mut found = BTreeMap::new();
-        let Some(first) = keys.first().cloned() else { return Ok(found) };
-        self.timestamps()?;
-        self.seq = self.seq.next();
-        let (router, mut wanted, mut bytes) = (self.router.clone(), keys, 0);
-        for _ in 0..OP_ATTEMPTS_MAX {
-            let mut header = self.header(&first, self.seq, Wait::Block)?;
-            header.can_forward &= wanted.len() == 1;
-            let requests = wanted.iter().map(|key| {
-                let op = TxnOp::Get { key: key.clone(), lock: None };
-                send_op(&router, &header, key, op, deadline)
-            });
-            let requests: Vec<_> = requests.collect();
-            let mut results = stream::iter(requests).buffered(CONCURRENT_READS);
-            let (mut retries, mut newer) = (Vec::new(), Timestamp::ZERO);
-            for key in &wanted {
-                let Some(result) = results.next().await else { return Err(self.unexpected_reply()) };
-                match result {
-                    Ok(reply) => {
-                        let (TxnOpResult::Row(row), _) = self.handle_reply(reply)? else {
-                            return Err(self.unexpected_reply());
-                        };
-                        bytes += row.as_ref().map_or(0, |row| row.value.len());
-                        if bytes > ConditionalTxn::READ_BYTES_MAX {
-                            let message = format!(
-                                "the transaction reads more than {} bytes: read fewer keys",
-                                ConditionalTxn::READ_BYTES_MAX
-                            );
-                            return Err(KvError::Invalid { message });
-                        }
-                        self.reads.insert(KeySpan::point(key.clone()));
-                        found.insert(key.clone(), row);
-                    }
-                    Err(failed) => {
-                        newer = newer.max(failed.newer()?);
-                        retries.push(key.clone());
-                    }
+    ) -> Vec<Range<usize>> {
+        let (mut groups, mut bytes, mut end) = (Vec::<Range<usize>>::new(), 0, Key::MIN);
+        for (index, (key, size)) in keys.iter().enumerate() {
+            // Each lock stores a copy of the anchor key.
+            let (size, is_same_range) = (size + header.meta.anchor.as_bytes().len(), **key < end);
+            match groups.last_mut() {
+                Some(group) if is_same_range && group.len() < keys_max && bytes + size <= REQUEST_BYTES_MAX => {
+                    (group.end, bytes) = (index + 1, bytes + size);
+                }
+                _ => {
+                    groups.push(index..index + 1);
+                    bytes = size;
                 }
             }
-            drop(results);
-            if retries.is_empty() {
-                return Ok(found);
+            if !is_same_range {
+                // A failed lookup is left to the requests, which retry it and then split their groups.
+                let owner = self.find(&Target::Key((*key).clone()), deadline).await;
+                end = owner.map_or(Key::MAX, |owner| owner.span.end.clone());
             }
-            let now = router.shared.clock.now()?;
-            self.refresh_to(newer.max(now), deadline).await?;
-            wanted = retries;
         }
-        Err(repeated_conflict(&first))
+        groups
     }
+}
 
-    /// Sends all writes concurrently, and stages the record along with them if `stage` is set. If it is, the caller
-    /// must consult the record before reporting an error.
+impl Txn {
+    /// Sends all writes concurrently with the next sequence number, and stages the record along with them if `stage` is
+    /// set. If it is, the caller must consult the record before reporting an error.
     pub(super) async fn write_parallel(
         &mut self,
         writes: Writes,
         stage: bool,
+        wait: Wait,
         deadline: Duration,
     ) -> Result<WriteOutcome, KvError> {
         let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
-        self.timestamps()?;
         self.seq = self.seq.next();
-        let mut header = self.header(&first, self.seq, Wait::Block)?;
-        header.can_forward &= !stage && writes.blind.len() + writes.increments.len() == 1;
+        let mut header = self.header(&first, self.seq, wait)?;
+        // Increments are reads, so they must not move the read timestamp independently of each other.
+        header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
         self.start_heartbeat(header.meta.clone());
         // Track the keys as locked before sending, because a write may be applied even if its response is lost.
-        let size = writes.size();
-        self.track_locks(writes.keys().cloned().collect(), size, None)?;
-        let (router, at) = (self.router.clone(), header.write);
-        let record = stage.then(|| {
-            let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
-            let lock_spans = spans(&self.heartbeat.locks());
-            self::stage(&router, &header.meta, at, in_flight, Vec::new(), lock_spans, deadline)
-        });
-        assert!(!self.staging_sent, "transaction {} must not stage its record twice", self.id);
-        self.staging_sent = stage;
-        let intents = write_intents(&router, &header, writes.blind, deadline);
-        let adds = writes
-            .increments
-            .iter()
-            .map(|increment| send_op(&router, &header, &increment.key, TxnOp::Increment(increment.clone()), deadline));
-        let (locked, (added, record)) = join(intents, join(join_all(adds), OptionFuture::from(record))).await;
+        self.track_locks(writes.keys().cloned())?;
+        let (router, heartbeat, at) = (self.router.clone(), Arc::clone(&self.heartbeat), header.write);
+        let record = stage.then(|| router.send_to_record(self.staging_request(&header, &writes), deadline));
+        let groups = self.group_writes(&header, writes.blind, deadline).await;
+        let add = |add: &Increment| send_op(&router, &header, add.key.clone(), TxnOp::Increment(add.clone()), deadline);
+        let adds: Vec<_> = writes.increments.iter().map(add).collect();
+        let all = join3(write_groups(&router, &header, groups, deadline), join_all(adds), OptionFuture::from(record));
+        let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
 
+        let rejected = self.record_intents(sent);
         let mut staged = self.check_staged(record)?;
-        if let Some(timestamps) = &mut self.timestamps {
-            timestamps.write = timestamps.write.max(locked?);
+        if let Some(rejected) = rejected? {
+            staged = false;
+            self.retry_writes(rejected, &header, deadline).await?;
         }
         let (mut outcome, mut retries, mut newer) = (WriteOutcome::default(), Vec::new(), Timestamp::ZERO);
         for (increment, result) in writes.increments.into_iter().zip(added) {
@@ -182,8 +156,90 @@ impl Txn {
         Ok(outcome)
     }
 
+    /// Returns the request that stages the record: the transaction commits at the header's write timestamp if all
+    /// `writes` are present.
+    fn staging_request(&mut self, header: &TxnHeader, writes: &Writes) -> RecordOp {
+        assert!(!self.staging_sent, "transaction {} must not stage its record twice", self.id);
+        self.staging_sent = true;
+        let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
+        let (kind, lock_spans) =
+            (EndKind::Stage(Staged { at: header.write, in_flight }), spans(&self.heartbeat.locks()));
+        RecordOp::End(EndTxn { ignored: self.ignored.clone(), ..EndTxn::new(header.meta.clone(), kind, lock_spans) })
+    }
+
+    /// Divides writes into the groups that are sent concurrently.
+    ///
+    /// The keys that already have an intent get groups of their own, which no lock can block. If a blocked request
+    /// included such a key, a delayed copy of it could later raise that intent above the commit timestamp. Lock
+    /// resolution would then discard the intent together with the earlier write that it holds.
+    async fn group_writes(
+        &self,
+        header: &TxnHeader,
+        mut writes: Vec<Mutation>,
+        deadline: Duration,
+    ) -> Vec<Vec<Mutation>> {
+        writes.sort_by(|a, b| a.0.cmp(&b.0));
+        let (rewritten, new): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(key, _)| self.has_intent(key));
+        let mut all = Vec::new();
+        for writes in [new, rewritten] {
+            let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
+            let groups = self.router.group_by_range(header, &sizes, GROUP_MAX, deadline).await;
+            all.extend(groups.into_iter().map(|group| writes[group].to_vec()));
+        }
+        all
+    }
+
+    fn has_intent(&self, key: &Key) -> bool {
+        self.held.get(key) == Some(&Strength::Intent)
+    }
+
+    /// Records the intents that were written. Returns the writes that were rejected because of newer versions, if any,
+    /// with the timestamp of the newest. Only the isolation levels below SERIALIZABLE reject blind writes.
+    fn record_intents(&mut self, sent: Vec<Sent>) -> Result<Option<(Vec<Mutation>, Timestamp)>, KvError> {
+        let (mut rejected, mut newest, mut failure) = (Vec::new(), Timestamp::ZERO, None);
+        for (writes, result) in sent {
+            let first = &writes[0].0;
+            match result.map_err(|failed| self.newer_version(failed, first)) {
+                Ok(reply) => {
+                    self.handle_reply(reply)?;
+                    self.confirm_locks(writes.iter().map(|(key, _)| key), Strength::Intent);
+                }
+                Err(Ok(newer)) => {
+                    newest = newest.max(newer);
+                    rejected.extend(writes);
+                }
+                Err(Err(error)) => {
+                    // If the range has split, an unanswered request for a larger group may have included these keys.
+                    self.has_ambiguous_op |= self.has_intent(first) && !matches!(error, KvError::Invalid { .. });
+                    failure = Some(more_severe(failure, error));
+                }
+            }
+        }
+        failure.map_or(Ok((!rejected.is_empty()).then_some((rejected, newest))), Err)
+    }
+
+    /// Moves the read timestamp above the versions that writes were rejected for, and sends those writes again.
+    async fn retry_writes(
+        &mut self,
+        (mut writes, mut newer): (Vec<Mutation>, Timestamp),
+        first_attempt: &TxnHeader,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+        for _ in 1..OP_ATTEMPTS_MAX {
+            self.refresh_to(newer.max(router.shared.clock.now()?), deadline).await?;
+            let header = self.header(&writes[0].0, first_attempt.seq, first_attempt.wait)?;
+            let groups = self.group_writes(&header, writes, deadline).await;
+            let sent = heartbeat.unless_aborted(write_groups(&router, &header, groups, deadline)).await;
+            let Some(sent) = sent else { return Err(self.aborted()) };
+            let Some(rejected) = self.record_intents(sent)? else { return Ok(()) };
+            (writes, newer) = rejected;
+        }
+        Err(repeated_conflict(&writes[0].0))
+    }
+
     /// Interprets the response to a staging request, if one was sent. Returns whether the record is now staged.
-    pub(super) fn check_staged(&mut self, record: Option<Result<Reply, Failed>>) -> Result<bool, KvError> {
+    fn check_staged(&mut self, record: Option<Result<Reply, Failed>>) -> Result<bool, KvError> {
         match record {
             None => Ok(false),
             Some(Ok(Reply::Staged)) => Ok(true),
@@ -200,12 +256,7 @@ impl Txn {
     }
 
     fn record_increment(&mut self, key: Key, reply: RangeReply, outcome: &mut WriteOutcome) -> Result<(), KvError> {
-        let (TxnOpResult::Number(value), locked) = self.handle_reply(reply)? else {
-            return Err(self.unexpected_reply());
-        };
-        if let (Some(timestamps), Some(locked)) = (&mut self.timestamps, locked) {
-            timestamps.write = timestamps.write.max(locked);
-        }
+        let (TxnOpResult::Number(value), _) = self.handle_reply(reply)? else { return Err(self.unexpected_reply()) };
         self.reads.insert(KeySpan::point(key.clone()));
         outcome.numbers.insert(key, value);
         Ok(())
@@ -222,7 +273,7 @@ impl Txn {
         for _ in 0..OP_ATTEMPTS_MAX {
             let header = self.header(&increment.key, seq, Wait::Block)?;
             let op = TxnOp::Increment(increment.clone());
-            match send_op(&self.router, &header, &increment.key, op, deadline).await {
+            match send_op(&self.router, &header, increment.key.clone(), op, deadline).await {
                 Ok(reply) => return self.record_increment(increment.key, reply, outcome),
                 Err(failed) => {
                     let now = self.router.shared.clock.now()?;
@@ -237,6 +288,7 @@ impl Txn {
     pub(super) fn finish_parallel_commit(&mut self, at: Timestamp) {
         self.phase = Phase::Ended;
         self.heartbeat.stop();
+        super::metrics::count_commit("parallel");
         if let Some(meta) = &self.meta {
             let locks = self.heartbeat.locks().iter().cloned().collect();
             self.router.finish_staged(meta.clone(), at, self.ignored.clone(), locks, self.may_be_local());
@@ -276,70 +328,32 @@ impl Txn {
 /// Minimum time allowed for aborting the record after a failed commit, even past the caller's deadline.
 const GRACE: Duration = Duration::from_secs(2);
 
-fn repeated_conflict(key: &Key) -> KvError {
-    let message = format!("its read of {key} repeatedly conflicted with newer writes");
-    KvError::RetryTxn { reason: RetryReason::WriteTooOld, message, key: Some(key.clone()), other: None }
-}
-
 async fn send_op(
     router: &Router,
     header: &TxnHeader,
-    key: &Key,
+    key: Key,
     op: TxnOp,
     deadline: Duration,
 ) -> Result<RangeReply, Failed> {
     let build = |_: &RangeDescriptor| Action::Send(Command::Txn { header: Box::new(header.clone()), op: op.clone() });
-    Ok(router.send(&Target::Key(key.clone()), deadline, build).await?.0)
+    Ok(router.send(&Target::Key(key), deadline, build).await?.0)
 }
 
-/// Stages the transaction record: the transaction commits at `at` if all `in_flight` writes are present.
-pub(super) async fn stage(
-    router: &Router,
-    meta: &TxnMeta,
-    at: Timestamp,
-    in_flight: Vec<InFlightWrite>,
-    ignored: Vec<SeqRange>,
-    lock_spans: Vec<KeySpan>,
-    deadline: Duration,
-) -> Result<Reply, Failed> {
-    let kind = EndKind::Stage(Staged { at, in_flight });
-    let end = EndTxn { ignored, ..EndTxn::new(meta.clone(), kind, lock_spans) };
-    router.send_to_record(RecordOp::End(end), deadline).await
-}
-
-/// Writes intents concurrently, batched by range. Returns the highest timestamp of any intent.
-async fn write_intents(
+/// Writes all groups of intents concurrently, and returns the result of every request.
+async fn write_groups(
     router: &Router,
     header: &TxnHeader,
-    mut writes: Vec<(Key, Option<Bytes>)>,
+    groups: Vec<Vec<Mutation>>,
     deadline: Duration,
-) -> Result<Timestamp, Failed> {
-    writes.sort_by(|a, b| a.0.cmp(&b.0));
-    // Each lock stores a copy of the anchor key, so a long anchor requires smaller batches.
-    let group_max = (REQUEST_BYTES_MAX / header.meta.anchor.as_bytes().len().max(1)).min(GROUP_MAX);
-    let mut groups: Vec<Vec<(Key, Option<Bytes>)>> = Vec::new();
-    let mut owner: Option<std::sync::Arc<RangeDescriptor>> = None;
-    for write in writes {
-        match (&owner, groups.last_mut()) {
-            (Some(owner), Some(group)) if group.len() < group_max && owner.span.contains(&write.0) => group.push(write),
-            _ => {
-                owner = Some(router.find(&Target::Key(write.0.clone()), deadline).await?);
-                groups.push(vec![write]);
-            }
-        }
-    }
-    let locked = join_all(groups.into_iter().map(|group| write_group(router, header, group, deadline))).await;
-    locked.into_iter().try_fold(Timestamp::ZERO, |highest, locked| Ok(highest.max(locked?)))
+) -> Vec<Sent> {
+    let requests: Vec<_> = groups.into_iter().map(|group| write_group(router, header, group, deadline)).collect();
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
-/// Writes a group of intents that lay in one range at lookup time. Uses several requests if the range has split since.
-async fn write_group(
-    router: &Router,
-    header: &TxnHeader,
-    group: Vec<(Key, Option<Bytes>)>,
-    deadline: Duration,
-) -> Result<Timestamp, Failed> {
-    let (mut rest, mut highest) = (&group[..], Timestamp::ZERO);
+/// Writes a group of intents that lay in one range at lookup time. Uses several requests if the range has split since,
+/// and stops at the first one that fails.
+async fn write_group(router: &Router, header: &TxnHeader, mut rest: Vec<Mutation>, deadline: Duration) -> Vec<Sent> {
+    let mut sent = Vec::new();
     while let Some((first, _)) = rest.first() {
         let mut done = 1;
         let build = |owner: &RangeDescriptor| {
@@ -347,11 +361,9 @@ async fn write_group(
             let op = TxnOp::Batch { writes: rest[..done].to_vec() };
             Action::Send(Command::Txn { header: Box::new(header.clone()), op })
         };
-        let (reply, _) = router.send(&Target::Key(first.clone()), deadline, build).await?;
-        if let Reply::Txn { locked: Some(locked), .. } = reply.reply {
-            highest = highest.max(locked);
-        }
-        rest = &rest[done..];
+        let result = router.send(&Target::Key(first.clone()), deadline, build).await.map(|(reply, _)| reply);
+        let done = if result.is_ok() { done } else { rest.len() };
+        sent.push((rest.drain(..done).collect(), result));
     }
-    Ok(highest)
+    sent
 }

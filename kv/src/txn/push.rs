@@ -7,11 +7,12 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, RecordOp, Reply, Seq, SeqRange, Staged, TxnHeader, TxnMeta,
-    Wait, WaitsFor,
+    Command, InFlightWrite, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, RangeDescriptor, RecordOp, Reply,
+    Seq, SeqRange, Staged, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, WaitsFor,
 };
+use futures::future::try_join_all;
 
-use crate::send::Target;
+use crate::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.
@@ -21,6 +22,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request that runs into this many locks of one transaction suggests that the range contains more of them.
 const MANY_LOCKS: usize = 8;
+/// Number of `QueryIntent` requests that a recovery sends concurrently.
+const CONCURRENT_QUERIES: usize = 64;
 
 impl Router {
     /// Pushes the transaction that holds locks on `keys`. If it has ended, those locks are resolved before this
@@ -163,7 +166,7 @@ impl Router {
         deadline: Duration,
     ) -> Result<Option<Outcome>, KvError> {
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta.clone(), staged.at, Seq::default()) };
-        let verified = self.query_intents(&header, &staged.in_flight, deadline).await?.is_none();
+        let verified = self.has_intents(&header, &staged.in_flight, deadline).await?;
         let recover = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: verified };
         let result = if verified { "committed" } else { "aborted" };
         metrics::counter!("flotilla_txn_recoveries_total", "result" => result).increment(1);
@@ -171,5 +174,30 @@ impl Router {
             Reply::Ended(outcome) => Ok(Some(outcome)),
             _ => Ok(None),
         }
+    }
+
+    /// Returns whether each write has an intent at or below the header's read timestamp. The check also prevents a
+    /// missing write from being applied at or below that timestamp later.
+    async fn has_intents(
+        &self,
+        header: &TxnHeader,
+        writes: &[InFlightWrite],
+        deadline: Duration,
+    ) -> Result<bool, KvError> {
+        for writes in writes.chunks(CONCURRENT_QUERIES) {
+            let queries = writes.iter().map(|write| {
+                let op = TxnOp::QueryIntent { key: write.key.clone(), seq: write.seq, at: header.read };
+                let header = Box::new(header.clone());
+                let build =
+                    move |_: &RangeDescriptor| Action::Send(Command::Txn { header: header.clone(), op: op.clone() });
+                let target = Target::Key(write.key.clone());
+                async move { self.send(&target, deadline, build).await }
+            });
+            let is_found = |reply: &Reply| matches!(reply, Reply::Txn { result: TxnOpResult::IntentFound(true), .. });
+            if !try_join_all(queries).await?.iter().all(|(reply, _)| is_found(&reply.reply)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
+    Command, Key, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection,
+    Wait,
 };
 use futures::future::try_join_all;
 
@@ -48,6 +49,12 @@ impl Txn {
     }
 }
 
+/// Returns the error for a transaction whose read of `key` was invalidated by the transaction `other`.
+pub(super) fn refresh_failed(key: Key, other: Option<TxnId>) -> KvError {
+    let message = format!("{key} was written after this transaction read it");
+    KvError::RetryTxn { reason: RetryReason::RefreshFailed, message, key: Some(key), other }
+}
+
 async fn refresh(
     router: &Router,
     header: &TxnHeader,
@@ -77,8 +84,7 @@ async fn refresh(
                 rest.start = resume.unwrap_or(done);
             }
             Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
-                let message = format!("{key} was written after this transaction read it");
-                return Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, message, key: Some(key), other });
+                return Err(refresh_failed(key, other));
             }
             Err(failed) => return Err(failed.into()),
         }

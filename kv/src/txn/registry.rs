@@ -37,9 +37,9 @@ pub struct OpenTxn {
     pub isolation: Isolation,
     /// The priority in conflicts and deadlocks.
     pub priority: Priority,
-    /// The key of the transaction record, or `None` before the first lock.
+    /// The key of the transaction record, or `None` before the first write or lock.
     pub anchor: Option<Key>,
-    /// The number of locked keys.
+    /// The number of locked keys. Buffered writes have no locks yet.
     pub locks: usize,
     /// The first few locked keys, in key order.
     pub first_locks: Vec<Key>,
@@ -78,6 +78,7 @@ pub(crate) struct Registry {
 struct Gauges {
     open: Gauge,
     locks: Gauge,
+    buffers: Gauge,
 }
 
 impl Registry {
@@ -189,14 +190,17 @@ impl Router {
         self.shared.waits.list(self.shared.clock.mono())
     }
 
-    /// Updates the gauges for open transactions and their locks. Called on demand, to keep this off the hot path.
+    /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.
     pub fn update_gauges(&self) {
         let registry = &self.shared.registry;
-        let gauges = registry
-            .gauges
-            .get_or_init(|| Gauges { open: gauge!("flotilla_txn_open"), locks: gauge!("flotilla_txn_locks_held") });
+        let gauges = registry.gauges.get_or_init(|| Gauges {
+            open: gauge!("flotilla_txn_open"),
+            locks: gauge!("flotilla_txn_locks_held"),
+            buffers: gauge!("flotilla_txn_buffer_bytes"),
+        });
         gauges.open.set(registry.open.len() as f64);
         gauges.locks.set(registry.locks() as f64);
+        gauges.buffers.set(self.shared.buffer_memory.used() as f64);
     }
 }
 

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use flotilla_kv::{SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    Generation, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest, RangeSettings, StoreId,
+    ClusterVersion, Command, Generation, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
+    RangeSettings, StoreId, TxnOp,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -140,6 +141,8 @@ impl Outbox {
 pub(crate) struct SimTransport {
     pub(crate) gateway: StoreId,
     pub(crate) outbox: Outbox,
+    /// The cluster version that the gateway knows to be active.
+    pub(crate) version: ClusterVersion,
 }
 
 impl Tasks for SimTransport {
@@ -150,6 +153,9 @@ impl Tasks for SimTransport {
 
 impl Transport for SimTransport {
     fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+        if let Command::Txn { op: op @ (TxnOp::GetMany { .. } | TxnOp::Commit(_)), .. } = &request.command {
+            assert!(self.version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {}", self.version);
+        }
         let (call, receiver) = self.outbox.call(self.gateway);
         self.outbox.push(TaskOutput::Send { gateway: self.gateway, to, call, request: Box::new(request) });
         receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has crashed".to_owned())))).boxed()

@@ -97,12 +97,13 @@ impl Session {
         for _ in 0..self.random.random_range(0..3) {
             let element = self.next_element();
             let key = key_with_id(b's', self.random.random_range(0..SPREAD), element);
-            self.write(&key, Bytes::from_static(b"+"), Wait::Block).await?;
+            let must_be_absent = self.random.random_bool(0.5);
+            self.write_many(vec![(key, Bytes::from_static(b"+"))], must_be_absent, Wait::Block).await?;
         }
         Ok(())
     }
 
-    /// Either writes this client's key in the current group, or reads all keys of the group one by one, starting at a
+    /// Either writes this client's key in the current group, or reads all keys of the group, starting at a
     /// random key. No two readers may observe the writes in different orders.
     pub(crate) async fn fork(&mut self) -> Result<(), KvError> {
         let group = self.record.began.as_secs() / GROUP_DURATION.as_secs();
@@ -113,10 +114,8 @@ impl Session {
             return self.write(&own, Bytes::from_static(b"+"), Wait::Block).await;
         }
         let first = self.random.random_range(0..WRITERS);
-        for client in (first..WRITERS).chain(0..first) {
-            self.read(&member(client, group), None, Wait::Block).await?;
-        }
-        Ok(())
+        let members: Vec<Key> = (first..WRITERS).chain(0..first).map(|client| member(client, group)).collect();
+        self.read_all(&members, None).await.map(drop)
     }
 
     /// Increments counters twice, or reads all counters.

@@ -1,7 +1,7 @@
 //! The interactive transaction workload and the checks for all transactions.
 //!
 //! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots` and `grow_only`, with
-//! random isolation levels, priorities, locks and savepoints. [`check`] verifies that:
+//! random isolation levels, priorities, locks, savepoints, batches and buffering. [`check`] verifies that:
 //!
 //! - each committed serializable transaction reads the same values when all transactions are replayed serially in
 //!   commit timestamp order;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_check::transactions::{Ended, Level, Transaction, TxnOp, violation_of_levels};
-use flotilla_kv::{AsOf, KvError, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
+use flotilla_kv::{AsOf, GetManyRequest, KeyWrite, KvError, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_types::{
     ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
 };
@@ -151,6 +151,48 @@ impl Session {
         Ok(())
     }
 
+    /// Reads several keys, either with one batched read or one by one.
+    pub(crate) async fn read_all(
+        &mut self,
+        keys: &[Key],
+        lock: Option<Strength>,
+    ) -> Result<Vec<Option<Bytes>>, KvError> {
+        let mut values = Vec::new();
+        if self.random.random_bool(0.4) {
+            for key in keys {
+                values.push(self.read(key, lock, Wait::Block).await?);
+            }
+            return Ok(values);
+        }
+        // No row has more than 17 bytes. A limit that just fits makes ranges respond in several parts.
+        let bytes_max = if self.random.random_bool(0.3) { 17 * keys.len() as u64 } else { 1 << 20 };
+        let (request, deadline) = (GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, self.deadline());
+        for (key, row) in keys.iter().zip(self.txn.get_many(request, Wait::Block, deadline).await?) {
+            self.record_read(key, row.as_ref().map(|row| &row.value));
+            values.push(row.map(|row| row.value));
+        }
+        Ok(values)
+    }
+
+    /// Writes several keys in one step. If `must_be_absent` is set, returns `KeyExists` unless they are new.
+    pub(crate) async fn write_many(
+        &mut self,
+        rows: Vec<(Key, Bytes)>,
+        must_be_absent: bool,
+        wait: Wait,
+    ) -> Result<(), KvError> {
+        let write = |(key, value)| KeyWrite { key, value: Some(value), must_be_absent };
+        let (writes, deadline) = (rows.iter().cloned().map(write).collect(), self.deadline());
+        self.txn.write_many(writes, wait, deadline).await?;
+        for (key, value) in rows {
+            if must_be_absent {
+                self.record_read(&key, None);
+            }
+            self.record.writes.insert(key, Some(value));
+        }
+        Ok(())
+    }
+
     /// Scans a span in a random direction, with a random chunk size.
     pub(crate) async fn scan(&mut self, span: &KeySpan) -> Result<BTreeMap<Key, Bytes>, KvError> {
         let (deadline, reverse) = (self.deadline(), self.random.random_bool(0.3));
@@ -218,11 +260,17 @@ impl Session {
         let amount = self.random.random_range(1..30);
         let lock = self.lock();
         let (from, to) = (key(b'b', from), key(b'b', to));
-        let from_balance = balance(self.read(&from, lock, Wait::Block).await?.as_ref());
-        let to_balance = balance(self.read(&to, lock, Wait::Block).await?.as_ref());
+        let found = self.read_all(&[from.clone(), to.clone()], lock).await?;
+        let (from_balance, to_balance) = (balance(found[0].as_ref()), balance(found[1].as_ref()));
         if from_balance >= amount {
-            self.write(&from, (from_balance - amount).to_string().into(), Wait::Block).await?;
-            self.write(&to, (to_balance + amount).to_string().into(), Wait::Block).await?;
+            let rows = [(from, from_balance - amount), (to, to_balance + amount)];
+            let rows = rows.map(|(key, balance)| (key, Bytes::from(balance.to_string())));
+            if self.random.random_bool(0.5) {
+                return self.write_many(rows.into(), false, Wait::Block).await;
+            }
+            for (key, value) in rows {
+                self.write(&key, value, Wait::Block).await?;
+            }
         }
         Ok(())
     }
@@ -230,20 +278,15 @@ impl Session {
     /// Reads all accounts and checks their total, except under READ COMMITTED.
     async fn audit(&mut self) -> Result<(), KvError> {
         let span = KeySpan { start: key(b'b', 0), end: key(b'b', ACCOUNTS) };
-        let mut found = BTreeMap::new();
-        let scanned = if self.random.random_bool(0.5) { Some(self.scan(&span).await?) } else { None };
-        for n in 0..ACCOUNTS {
-            let key = key(b'b', n);
-            let value = match &scanned {
-                Some(rows) => {
-                    self.record_read(&key, rows.get(&key));
-                    rows.get(&key).cloned()
-                }
-                None => self.read(&key, None, Wait::Block).await?,
-            };
-            found.insert(key, value);
-        }
-        let total: i64 = found.values().map(|value| balance(value.as_ref())).sum();
+        let accounts: Vec<Key> = (0..ACCOUNTS).map(|n| key(b'b', n)).collect();
+        let found = if self.random.random_bool(0.5) {
+            let rows = self.scan(&span).await?;
+            accounts.iter().for_each(|key| self.record_read(key, rows.get(key)));
+            accounts.iter().map(|key| rows.get(key).cloned()).collect()
+        } else {
+            self.read_all(&accounts, None).await?
+        };
+        let total: i64 = found.iter().map(|value| balance(value.as_ref())).sum();
         if total != INITIAL_BALANCE * i64::from(ACCOUNTS) && self.record.isolation != Isolation::ReadCommitted {
             self.record.violation = Some(format!("read a wrong account total of {total}: {found:?}"));
         }
@@ -257,12 +300,26 @@ impl Session {
             if self.random.random_bool(0.4) {
                 let lock = self.lock();
                 self.read(&register, lock, Wait::Block).await?;
+            } else if self.random.random_bool(0.4) {
+                self.write_registers().await?;
             } else {
                 let value = format!("i{}", self.next_element());
                 self.write(&register, value.into(), Wait::Block).await?;
             }
         }
         Ok(())
+    }
+
+    /// Writes several registers in one step, and continues without them if that meets a lock and must not wait.
+    async fn write_registers(&mut self) -> Result<(), KvError> {
+        let value = Bytes::from(format!("i{}", self.next_element()));
+        let chosen = (0..one_shots::REGISTERS).filter(|_| self.random.random_bool(0.5));
+        let rows = chosen.map(|n| (one_shots::register(n), value.clone())).collect();
+        let wait = if self.random.random_bool(0.4) { Wait::Error } else { Wait::Block };
+        match self.write_many(rows, false, wait).await {
+            Err(KvError::Locked(_)) => Ok(()),
+            done => done,
+        }
     }
 
     /// Performs two list operations and rolls them back to a savepoint.
@@ -360,8 +417,9 @@ pub(crate) async fn perform(
         _ => Priority::Normal,
     };
     let strict = strict || random.random_bool(0.05);
-    let durable_locks = random.random_bool(0.3);
-    let options = TxnOptions { isolation, strict, priority, durable_locks, as_of: historical, ..TxnOptions::default() };
+    let (durable_locks, unbuffered) = (random.random_bool(0.3), random.random_bool(0.2));
+    let options =
+        TxnOptions { isolation, strict, priority, durable_locks, unbuffered, as_of: historical, causality_token: None };
     let record = new_record(client, router.clock().mono(), isolation);
     let Ok(txn) = router.begin(options) else {
         return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });

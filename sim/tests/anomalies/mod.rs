@@ -14,7 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use play::{AUTOCOMMIT, Execution, FIRST_SEED, LEVELS, Level, Pace, SERIALIZABLE, STRICT, play};
+use play::{AUTOCOMMIT, Execution, FIRST_SEED, LEVELS, Level, Pace, SERIALIZABLE, STRICT, UNBUFFERED, play};
 use script::{Script, parse};
 use table::{ScriptResults, page_with_table};
 
@@ -49,7 +49,7 @@ fn is_possible(paces: &[(Pace, Execution)]) -> bool {
 /// Returns whether a level guarantees to prevent a script's anomaly. The weaker levels are checked only against the
 /// recorded traces and the table.
 fn must_prevent(level: Level, script: &Script) -> bool {
-    level == STRICT || (level == SERIALIZABLE && script.name != CAUSAL_REVERSE)
+    level == STRICT || ([SERIALIZABLE, UNBUFFERED].contains(&level) && script.name != CAUSAL_REVERSE)
 }
 
 /// Returns the results of all scripts at all levels. They are computed once and shared by the tests.
@@ -101,6 +101,16 @@ fn serializable_and_strict_prevent_required_anomalies() {
         for (level, paces) in LEVELS.iter().zip(&results.levels) {
             let wrong = must_prevent(*level, results.script) && is_possible(paces);
             assert!(!wrong, "{} at {}:\n{}", results.script.name, level.name, results.text());
+        }
+    }
+}
+
+#[test]
+fn buffering_allows_no_further_anomaly() {
+    for results in all() {
+        for (level, _) in LEVELS.iter().zip(&results.levels).filter(|(_, paces)| is_possible(paces)) {
+            let unbuffered = paces(results.script, level.unbuffered(), FIRST_SEED);
+            assert!(is_possible(&unbuffered), "{} at {}:\n{}", results.script.name, level.name, results.text());
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_kv::{KvError, RetryReason, TxnOptions};
+use flotilla_kv::{KvError, RetryReason, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Timestamp, Write, WriteResult};
 
@@ -30,22 +30,32 @@ pub(crate) struct Level {
     pub(crate) name: &'static str,
     isolation: Isolation,
     strict: bool,
+    unbuffered: bool,
     /// Whether each step runs as its own transaction.
     autocommit: bool,
 }
 
 const fn level(name: &'static str, isolation: Isolation, strict: bool) -> Level {
-    Level { name, isolation, strict, autocommit: false }
+    Level { name, isolation, strict, unbuffered: false, autocommit: false }
+}
+
+impl Level {
+    /// Returns this level for transactions whose writes take their locks at once.
+    pub(crate) const fn unbuffered(self) -> Self {
+        Self { unbuffered: true, ..self }
+    }
 }
 
 /// The levels that form the columns of the table.
-pub(crate) const LEVELS: [Level; 4] = [
+pub(crate) const LEVELS: [Level; 5] = [
     level("READ COMMITTED", Isolation::ReadCommitted, false),
     level("SNAPSHOT", Isolation::Snapshot, false),
     SERIALIZABLE,
+    UNBUFFERED,
     STRICT,
 ];
 pub(crate) const SERIALIZABLE: Level = level("SERIALIZABLE", Isolation::Serializable, false);
+pub(crate) const UNBUFFERED: Level = level("SERIALIZABLE unbuffered", Isolation::Serializable, false).unbuffered();
 pub(crate) const STRICT: Level = level("strict", Isolation::Serializable, true);
 /// The control case without isolation between steps. It shows that a script can detect its anomaly.
 pub(crate) const AUTOCOMMIT: Level = Level { autocommit: true, ..level("autocommit", Isolation::Serializable, false) };
@@ -114,7 +124,12 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Exec
 /// Starts three stores, splits at `b`, `p` and `p5`, spreads the leaders over the stores, and writes the initial
 /// values.
 fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
-    let mut cluster = Cluster::new(seed, 3);
+    // The recorded traces show the default configuration. Other seeds use random ones.
+    let mut cluster = if seed == FIRST_SEED {
+        Cluster::with_txn_config(seed, 3, TxnConfig::default())
+    } else {
+        Cluster::new(seed, 3)
+    };
     for name in ["b", "p", "p5"] {
         assert!(cluster.split(&key(name)), "failed to split at {name}");
     }
@@ -230,6 +245,7 @@ impl Runner<'_> {
         TxnOptions {
             isolation: self.level.isolation,
             strict: self.level.strict,
+            unbuffered: self.level.unbuffered,
             causality_token: token,
             ..TxnOptions::default()
         }

@@ -1,0 +1,238 @@
+//! Batched reads: several keys at one timestamp, with concurrent requests to their ranges.
+//!
+//! A range may find a version above the read timestamp. It then either rejects the request or, if the transaction has
+//! read nothing before, responds at a later timestamp. In both cases the transaction moves its read timestamp forward,
+//! and the keys that were read at a lower timestamp are read again. Only the reads of earlier steps need a refresh, so
+//! a batch never restarts a transaction because of its own keys.
+//!
+//! There is one request per key instead of one per range with `Wait::Skip`, which decides for each key whether to skip
+//! it, and until cluster version 3 is active.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_types::{
+    ClusterVersion, Command, Key, KeySpan, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp,
+    TxnHeader, TxnOp, TxnOpResult, Wait,
+};
+use futures::future::join_all;
+
+use super::Txn;
+use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
+use super::parallel::GROUP_MAX;
+use crate::send::{Action, Failed, Target};
+use crate::{KvError, Router};
+
+/// Maximum number of concurrent requests of one batch.
+const CONCURRENT_READS: usize = 64;
+/// Maximum size of the rows in one range response, in bytes, unless a single row is larger.
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+
+/// A request to read several keys in a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GetManyRequest {
+    /// The keys, in any order. A key may be repeated.
+    pub keys: Vec<Key>,
+    /// The lock to acquire on every key, whether it exists or not: `Shared` or `Exclusive`. `None` for no lock.
+    pub lock: Option<Strength>,
+    /// Maximum total size of the keys and values in the result, in bytes.
+    pub bytes_max: u64,
+}
+
+/// The result for one key.
+enum KeyRead {
+    Row(Row),
+    Absent,
+    /// Another transaction has locked the key, and the wait policy is `Skip`.
+    Skipped,
+}
+
+/// The results of one request, and the timestamp at which they are valid.
+type Response = (Timestamp, Vec<(Key, KeyRead)>);
+
+/// The options that all requests of a batch share.
+#[derive(Clone, Copy)]
+struct Batch {
+    lock: Option<Strength>,
+    /// The batch stops early once the rows found exceed this size.
+    bytes_max: u64,
+    wait: Wait,
+    deadline: Duration,
+}
+
+impl Txn {
+    /// Reads several keys from one snapshot, and optionally locks them. Returns one entry for each key of the request,
+    /// in the same order. With `Wait::Skip`, a locking read reports each key with a conflicting lock as absent.
+    ///
+    /// The locks in different ranges are acquired concurrently, so the order of the keys does not prevent deadlocks. If
+    /// the step fails, the locks that it has acquired are kept.
+    ///
+    /// # Errors
+    /// Returns `ResultTooLarge` if the rows exceed `bytes_max`, and `Locked` if the wait policy or the deadline ends
+    /// the wait for a lock. Both leave the transaction usable. See [`KvError`] for the rest.
+    pub async fn get_many(
+        &mut self,
+        request: GetManyRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let GetManyRequest { keys, lock, bytes_max } = request;
+        let found = self.read_keys(keys.iter().cloned().collect(), lock, bytes_max, wait, deadline).await;
+        let found = self.end_step(found).await?;
+        let rows: Vec<_> = keys.iter().map(|key| found.get(key).cloned()).collect();
+        if rows.iter().flatten().map(Row::size_bytes).sum::<u64>() > bytes_max {
+            return Err(KvError::ResultTooLarge { max: bytes_max });
+        }
+        Ok(rows)
+    }
+
+    /// Returns the rows that exist among `keys`, including the transaction's own writes. The result may be incomplete
+    /// if it exceeds `bytes_max`.
+    pub(super) async fn read_keys(
+        &mut self,
+        keys: BTreeSet<Key>,
+        lock: Option<Strength>,
+        bytes_max: u64,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<BTreeMap<Key, Row>, KvError> {
+        self.check_usable(lock.is_some())?;
+        self.start_statement()?;
+        let (buffered, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.buffer_serves(key, lock));
+        let at = self.timestamps()?.write;
+        let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
+        let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
+        let Some(first) = stored.first() else { return Ok(rows) };
+        self.seq = self.seq.next();
+        if lock.is_some() {
+            // Track the keys before sending, because a lock may be acquired even if the response is lost.
+            self.require_record(first)?;
+            self.track_locks(stored.iter().cloned())?;
+            self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
+        }
+        for (key, read) in self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await? {
+            match read {
+                KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
+                KeyRead::Absent => {}
+                KeyRead::Skipped => continue,
+            }
+            self.reads.insert(KeySpan::point(key));
+        }
+        Ok(rows)
+    }
+
+    /// Reads `keys`, which are sorted and distinct, until all of them have been read at the transaction's read
+    /// timestamp.
+    async fn read_at_one_timestamp(&mut self, keys: &[Key], batch: Batch) -> Result<BTreeMap<Key, KeyRead>, KvError> {
+        let (mut done, mut attempt) = (BTreeMap::new(), 1);
+        loop {
+            let size = |read: &KeyRead| if let KeyRead::Row(row) = read { row.size_bytes() } else { 0 };
+            let left = batch.bytes_max.checked_sub(done.values().map(size).sum());
+            let rest: Vec<Key> = keys.iter().filter(|key| !done.contains_key(*key)).cloned().collect();
+            let (Some(first), Some(bytes_max)) = (rest.first(), left) else { return Ok(done) };
+            if attempt > OP_ATTEMPTS_MAX {
+                return Err(repeated_conflict(first));
+            }
+            let mut header = self.header(first, self.seq, batch.wait)?;
+            // With bounded staleness, replicas would otherwise choose a later timestamp every time.
+            header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
+            let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
+            if read > header.read {
+                attempt += 1;
+                if attempt == OP_ATTEMPTS_MAX && batch.lock.is_none() {
+                    // Writers keep getting ahead. Nothing is uncertain at the limit, so the last attempt succeeds.
+                    self.router.wait_for(header.limit, batch.deadline).await?;
+                    read = read.max(header.limit);
+                }
+                self.refresh_to(read, batch.deadline).await?;
+                done.clear();
+            }
+            done.extend(results.into_iter().filter(|(at, _)| *at == read).flat_map(|(_, keys)| keys));
+        }
+    }
+
+    /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and the timestamp
+    /// at which the batch must be read.
+    async fn read_concurrently(
+        &mut self,
+        header: &TxnHeader,
+        keys: &[Key],
+        batch: Batch,
+    ) -> Result<(Vec<Response>, Timestamp), KvError> {
+        let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+        let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
+        let keys_max = if skips || router.cluster_version() < ClusterVersion::BATCHED_TXNS { 1 } else { GROUP_MAX };
+        let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
+        let mut groups = router.group_by_range(header, &sizes, keys_max, batch.deadline).await;
+        groups.truncate(CONCURRENT_READS);
+        let each = Batch { bytes_max: (batch.bytes_max / groups.len() as u64).min(RESPONSE_BYTES_MAX), ..batch };
+        let requests: Vec<_> =
+            groups.iter().map(|group| read_group(&router, header, &keys[group.clone()], each)).collect();
+        let Some(responses) = heartbeat.unless_aborted(join_all(requests)).await else { return Err(self.aborted()) };
+
+        let (mut results, mut read, mut failure) = (Vec::new(), header.read, None);
+        for (group, response) in groups.into_iter().zip(responses) {
+            match response {
+                Ok((reply, sent)) => {
+                    let at = reply.timestamp.max(header.read);
+                    read = read.max(at);
+                    results.push((at, self.handle_rows(reply, &keys[group][..sent], batch.lock)?));
+                }
+                Err(failed) => match self.newer_version(failed, &keys[group.start]) {
+                    Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
+                    Err(error) => failure = Some(more_severe(failure, error)),
+                },
+            }
+        }
+        failure.map_or(Ok((results, read)), Err)
+    }
+
+    /// Records the locks in the response to a read of `keys`, and returns the result for each key that it covers.
+    fn handle_rows(
+        &mut self,
+        reply: RangeReply,
+        keys: &[Key],
+        lock: Option<Strength>,
+    ) -> Result<Vec<(Key, KeyRead)>, KvError> {
+        let (ScanResult { rows, resume }, locked) = match self.handle_reply(reply)? {
+            (TxnOpResult::Row(row), locked) => (ScanResult { rows: row.into_iter().collect(), resume: None }, locked),
+            (TxnOpResult::Rows(found), locked) => (found, locked),
+            _ => return Err(self.unexpected_reply()),
+        };
+        let keys = &keys[..resume.map_or(keys.len(), |resume| keys.partition_point(|key| *key < resume))];
+        if let Some(strength) = lock {
+            if locked.is_none() {
+                return Ok(keys.iter().map(|key| (key.clone(), KeyRead::Skipped)).collect());
+            }
+            self.confirm_locks(keys, strength);
+        }
+        let (mut rows, at) = (rows.into_iter().peekable(), self.timestamps()?.write);
+        let read = |key: &Key| {
+            let stored = rows.next_if(|row| row.key == *key);
+            (key.clone(), self.buffer.row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
+        };
+        Ok(keys.iter().map(read).collect())
+    }
+}
+
+/// Reads keys that lay in one range at lookup time. Returns the response and the number of keys in the request, which
+/// is lower if the range has split since.
+async fn read_group(
+    router: &Router,
+    header: &TxnHeader,
+    keys: &[Key],
+    Batch { lock, bytes_max, deadline, .. }: Batch,
+) -> Result<(RangeReply, usize), Failed> {
+    let mut sent = 1;
+    let build = |owner: &RangeDescriptor| {
+        sent = keys.iter().take_while(|key| owner.span.contains(key)).count().max(1);
+        let op = match &keys[..sent] {
+            [key] => TxnOp::Get { key: key.clone(), lock },
+            keys => TxnOp::GetMany { keys: keys.to_vec(), lock, bytes_max },
+        };
+        Action::Send(Command::Txn { header: Box::new(header.clone()), op })
+    };
+    let (reply, _) = router.send(&Target::Key(keys[0].clone()), deadline, build).await?;
+    Ok((reply, sent))
+}

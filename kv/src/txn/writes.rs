@@ -1,0 +1,217 @@
+//! The write steps of a transaction, and the flush of its write buffer (docs/design/transactions.md, "Buffered
+//! writes").
+//!
+//! A write is buffered if delaying its lock changes no guarantee:
+//!
+//! - The transaction holds an exclusive lock on the key anyway.
+//! - Or it is SERIALIZABLE, so that the refresh before its commit validates all that it has read, and the step may wait
+//!   for locks. The weaker levels rely on their locks, and a step that must not wait has to find out at once.
+//!
+//! Any other write is sent at once. The buffer is flushed first if it holds a write of the same key, so the writes of
+//! one key always reach its range in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_types::counter::{self, CounterError};
+use flotilla_types::{Increment, Key, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
+
+use super::buffer::{Full, Mutation, write_bytes};
+use super::parallel::Writes;
+use super::{Call, Txn, metrics};
+use crate::KvError;
+
+/// One write of [`Txn::write_many`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyWrite {
+    /// The key to write.
+    pub key: Key,
+    /// The new value. `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// Whether the key must not exist before this write, as for an `INSERT` into a unique index.
+    pub must_be_absent: bool,
+}
+
+impl Txn {
+    /// Sets a key, or deletes it if `value` is `None`. If the write is buffered, a conflict with another transaction
+    /// affects the commit instead of this step; see [`TxnOptions::unbuffered`](super::TxnOptions::unbuffered).
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn write(
+        &mut self,
+        key: Key,
+        value: Option<Bytes>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        let written = self.write_keys(vec![(key, value)], wait, deadline).await;
+        self.end_step(written).await
+    }
+
+    /// Sets or deletes several keys, in order. If the step fails, it writes none of them.
+    ///
+    /// The keys that must be absent are read and locked exclusively first, so a violation is reported by this step and
+    /// never by the commit. Their locks are kept even if the step fails.
+    ///
+    /// # Errors
+    /// Returns `KeyExists` with a key that must be absent but has a value, possibly one that the transaction or this
+    /// step has written. That leaves the transaction usable. See [`KvError`] for the rest.
+    pub async fn write_many(&mut self, writes: Vec<KeyWrite>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        let written = self.try_write_many(writes, wait, deadline).await;
+        self.end_step(written).await
+    }
+
+    async fn try_write_many(&mut self, writes: Vec<KeyWrite>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        self.check_usable(true)?;
+        let (mut last, mut absent) = (BTreeMap::new(), BTreeSet::new());
+        for KeyWrite { key, value, must_be_absent } in writes {
+            match last.insert(key.clone(), value) {
+                Some(Some(_)) if must_be_absent => return Err(KvError::KeyExists { key }),
+                None if must_be_absent => drop(absent.insert(key)),
+                _ => {}
+            }
+        }
+        // With a size limit of zero, the read stops at the first keys that exist.
+        let mut existing = self.read_keys(absent, Some(Strength::Exclusive), 0, without_skip(wait), deadline).await?;
+        if let Some((key, _)) = existing.pop_first() {
+            return Err(KvError::KeyExists { key });
+        }
+        self.write_keys(last.into_iter().collect(), wait, deadline).await
+    }
+
+    /// Sets or deletes a key if its value equals `expected`. Returns whether it did, and the actual value if not. The
+    /// key may be locked in either case.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn compare_and_set(
+        &mut self,
+        key: Key,
+        expected: Option<Bytes>,
+        new: Option<Bytes>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<(bool, Option<Bytes>), KvError> {
+        if !self.modifies_at_gateway(&key) {
+            return match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
+                (TxnOpResult::Compared { swapped, actual }, _) => Ok((swapped, actual)),
+                _ => Err(self.unexpected_reply()),
+            };
+        }
+        let actual = self.value_to_modify(&key, wait, deadline).await?;
+        if actual != expected {
+            return Ok((false, actual));
+        }
+        self.write(key, new, wait, deadline).await.map(|()| (true, None))
+    }
+
+    /// Adds `by` to a counter and returns the new value.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the existing value is not a counter. See [`KvError`] for the rest.
+    pub async fn increment(&mut self, key: Key, by: i64, wait: Wait, deadline: Duration) -> Result<i64, KvError> {
+        if !self.modifies_at_gateway(&key) {
+            return match self.point(TxnOp::Increment(Increment { key, by }), Call::new(wait, deadline)).await? {
+                (TxnOpResult::Number(value), _) => Ok(value),
+                _ => Err(self.unexpected_reply()),
+            };
+        }
+        let value = self.value_to_modify(&key, wait, deadline).await?;
+        let sum = counter::decode(&key, value.as_ref()).and_then(|value| counter::add(&key, value, by));
+        let sum = sum.map_err(|error: CounterError| KvError::Invalid { message: error.to_string() })?;
+        self.write(key, Some(Bytes::copy_from_slice(&sum.to_be_bytes())), wait, deadline).await.map(|()| sum)
+    }
+
+    /// Returns whether a read-modify-write of `key` is computed here and buffered, instead of being sent to the range.
+    /// It is unless that would take a new replicated lock, which costs as much as the write itself.
+    fn modifies_at_gateway(&self, key: &Key) -> bool {
+        let locks_in_memory = self.is_serializable() && !self.options.durable_locks;
+        self.buffers_writes() && (locks_in_memory || self.buffer.contains(key) || self.holds_exclusively(key))
+    }
+
+    /// Returns the value of `key`, and locks the key unless the transaction has a buffered write of it.
+    async fn value_to_modify(&mut self, key: &Key, wait: Wait, deadline: Duration) -> Result<Option<Bytes>, KvError> {
+        let lock = (!self.buffer.contains(key)).then_some(Strength::Exclusive);
+        let row = self.get_with(key.clone(), lock, Call::new(without_skip(wait), deadline)).await?;
+        Ok(row.map(|row| row.value))
+    }
+
+    fn buffers_writes(&self) -> bool {
+        !self.options.unbuffered && self.router.shared.config.txn.buffer_bytes_max > 0
+    }
+
+    fn may_buffer(&self, key: &Key, wait: Wait) -> bool {
+        self.buffers_writes() && ((self.is_serializable() && wait == Wait::Block) || self.holds_exclusively(key))
+    }
+
+    /// Buffers or sends writes of distinct keys, which are in key order. Either all of them take effect, or none.
+    pub(super) async fn write_keys(
+        &mut self,
+        writes: Vec<Mutation>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        self.check_usable(true)?;
+        self.start_statement()?;
+        let Some((first, _)) = writes.first() else { return Ok(()) };
+        let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
+        if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
+            // The client needs the transaction's handle before it commits, to be able to query the outcome.
+            self.require_record(first)?;
+            let mut inserted = self.insert_into_buffer(&writes);
+            if let Err(full) = inserted {
+                let reason = if full == Full::Transaction { "full" } else { "memory" };
+                self.flush(reason, wait, deadline).await?;
+                inserted = self.insert_into_buffer(&writes);
+            }
+            if inserted.is_ok() {
+                self.check_lock_count()?;
+                return self.count_bytes(bytes);
+            }
+        } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
+            self.flush("overlap", wait, deadline).await?;
+        }
+        if let [(key, value)] = &writes[..] {
+            // No other transaction can have written a key that this one has locked.
+            let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
+            let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
+            return self.point(op, Call::new(wait, deadline)).await.map(drop);
+        }
+        self.count_bytes(bytes)?;
+        self.write_intents(writes, wait, deadline).await
+    }
+
+    fn insert_into_buffer(&mut self, writes: &[Mutation]) -> Result<(), Full> {
+        self.seq = self.seq.next();
+        self.buffer.insert(self.seq, writes, self.savepoints.last().copied())
+    }
+
+    /// Turns all buffered writes into intents. `reason` is the label in the metrics. After an error, the buffer still
+    /// holds every write that is not known to be an intent.
+    pub(super) async fn flush(&mut self, reason: &'static str, wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        if !self.buffer.is_empty() {
+            metrics::count_flush(reason);
+        }
+        while let Some(layer) = self.buffer.oldest_layer(&self.savepoints) {
+            self.write_intents(layer.writes, wait, deadline).await?;
+            self.buffer.remove(|seq| seq <= layer.last);
+            self.record_flushed_layer(layer.last);
+        }
+        Ok(())
+    }
+
+    /// Writes intents with one new sequence number, which is rolled back if any of them fails.
+    async fn write_intents(&mut self, writes: Vec<Mutation>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        let (seq, stage) = (self.seq.next(), false);
+        let written =
+            self.write_parallel(Writes { blind: writes, increments: Vec::new() }, stage, wait, deadline).await;
+        written.map(drop).inspect_err(|_| self.ignore(SeqRange { from: seq, to: seq }))
+    }
+}
+
+/// Returns the wait policy for the read that a write depends on, which must not skip a locked key.
+fn without_skip(wait: Wait) -> Wait {
+    if wait == Wait::Skip { Wait::Error } else { wait }
+}
