@@ -96,7 +96,7 @@ pub enum Error {
 /// The conflict that caused a transaction step to fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// The contended key, if known.
+    /// The contended key, if known. For `KEY_EXISTS`, the key that exists.
     pub key: Option<Bytes>,
     /// The 16-byte id of the conflicting transaction, if known.
     pub other_txn_id: Option<Bytes>,

@@ -106,7 +106,7 @@ pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};
 pub use transport::connector::{Connector, Socket};
 pub use transport::{connection, progress};
-pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait};
+pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait, Writes};
 pub use txn_handle::TxnHandle;
 
 /// Domain types that appear in the SDK's interface.

@@ -120,6 +120,19 @@ pub struct Transacted {
 }
 
 impl Client {
+    /// Reads up to 4,096 keys at one timestamp, in one request. Returns one entry for each key, in the same order.
+    ///
+    /// # Errors
+    /// `TOO_LARGE` if there are too many keys, or their values exceed the node's `--request-max`. This is a
+    /// [`Client::transact`] of gets, and can fail like one. It writes nothing, so it can be repeated after any error.
+    pub async fn get_many(&self, keys: impl IntoIterator<Item: Into<Bytes>>) -> Result<Vec<Option<Bytes>>, Error> {
+        let gets = keys.into_iter().fold(Branch::new(), Branch::get);
+        if gets.ops.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.transact(Transact::new().success(gets)).await?.results)
+    }
+
     /// Runs a conditional transaction atomically. The cluster retries it after conflicts until the deadline.
     ///
     /// # Errors

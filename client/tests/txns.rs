@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{
-    Branch, Client, Compared, Error, Outcome, Reason, Span, Transact, Txn, TxnHandle, TxnOptions, Wait,
+    Branch, Client, Compared, Error, Outcome, Reason, Span, Transact, Txn, TxnHandle, TxnOptions, Wait, Writes,
 };
 
 use crate::fake::{Cluster, Fault};
@@ -116,6 +116,22 @@ async fn run_retries_after_conflicts() {
 }
 
 #[tokio::test]
+async fn run_retries_a_blocked_commit_and_then_locks_the_contended_key_of_a_batch() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client().await;
+    cluster.inject_at([("commit", Fault::Reject(Reason::Locked)), ("commit", Fault::Reject(Reason::RetryTxn))]);
+    let done = client.run(default(), |txn| async move {
+        let found = txn.get_many(["a", "contended"]).await?;
+        txn.write_many(Writes::new().put("a", "1").delete("b")).await.map(|()| found)
+    });
+    let done = done.await.unwrap();
+    assert_eq!((done.value, done.attempts), (vec![None, None], 3));
+    let counts = ["txn get_many", "txn get_many with lock"].map(|step| cluster.world().count(step));
+    assert_eq!(counts, [3, 1]);
+    assert_eq!(cluster.world().value(b"a"), Some(bytes("1")));
+}
+
+#[tokio::test]
 async fn concurrent_increments_are_not_lost() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client().await;
@@ -135,7 +151,8 @@ async fn concurrent_increments_are_not_lost() {
 async fn successful_commit_with_lost_response_is_not_retried() {
     for fault in [Fault::LoseResponse, Fault::Hang] {
         let cluster = Cluster::start(3).await;
-        let client = cluster.client().await;
+        // A commit may wait for locks for half of the timeout.
+        let client = cluster.client().await.with_timeout(Duration::from_secs(6));
         cluster.inject_at([("commit", fault)]);
         let done = client.run(default(), |txn| async move { bump(&txn, "a").await }).await.unwrap();
         assert_eq!((done.value, done.attempts), (1, 1), "{fault:?}");

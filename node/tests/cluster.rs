@@ -161,7 +161,7 @@ async fn shutdown_rolls_back_open_transactions() {
     for stops in 1.. {
         let gateway = single_node_client(&first).await;
         let lock = || async {
-            let open = gateway.begin(TxnOptions { durable_locks: true, ..TxnOptions::default() }).await.ok()?;
+            let open = gateway.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.ok()?;
             open.put(Bytes::from_static(b"k"), Bytes::from_static(b"w")).await.ok()?;
             Some(open)
         };

@@ -112,10 +112,11 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     }
 
     // The holder locks two keys. The waiter locks a third, then waits for one of the holder's.
-    let holder = first.begin(TxnOptions::default()).await.unwrap();
+    let unbuffered = TxnOptions { unbuffered: true, ..TxnOptions::default() };
+    let holder = first.begin(unbuffered).await.unwrap();
     holder.put("account/1", "held").await.unwrap();
     holder.put("account/2", "held").await.unwrap();
-    let waiter = second.begin(TxnOptions::default()).await.unwrap();
+    let waiter = second.begin(unbuffered).await.unwrap();
     waiter.put("account/3", "held, too").await.unwrap();
     let waiting = tokio::spawn(async move {
         let done = waiter.put("account/2", "mine").await;
@@ -162,6 +163,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     strict.put("account/4", "seen by all").await.unwrap();
     strict.commit().await.unwrap();
     at_least(&one, "flotilla_txn_commit_wait_seconds_count", 1.0).await;
+    at_least(&one, "flotilla_txn_commits_total{path=\"one_phase\"}", 1.0).await;
     let empty = || async {
         let open = open(&one).await?;
         if open.is_empty() { Ok(()) } else { Err(format!("{open:?}")) }
@@ -176,8 +178,9 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     let reader = first.begin(TxnOptions::default()).await.unwrap();
     reader.get("account/1").await.unwrap();
     second.put("account/1", "newer").await.unwrap();
-    reader.put("account/1", "too late").await.unwrap_err();
-    drop(reader);
+    reader.put("account/1", "too late").await.unwrap();
+    at_least(&one, "flotilla_txn_buffer_bytes", 1.0).await;
+    reader.commit().await.unwrap_err();
     at_least(&one, "flotilla_txn_refreshes_total{outcome=\"failed\"}", 1.0).await;
     at_least(&one, "flotilla_txn_restarts_total{reason=\"refresh_failed\"}", 1.0).await;
     at_least(&one, "flotilla_txn_aborts_total{reason=\"restart\"}", 1.0).await;
@@ -187,8 +190,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     at_least(&one, "flotilla_txn_aborts_total{reason=\"rollback\"}", 1.0).await;
 
     // A deadlock: one of the two transactions is aborted.
-    let (a, b) =
-        (first.begin(TxnOptions::default()).await.unwrap(), second.begin(TxnOptions::default()).await.unwrap());
+    let (a, b) = (first.begin(unbuffered).await.unwrap(), second.begin(unbuffered).await.unwrap());
     a.put("account/1", "a").await.unwrap();
     b.put("account/2", "b").await.unwrap();
     let ends = tokio::join!(async { (a.put("account/2", "a").await.is_ok(), a.rollback().await.is_ok()).0 }, async {
@@ -199,7 +201,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     at_least(&one, "flotilla_txn_restarts_total{reason=\"aborted\"}", 1.0).await;
 
     // With one node down, the listing shows the live node's transactions and names the missing node.
-    let left = first.begin(TxnOptions::default()).await.unwrap();
+    let left = first.begin(unbuffered).await.unwrap();
     left.put("account/5", "open").await.unwrap();
     two.stop().await.unwrap();
     eventually("a partial listing that names the missing node", || async {

@@ -45,7 +45,7 @@ def name(prefix, number):
 def hold_locks(address, prefix, count):
     """Runs in the client process: writes `count` keys in one transaction, reports that, and waits to be killed."""
     node, began = flotilla_grpc.connect([address])[0], time.monotonic()
-    with Txn(node, seconds=TXN_TIMEOUT_SECONDS, step_ms=60_000) as txn:
+    with Txn(node, seconds=TXN_TIMEOUT_SECONDS, step_ms=60_000, unbuffered=True) as txn:
         for number in range(int(count)):
             txn.send(put={"key": name(prefix.encode(), number), "value": UNCOMMITTED})
             # Limit the pipeline: the node's HTTP/2 server closes a connection that has too many small unread messages.

@@ -227,7 +227,7 @@ def run_transfer(bank, node, transfer, rng):
     transfer.node = node
     txn = None
     try:
-        with Txn(node, isolation=transfer.isolation) as txn:
+        with Txn(node, isolation=transfer.isolation, unbuffered=rng.random() < 0.5) as txn:
             lock = rng.choice(("LOCK_STRENGTH_UNSPECIFIED", "UPDATE"))
             balances = {}
             for number in rng.sample((transfer.source, transfer.target), 2):

@@ -35,7 +35,9 @@ class DeadlockRound:
     """A set of transactions that deadlock, and the outcome of each."""
 
     def __init__(self, nodes, count):
-        self.txns = [Txn(nodes[n % len(nodes)], seconds=60, step_ms=2000 * MAX_WAIT_SECONDS) for n in range(count)]
+        # A buffered write would take no lock before the commit.
+        options = {"seconds": 60, "step_ms": 2000 * MAX_WAIT_SECONDS, "unbuffered": True}
+        self.txns = [Txn(nodes[n % len(nodes)], **options) for n in range(count)]
         self.victims, self.ends, self.unexpected = [], {}, []
 
     def finish(self, number):

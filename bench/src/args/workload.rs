@@ -108,8 +108,8 @@ pub(crate) struct Bank {
     /// Initial balance of each account.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(i64).range(1..=1_000_000_000))]
     pub(crate) balance: i64,
-    /// Access the two accounts of a transfer in random order instead of key order. This provokes deadlocks, which abort
-    /// some transfers.
+    /// With --lock, lock the two accounts of a transfer one after the other in random order, instead of in one batch.
+    /// This provokes deadlocks, which abort some transfers.
     #[arg(long)]
     pub(crate) random_order: bool,
 }

@@ -9,7 +9,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_client::{Client, Error, Span, Txn, TxnOptions};
+use flotilla_client::{Client, Error, Lock, Span, Txn, TxnOptions, Value, Writes};
 use rand::Rng;
 
 use super::load::{Rows, load_rows};
@@ -65,6 +65,11 @@ fn amount(value: &Bytes) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
+fn balance(account: Option<&Value>) -> Result<i64, Error> {
+    let balance = account.and_then(|found| amount(&found.value));
+    balance.ok_or(Error::BadResponse { message: "an account with a missing or invalid balance" })
+}
+
 struct Bank {
     options: TxnOptions,
     lock: bool,
@@ -90,10 +95,7 @@ impl Workload for Bank {
         let from = context.random.random_range(0..self.accounts);
         let to = (from + context.random.random_range(1..self.accounts)) % self.accounts;
         let limit = context.random.random_range(1..=AMOUNT_MAX);
-        // Accessing accounts in key order prevents deadlocks.
-        let (first, second, limit) =
-            if from < to || self.random_order { (from, to, limit) } else { (to, from, -limit) };
-        self.transfer(client, (account(first), account(second)), limit).await
+        self.transfer(client, (account(from), account(to)), limit).await
     }
 }
 
@@ -113,31 +115,32 @@ impl Bank {
         }
     }
 
-    /// Moves up to `limit` from the first account to the second without overdrawing it. A negative `limit` reverses the
-    /// direction.
+    /// Moves up to `limit` from the first account to the second without overdrawing it.
     async fn transfer(&self, client: &Client, (first, second): (Bytes, Bytes), limit: i64) -> OpResult {
         let (mut attempts, first, second) = (0_u64, &first, &second);
         let moved = client.run(self.options, |txn| {
             attempts += 1;
             async move {
-                let (first_balance, second_balance) =
-                    (self.balance(&txn, first).await?, self.balance(&txn, second).await?);
-                let delta = limit.max(-second_balance).min(first_balance);
-                txn.put(first.clone(), (first_balance - delta).to_string()).await?;
-                txn.put(second.clone(), (second_balance + delta).to_string()).await
+                let found = self.read(&txn, [first.clone(), second.clone()]).await?;
+                let (first_balance, second_balance) = (balance(found[0].as_ref())?, balance(found[1].as_ref())?);
+                let delta = limit.min(first_balance);
+                let writes = Writes::new()
+                    .put(first.clone(), (first_balance - delta).to_string())
+                    .put(second.clone(), (second_balance + delta).to_string());
+                txn.write_many(writes).await
             }
         });
         let moved = moved.await;
         OpResult::transaction(OpKind::Transfer, attempts, moved)
     }
 
-    async fn balance(&self, txn: &Txn, account: &Bytes) -> Result<i64, Error> {
-        let found = match self.lock {
-            true => txn.get_for_update(account.clone()).await?,
-            false => txn.get(account.clone()).await?,
-        };
-        let balance = found.and_then(|found| amount(&found.value));
-        balance.ok_or(Error::BadResponse { message: "an account with a missing or invalid balance" })
+    async fn read(&self, txn: &Txn, [first, second]: [Bytes; 2]) -> Result<Vec<Option<Value>>, Error> {
+        match (self.lock, self.random_order) {
+            (false, _) => txn.get_many([first, second]).await,
+            (true, false) => txn.get_many_with_lock([first, second], Lock::Update).await,
+            // A batch has no order, and this mode is meant to cause deadlocks.
+            (true, true) => Ok(vec![txn.get_for_update(first).await?, txn.get_for_update(second).await?]),
+        }
     }
 
     /// Sums all accounts in one transaction and checks the total.

@@ -53,11 +53,13 @@ impl Client {
 impl OpenTxn {
     /// Commits the transaction and returns its commit timestamp.
     ///
+    /// The commit sends the buffered writes, and waits for their locks for up to half of the client's timeout.
+    ///
     /// If the response is lost, the client queries the outcome, which may take one second beyond the deadline.
     ///
     /// # Errors
     /// [`Error::CommitUnknown`] if the outcome could not be determined. Any other error means that nothing was written.
-    /// After `RETRY_TXN` or `TXN_ABORTED`, run the whole transaction again.
+    /// After `RETRY_TXN`, `TXN_ABORTED` or `LOCKED`, run the whole transaction again.
     pub async fn commit(self) -> Result<Timestamp, Error> {
         self.txn.session.lock().await.commit().await
     }

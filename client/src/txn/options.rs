@@ -22,6 +22,13 @@ pub struct TxnOptions {
     /// a Raft round. Weaker isolation levels always replicate them. A serializable transaction is correct without
     /// this option, but may have to be retried after a change of leader.
     pub durable_locks: bool,
+    /// Whether every write locks its key before its step returns, at the cost of a Raft round per step.
+    ///
+    /// By default the gateway buffers writes and sends them with the commit. Later steps see them, but other
+    /// transactions are not blocked by them, and a conflict delays or fails the commit instead of the write. A write is
+    /// never buffered with [`Wait::Error`] or [`Wait::Skip`], or at an isolation level other than serializable, unless
+    /// its key is already locked for update.
+    pub unbuffered: bool,
 }
 
 /// The timestamp at which a historical transaction reads.
@@ -41,7 +48,7 @@ pub enum Wait {
     #[default]
     Block,
     /// Wait at most this long, then fail with `LOCKED`. The limit applies to the whole step, so allow for a few round
-    /// trips.
+    /// trips. It does not apply to a buffered write, which waits for its lock during the commit.
     BlockFor(Duration),
     /// Fail with `LOCKED` immediately, like `NOWAIT`.
     Error,

@@ -43,8 +43,10 @@ pub(super) struct Session {
     /// The connections, one of which carries `stream`.
     connections: Arc<Connections>,
     stream: TxnStream,
-    /// The handle for querying the commit's outcome. `None` while the transaction has locked nothing.
+    /// The handle for querying the commit's outcome. `None` until the transaction writes or locks a key.
     pub(super) handle: Option<TxnHandle>,
+    /// Whether the gateway buffers writes, so that the commit may have to wait for locks.
+    buffers_writes: bool,
     began: Instant,
     /// The deadline for all steps. If `None`, each step has the client's timeout.
     deadline: Option<Instant>,
@@ -113,6 +115,7 @@ impl Session {
             causality_token: options.causality_token.map(Into::into),
             at: if let Some(HistoricalRead::At(at)) = options.historical { Some(at.into()) } else { None },
             durable_locks: options.durable_locks,
+            unbuffered: options.unbuffered,
             staleness_ms: match options.historical {
                 // Zero would select a current read.
                 Some(HistoricalRead::Within(bound)) => milliseconds(bound).max(1),
@@ -130,6 +133,7 @@ impl Session {
             connections,
             stream,
             handle: None,
+            buffers_writes: !options.unbuffered,
             began: Instant::now(),
             deadline,
             step_in_flight: false,
@@ -205,7 +209,7 @@ impl Session {
         let error = Failure::from_status(&status(&failure), &self.node.address).error;
         match error.reason() {
             // These errors leave the transaction unchanged.
-            Some(Reason::Locked | Reason::Invalid | Reason::PermissionDenied) => {}
+            Some(Reason::Locked | Reason::KeyExists | Reason::Invalid | Reason::PermissionDenied) => {}
             // The caller ignored an earlier failure, which already determined `retryable`.
             Some(Reason::TxnFailed) => {}
             reason => self.retryable = reason.is_some_and(is_retryable),
@@ -252,11 +256,12 @@ impl Session {
     pub(super) async fn commit(&mut self) -> Result<Timestamp, Error> {
         // If the session has already failed, `execute` sends no commit, so the result is not ambiguous.
         let open = self.terminal_error.is_none() && !self.step_in_flight;
-        // A commit waits for no locks, so a node that exceeds the attempt timeout is more likely dead than busy. The
-        // commit may have to refresh the transaction's reads, which takes at most as long as the transaction has run.
-        // Half of the remaining time is kept for resolving a lost response.
+        // Unless the commit has buffered writes, it waits for no locks, so a node that exceeds the attempt timeout is
+        // more likely dead than busy. It may have to refresh the transaction's reads, which takes at most as long as
+        // the transaction has run. Half of the remaining time is kept for resolving a lost response.
         let (left, attempt_timeout) = (self.time_left(), self.client.shared.options.attempt_timeout);
-        let timeout = left.min(attempt_timeout.max(self.began.elapsed().min(left / 2)));
+        let needed = if self.buffers_writes && self.handle.is_some() { left } else { self.began.elapsed() };
+        let timeout = left.min(attempt_timeout.max(needed.min(left / 2)));
         let commit = v1::TxnCommit { failures: self.failures };
         let (error, response_lost) = match self.execute(Step::Commit(commit), Wait::Block, timeout).await {
             Ok(Reply::Committed(committed)) => {
@@ -273,6 +278,8 @@ impl Session {
             }
             Err(error) => (error, open && self.step_in_flight),
         };
+        // Unlike any other step, a commit that gives up waiting for a lock rolls the transaction back.
+        self.retryable |= error.reason() == Some(Reason::Locked);
         let unknown = error.reason() == Some(Reason::Ambiguous);
         match self.handle.clone() {
             Some(handle) if response_lost || unknown => self.resolve_commit(handle, &error).await,
@@ -280,7 +287,7 @@ impl Session {
                 self.retryable = false;
                 Err(Error::Ambiguous { request_id: None, message: error.to_string() })
             }
-            // A definite failure, or a lost response without a handle: nothing was locked, so nothing was written.
+            // A definite failure, or a lost response without a handle: the transaction has not written anything.
             _ => Err(error),
         }
     }

@@ -23,6 +23,21 @@ pub enum Lock {
     Update,
 }
 
+impl From<Lock> for v1::LockStrength {
+    fn from(lock: Lock) -> Self {
+        match lock {
+            Lock::Share => Self::Share,
+            Lock::Update => Self::Update,
+        }
+    }
+}
+
+/// Converts the result of reading one key.
+pub(super) fn value(found: v1::TxnValue) -> Option<Value> {
+    let written_at = timestamp(found.written_at.as_ref());
+    found.value.map(|value| Value { value, written_at })
+}
+
 /// The result of [`Txn::compare_and_set`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Compared {
@@ -36,9 +51,11 @@ pub enum Compared {
 ///
 /// Clones refer to the same transaction, and concurrent steps run one after another.
 ///
-/// A step that fails with `LOCKED`, `INVALID` or `TOO_LARGE` leaves the transaction unchanged. After any other error,
-/// the only options are [`Txn::rollback_to`] and ending the transaction. [`Client::run`](crate::Client::run) reruns
-/// the transaction if the error is transient.
+/// Writes are buffered at the gateway until the commit; see [`TxnOptions::unbuffered`](crate::TxnOptions::unbuffered).
+///
+/// A step that fails with `LOCKED`, `KEY_EXISTS`, `INVALID` or `TOO_LARGE` writes nothing and leaves the transaction
+/// usable. After any other error, the only options are [`Txn::rollback_to`] and ending the transaction.
+/// [`Client::run`](crate::Client::run) reruns the transaction if the error is transient.
 ///
 /// Steps are not cancel-safe: if a step's future is dropped before it completes, all later steps fail with
 /// `TXN_FAILED`.
@@ -67,7 +84,7 @@ impl Txn {
         Self { session: Arc::clone(&self.session), wait }
     }
 
-    /// Returns the transaction's handle, or `None` if the transaction has not locked anything yet.
+    /// Returns the transaction's handle, or `None` if the transaction has not written or locked a key yet.
     ///
     /// Store the handle before committing to be able to call [`Client::outcome`](crate::Client::outcome) after a crash.
     pub async fn handle(&self) -> Option<TxnHandle> {
@@ -83,13 +100,17 @@ impl Txn {
     /// See [`Txn`] and [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         let key = key.into();
-        let waits = matches!(self.wait, Wait::Block | Wait::BlockFor(_));
-        let lock = if waits && self.session.lock().await.contended.contains(&key) {
-            v1::LockStrength::Update
-        } else {
-            v1::LockStrength::Unspecified
-        };
-        self.read(key, lock).await
+        let is_contended = !self.contended_among(std::slice::from_ref(&key)).await.is_empty();
+        self.read(key, if is_contended { v1::LockStrength::Update } else { v1::LockStrength::Unspecified }).await
+    }
+
+    /// Returns those of `keys` that a plain read should lock, because they caused conflicts in earlier attempts.
+    pub(super) async fn contended_among(&self, keys: &[Bytes]) -> Vec<Bytes> {
+        if !matches!(self.wait, Wait::Block | Wait::BlockFor(_)) {
+            return Vec::new();
+        }
+        let session = self.session.lock().await;
+        keys.iter().filter(|key| session.contended.contains(*key)).cloned().collect()
     }
 
     /// Reads a key and locks it exclusively. Use this for a key that the transaction will write: under contention,
@@ -114,19 +135,12 @@ impl Txn {
     /// # Errors
     /// `LOCKED`, depending on the [`Wait`] policy. See also [`Txn`] and [`Error`].
     pub async fn get_with_lock(&self, key: impl Into<Bytes>, lock: Lock) -> Result<Option<Value>, Error> {
-        let strength = match lock {
-            Lock::Share => v1::LockStrength::Share,
-            Lock::Update => v1::LockStrength::Update,
-        };
-        self.read(key.into(), strength).await
+        self.read(key.into(), lock.into()).await
     }
 
     async fn read(&self, key: Bytes, lock: v1::LockStrength) -> Result<Option<Value>, Error> {
         let extract = |reply| match reply {
-            Reply::Value(found) => {
-                let written_at = timestamp(found.written_at.as_ref());
-                Some(found.value.map(|value| Value { value, written_at }))
-            }
+            Reply::Value(found) => Some(value(found)),
             _ => None,
         };
         self.execute(Step::Get(v1::TxnGet { key, lock: lock.into() }), extract).await
@@ -163,7 +177,8 @@ impl Txn {
 
     /// Replaces a key's value with `new` if it equals `expected`.
     ///
-    /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the key.
+    /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the key. The key may be
+    /// locked even if the comparison fails.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`]. A failed comparison is not an error; it returns [`Compared::Mismatch`].

@@ -122,6 +122,16 @@ impl Session {
                 let written_at = row.as_ref().and_then(|row| row.timestamp);
                 Ok(Reply::Value(v1::TxnValue { value: row.map(|row| row.value), written_at }))
             }
+            Step::GetMany(get) => {
+                self.locked |= get.lock != 0;
+                let rows = get.keys.iter().map(|key| self.read(world, point(key)).pop());
+                let values = rows.map(|row| v1::TxnValue { value: row.map(|row| row.value), written_at: None });
+                Ok(Reply::Values(v1::TxnValues { values: values.collect() }))
+            }
+            Step::WriteMany(batch) => {
+                batch.writes.into_iter().for_each(|write| self.write(write.key, write.value));
+                done
+            }
             Step::Put(put) => {
                 self.write(put.key, Some(put.value));
                 done
@@ -247,6 +257,9 @@ const fn name(step: &Step) -> &'static str {
         Step::Begin(_) => "begin",
         Step::Get(get) if get.lock != 0 => "txn get with lock",
         Step::Get(_) => "txn get",
+        Step::GetMany(get) if get.lock != 0 => "txn get_many with lock",
+        Step::GetMany(_) => "txn get_many",
+        Step::WriteMany(_) => "txn write_many",
         Step::Put(_) => "txn put",
         Step::Delete(_) => "txn delete",
         Step::Scan(_) => "txn scan",

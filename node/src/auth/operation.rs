@@ -159,10 +159,14 @@ impl Operation for v1::TxnRequest {
         let Self { step: Some(step), wait: _, timeout_ms: _ } = self else { return Ok(()) };
         match step {
             Step::Begin(begin) => begin.check(user),
-            Step::Get(v1::TxnGet { key, lock }) => {
-                // A lock blocks writers, so it needs `write`, as SELECT FOR SHARE needs UPDATE in PostgreSQL.
-                let locks = *lock != i32::from(v1::LockStrength::Unspecified);
-                if locks { ReadWrite.on_key(key, user) } else { Read.on_key(key, user) }
+            Step::Get(v1::TxnGet { key, lock }) => read_access(*lock).on_key(key, user),
+            Step::GetMany(v1::TxnGetMany { keys, lock }) => {
+                keys.iter().try_for_each(|key| read_access(*lock).on_key(key, user))
+            }
+            Step::WriteMany(v1::TxnWriteMany { writes }) => {
+                writes.iter().try_for_each(|v1::TxnWrite { key, value: _, must_be_absent }| {
+                    if *must_be_absent { ReadWrite.on_key(key, user) } else { Write.on_key(key, user) }
+                })
             }
             Step::Scan(v1::TxnScan { start, end, reverse: _, rows_max: _, chunk_bytes: _ }) => {
                 Read.on_span(start, end.as_ref(), user)
@@ -182,16 +186,31 @@ impl Operation for v1::TxnRequest {
     }
 }
 
+/// Returns the access for a read with the given `LockStrength`. A lock blocks writers, so it needs `write`, as SELECT
+/// FOR SHARE needs UPDATE in PostgreSQL.
+fn read_access(lock: i32) -> Access {
+    if lock == i32::from(v1::LockStrength::Unspecified) { Read } else { ReadWrite }
+}
+
 impl Operation for v1::TxnBegin {
     fn check(&self, _: &Privileges) -> Checked {
-        let Self { priority, isolation: _, strict: _, causality_token: _, at: _, staleness_ms: _, durable_locks: _ } =
-            self;
+        let Self {
+            priority,
+            isolation: _,
+            strict: _,
+            causality_token: _,
+            at: _,
+            staleness_ms: _,
+            durable_locks: _,
+            unbuffered: _,
+        } = self;
         // Such a transaction aborts those of other users instead of waiting, and is exempt from load shedding.
         if *priority == i32::from(v1::Priority::High) { Err(Missing::HighPriority) } else { Ok(()) }
     }
 }
 
-/// `Kv.Outcome` may write an aborted transaction record at the anchor, which is a key that the transaction has locked.
+/// `Kv.Outcome` may write an aborted transaction record at the anchor, a key that the transaction has written or
+/// locked.
 impl Operation for TxnHandle {
     fn check(&self, user: &Privileges) -> Checked {
         let Self { anchor, id: _, anchored_at: _, commit_id: _ } = self;

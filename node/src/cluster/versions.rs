@@ -13,7 +13,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -35,12 +34,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This process's access to the cluster version.
 pub struct Versions {
+    /// Also holds the newest version that is known to be active.
     router: Router,
     peers: Arc<Peers>,
     /// The id and directory of this node's store, or `None` on a gateway.
     store: Option<(StoreId, PathBuf)>,
-    /// The newest version that is known to be active.
-    active: AtomicU32,
     /// Held while a minimum is saved, so that an older one cannot overwrite a newer one.
     saving: tokio::sync::Mutex<()>,
 }
@@ -66,8 +64,8 @@ pub struct MemberVersions {
 impl Versions {
     pub(super) fn new(router: &Router, peers: &Arc<Peers>, store: Option<(StoreId, PathBuf)>) -> Arc<Self> {
         gauge!("flotilla_binary_version").set(peers.supported_versions().max.0);
-        let (active, saving) = (AtomicU32::new(ClusterVersion::INITIAL.0), tokio::sync::Mutex::default());
-        Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, active, saving })
+        let saving = tokio::sync::Mutex::default();
+        Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, saving })
     }
 
     /// Verifies that `version` is active. Call it before writing or sending anything that `version` introduced.
@@ -76,7 +74,7 @@ impl Versions {
     /// # Errors
     /// `Rejected` if the upgrade to `version` has not been finalized. Also fails if the registry cannot be read.
     pub async fn require(&self, version: ClusterVersion, feature: &str, deadline: Duration) -> Result<(), SystemError> {
-        if self.active.load(Ordering::Acquire) >= version.0 {
+        if self.router.cluster_version() >= version {
             return Ok(());
         }
         let active = self.read(deadline).await?.versions.active;
@@ -159,8 +157,8 @@ impl Versions {
             }
             self.peers.require_version(minimum);
         }
-        let active = self.active.fetch_max(state.active.0, Ordering::AcqRel).max(state.active.0);
-        gauge!("flotilla_cluster_version").set(active);
+        self.router.raise_cluster_version(state.active);
+        gauge!("flotilla_cluster_version").set(self.router.cluster_version().0);
         Ok(())
     }
 

@@ -108,7 +108,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             memory,
             drain_wait: args.shutdown.drain_wait,
             max_offset: args.max_offset,
-            txn: args.requests.txn(),
+            txn: args.requests.txn(&memory),
             admission: args.requests.admission(&memory)?,
             clock_skew_ms: args.process.clock_skew_ms,
         };

@@ -105,6 +105,8 @@ pub struct MemoryBudget {
     pub read_results: usize,
     /// The keys and values of the clients' writes in flight. Requests and responses in transit may hold as much again.
     pub requests: usize,
+    /// The writes that open transactions buffer until their commits.
+    pub write_buffers: usize,
     /// One send queue or response queue to one peer.
     pub peer_queue: usize,
 }
@@ -167,6 +169,7 @@ impl MemoryBudget {
             mailbox: (total / 16).min(160 * MIB),
             read_results: (total / 64).min(64 * MIB),
             requests: (total / 16).min(256 * MIB),
+            write_buffers: (total / 64).min(64 * MIB),
             // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
             peer_queue: (total / 16).min(64 * MIB),
         }
@@ -200,7 +203,7 @@ impl MemoryBudget {
         self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 8] {
+    const fn shares(&self) -> [(&'static str, usize); 9] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
@@ -209,6 +212,7 @@ impl MemoryBudget {
             ("read_results", self.read_results),
             ("requests", self.requests),
             ("network_buffers", self.requests),
+            ("write_buffers", self.write_buffers),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }
@@ -281,11 +285,11 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 32, 92]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 64, 184]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 128, 55_840]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 32, 88]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 64, 176]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 128, 55_776]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
-        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 40 * MIB);
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 39 * MIB);
     }
 
     #[test]

@@ -373,7 +373,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             },
             max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
-            txn: args.requests.txn(),
+            txn: args.requests.txn(&memory),
             read_pool: ReadPoolConfig {
                 point_threads: args.read_threads.unwrap_or(pool.point_threads),
                 scan_threads: args.scan_threads.unwrap_or(pool.scan_threads),

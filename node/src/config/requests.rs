@@ -23,6 +23,10 @@ pub struct RequestArgs {
     #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE")]
     #[arg(default_value = "64MiB", help_heading = "Transactions")]
     pub txn_bytes_max: ByteSize,
+    /// Maximum size of the writes that one transaction buffers until its commit. 0 turns buffering off.
+    #[arg(long, env = "FLOTILLA_TXN_BUFFER_MAX", value_name = "SIZE")]
+    #[arg(default_value = "1MiB", help_heading = "Transactions")]
+    pub txn_buffer_max: ByteSize,
     /// Maximum time that a transaction may stay open. Capped at half of the cluster setting gc.ttl.
     #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME")]
     #[arg(default_value = "1h", value_parser = parse_duration, help_heading = "Transactions")]
@@ -59,10 +63,12 @@ pub struct RequestArgs {
 }
 
 impl RequestArgs {
-    pub(super) fn txn(&self) -> TxnConfig {
+    pub(super) fn txn(&self, memory: &MemoryBudget) -> TxnConfig {
         TxnConfig {
             locks_max: self.txn_locks_max,
             bytes_max: bytes(self.txn_bytes_max),
+            buffer_bytes_max: bytes(self.txn_buffer_max),
+            buffer_memory_max: memory.write_buffers,
             age_max: self.txn_age_max,
             resolved_per_second: self.txn_resolve_rate,
             ..TxnConfig::default()

@@ -130,6 +130,8 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::RetryTxn { .. } | KvError::AlreadyCommitted { .. } => Reason::RetryTxn,
         KvError::TxnAborted { .. } => Reason::TxnAborted,
         KvError::Locked(_) => Reason::Locked,
+        KvError::KeyExists { .. } => Reason::KeyExists,
+        KvError::ResultTooLarge { .. } => Reason::TooLarge,
         KvError::TxnFailed => Reason::TxnFailed,
         KvError::TxnTooLarge { .. } => Reason::TxnTooLarge,
         KvError::TxnTooOld { .. } => Reason::TxnTooOld,

@@ -74,10 +74,22 @@ fn requests_on_key(key: &str) -> Vec<(Access, Request)> {
         }
     }
     let get = |lock: v1::LockStrength| Step::Get(v1::TxnGet { key: key(), lock: lock.into() });
+    let get_many =
+        |lock: v1::LockStrength| Step::GetMany(v1::TxnGetMany { keys: vec![text(OWN), key()], lock: lock.into() });
+    let write_many = |must_be_absent| {
+        // The key is deleted first, so that it is absent.
+        let write = |(key, must_be_absent)| v1::TxnWrite { key, value: None, must_be_absent };
+        let writes = [(text(OWN), false), (key(), false), (key(), must_be_absent)].map(write).into();
+        Step::WriteMany(v1::TxnWriteMany { writes })
+    };
     let steps = [
         (Read, get(v1::LockStrength::Unspecified)),
         (ReadWrite, get(v1::LockStrength::Share)),
         (ReadWrite, get(v1::LockStrength::Update)),
+        (Read, get_many(v1::LockStrength::Unspecified)),
+        (ReadWrite, get_many(v1::LockStrength::Share)),
+        (Write, write_many(false)),
+        (ReadWrite, write_many(true)),
         (Write, Step::Put(put())),
         (Write, Step::Delete(delete())),
         (ReadWrite, Step::CompareAndSet(v1::TxnCompareAndSet { key: key(), expected: None, new: None })),

@@ -23,7 +23,7 @@ async fn revoked_grant_reaches_streams_transactions_and_scans() {
     let alice = cluster.user("alice", &[(Access::ReadWrite, data.clone()), (Access::Read, Span::prefix("x"))]).await;
     let mut stream = OpenStream::open(cluster.kv("alice").await, None).await.unwrap();
     assert_eq!(stream.execute(Operation::Put(put("data/a", "1"))).await, Ok(()));
-    let txn = alice.begin(TxnOptions::default()).await.unwrap();
+    let txn = alice.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
     txn.put("data/locked", "uncommitted").await.unwrap();
     // A new grant does not disturb the transaction.
     root.grant(Access::Read, &Span::prefix("y"), "alice").await.unwrap();

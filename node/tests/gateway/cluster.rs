@@ -113,7 +113,7 @@ async fn administration_works(client: &Client, gateway: &Gateway) {
     client.placement_status().await.unwrap();
     client.can_stop(&[1]).await.unwrap();
 
-    let txn = client.begin(TxnOptions::default()).await.unwrap();
+    let txn = client.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
     txn.put("listed", "value").await.unwrap();
     let (code, text) = flotilla(address, "txn ls").await;
     assert!(code == 0 && text.contains("/user/listed"), "{text}");

@@ -99,7 +99,7 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
     }
     assert_eq!((client_port.accepted(), balancer.accepted() > 0), (0, true), "no client bypassed its address");
 
-    let txn = client.begin(TxnOptions::default()).await.unwrap();
+    let txn = client.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
     txn.put("key", "rolled back at shutdown").await.unwrap();
     gateway.stop().await.unwrap();
     assert_eq!(balanced.get("key").await.unwrap().unwrap().value, "value");
@@ -170,7 +170,7 @@ async fn transaction_of_a_killed_gateway_is_aborted(survivor: &Gateway, config: 
     let doomed = connect(&[address], root.clone()).await;
     let both = connect(&[address, survivor.client_address()], root.clone()).await;
     doomed.put("account", "old").await.unwrap();
-    let txn = doomed.begin(TxnOptions { durable_locks: true, ..TxnOptions::default() }).await.unwrap();
+    let txn = doomed.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
     txn.get_for_update("account").await.unwrap();
     txn.put("account", "uncommitted").await.unwrap();
     let handle = txn.handle().await.unwrap();

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_client::{Batch, Error, Lock, TxnOptions, Writes};
 use flotilla_kv::TxnConfig;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::outcome_response::Outcome;
@@ -104,6 +105,11 @@ fn begin() -> v1::TxnBegin {
     v1::TxnBegin::default()
 }
 
+/// Returns the options of a transaction whose writes lock their keys at once.
+fn unbuffered() -> v1::TxnBegin {
+    v1::TxnBegin { unbuffered: true, ..begin() }
+}
+
 fn failed(reply: &Reply) -> &str {
     if let Reply::Failure(failure) = reply { &failure.reason } else { panic!("{reply:?}") }
 }
@@ -138,7 +144,7 @@ async fn writes_become_visible_at_commit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_rolls_back_transaction() {
     let mut server = cluster().await;
-    let mut txn = server.txn(begin()).await;
+    let mut txn = server.txn(unbuffered()).await;
     txn.put("a", "1").await;
     txn.put("e", "1").await;
     let handle = txn.handle.clone().unwrap();
@@ -155,7 +161,7 @@ async fn disconnect_rolls_back_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_transaction_is_aborted_despite_live_client() {
     let mut server = cluster_with(TxnConfig { age_max: Duration::from_secs(1), ..TxnConfig::default() }).await;
-    let mut txn = server.txn(begin()).await;
+    let mut txn = server.txn(unbuffered()).await;
     txn.put("a", "1").await;
     let second = txn.put("e", "1").await;
     // These puts wait for the transaction's locks.
@@ -165,7 +171,7 @@ async fn expired_transaction_is_aborted_despite_live_client() {
     let reply = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
     assert_eq!(failed(&reply), "TXN_TOO_OLD");
     assert_eq!(server.value("a").await.as_deref(), Some("2"));
-    let mut reader = server.txn(begin()).await;
+    let mut reader = server.txn(unbuffered()).await;
     let started = Instant::now();
     while reader.get_or_failure("a").await.is_ok() {
         assert!(started.elapsed() < Duration::from_secs(20), "the transaction never expired");
@@ -239,9 +245,35 @@ async fn retry_error_names_conflicting_key_and_transaction() {
     assert_eq!(reader.get("a").await.as_deref(), Some("0"));
     writer.put("a", "1").await;
     assert!(matches!(writer.commit().await, Reply::Committed(_)));
-    let Reply::Failure(failure) = reader.put("a", "2").await else { panic!("its snapshot is too old") };
+    assert!(matches!(reader.put("a", "2").await, Reply::Done(_)), "the write is buffered");
+    let Reply::Failure(failure) = reader.commit().await else { panic!("its snapshot is too old") };
     assert_eq!((&failure.reason[..], failure.key), ("RETRY_TXN", Some(name("a"))));
     assert_eq!(failure.other_txn_id.as_ref(), Some(&writer.id), "{}", failure.message);
+    server.node.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batched_steps_report_existing_keys_and_keep_to_the_size_limits() {
+    let server = cluster().await;
+    let client = test_node::single_node_client(&server.node).await;
+    let large = vec![0; 6 << 20];
+    client.batch(Batch::new().put("a", "old").put("h", large)).await.unwrap();
+    let txn = client.begin(TxnOptions::default()).await.unwrap();
+    txn.write_many(Writes::new().insert("d", "new").put("f", "new").delete("f")).await.unwrap();
+    let error = txn.write_many(Writes::new().put("b", "never").insert("a", "never")).await.unwrap_err();
+    let Error::Rejected { reason: Reason::KeyExists, conflict: Some(conflict), .. } = error else {
+        panic!("{error:?}")
+    };
+    assert_eq!(conflict.key, Some(text("a")));
+    for too_large in [txn.get_many(["h"; 3]).await, txn.get_many(vec!["b"; 4097]).await] {
+        assert_eq!(too_large.unwrap_err().reason(), Some(Reason::TooLarge));
+    }
+    let (keys, expected) = (["f", "d", "a", "b", "d"], [None, Some("new"), Some("old"), None, Some("new")]);
+    let found = txn.get_many_with_lock(keys, Lock::Update).await.unwrap();
+    let found: Vec<_> = found.into_iter().map(|found| found.map(|found| found.value)).collect();
+    assert_eq!(found, expected.map(|value| value.map(text)));
+    txn.commit().await.unwrap();
+    assert_eq!(client.get_many(keys).await.unwrap(), found);
     server.node.stop().await.unwrap();
 }
 
@@ -267,7 +299,7 @@ async fn five_way_deadlock_across_ranges_has_one_victim() {
     let keys = ["a", "c", "d", "e", "g"];
     let mut txns = Vec::new();
     for key in keys {
-        let mut txn = server.txn(begin()).await;
+        let mut txn = server.txn(unbuffered()).await;
         assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
         txns.push(txn);
     }
@@ -287,7 +319,7 @@ async fn savepoint_does_not_revive_aborted_transaction() {
     let server = cluster().await;
     let mut txns = Vec::new();
     for key in ["a", "e"] {
-        let mut txn = server.txn(begin()).await;
+        let mut txn = server.txn(unbuffered()).await;
         assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
         assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
         txns.push(txn);
@@ -393,7 +425,7 @@ async fn delete_range_is_atomic_and_deduplicated() {
     for key in ["a", "c", "e", "g"] {
         server.put(key, "1").await;
     }
-    let mut holder = server.txn(begin()).await;
+    let mut holder = server.txn(unbuffered()).await;
     holder.put("e", "2").await;
     let id = Some(Bytes::from(flotilla_types::RequestId::new(now_ms(), 1, 1).0.to_vec()));
     let delete = |end: &str, id| v1::DeleteRangeRequest {
@@ -525,7 +557,8 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
         let put = Step::Put(v1::BatchPut { key: name(key), value: text(&large) });
         v1::TxnRequest { step: Some(put), timeout_ms: 60_000, ..Default::default() }
     };
-    let (mut holder, mut second, mut waiting) = (server.txn(begin()).await, server.txn(begin()).await, Vec::new());
+    let (mut holder, mut second, mut waiting) =
+        (server.txn(unbuffered()).await, server.txn(unbuffered()).await, Vec::new());
     holder.put("a", "1").await;
     let (started, other) =
         (Instant::now(), v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() });
@@ -533,7 +566,7 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
         if waiting.len() as u64 <= started.elapsed().as_secs() / 3 {
             // This write reserves the memory and blocks on the lock, unless one of the puts holds the memory for too
             // long.
-            let txn = server.txn(begin()).await;
+            let txn = server.txn(unbuffered()).await;
             txn.steps.send(put("a")).await.unwrap();
             waiting.push(txn);
         }

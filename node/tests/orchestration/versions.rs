@@ -1,6 +1,6 @@
 //! Tests a rolling upgrade on real nodes. `NodeConfig::versions` makes this binary act as the previous one.
 
-use flotilla_client::{Client, Reason, ScanOptions, Span};
+use flotilla_client::{Client, Reason, ScanOptions, Span, Txn, TxnOptions};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
@@ -31,7 +31,15 @@ impl Upgrade {
         for node in self.cluster.running.values() {
             self.written += 1;
             let key = format!("row/{}", self.written);
-            single_node_client(node).await.put(key, "value").await.unwrap();
+            // Until the upgrade is finalized, the batched read and the commit must use the older operations.
+            let write = |txn: Txn| {
+                let key = key.clone();
+                async move {
+                    txn.get_many(["row/0", "row/1"]).await?;
+                    txn.put(key, "value").await
+                }
+            };
+            single_node_client(node).await.run(TxnOptions::default(), write).await.unwrap();
         }
     }
 

@@ -67,21 +67,21 @@ impl Op {
     }
 }
 
-/// Reads all objects of a round, one at a time.
+/// Reads all objects of a round: each kind of single keys in one batch, and each set with a scan.
 pub(super) async fn read_all(txn: &Txn, round: Round) -> Result<Vec<Op>, Error> {
+    let keys = |count: u8, key: fn(Round, u8) -> Bytes| (0..count).map(|n| key(round, n)).collect::<Vec<_>>();
     let mut ops = Vec::new();
-    for n in 0..REGISTERS {
-        ops.push(read_register(txn, round, n).await?);
+    for (register, found) in (0..).zip(txn.get_many(keys(REGISTERS, Round::register)).await?) {
+        ops.push(Op::register(register, found.as_ref()));
     }
-    for list in 0..LISTS {
-        let found = txn.get(round.list(list)).await?;
+    for (list, found) in (0..).zip(txn.get_many(keys(LISTS, Round::list)).await?) {
         ops.push(Op::ReadList { list, elements: found.map_or(Vec::new(), |found| elements(&found.value)) });
     }
     for set in 0..SETS {
         ops.push(read_set(txn, round, set).await?);
     }
-    for counter in 0..COUNTERS {
-        ops.push(read_counter(txn, round, counter).await?);
+    for (counter, found) in (0..).zip(txn.get_many(keys(COUNTERS, Round::counter)).await?) {
+        ops.push(Op::ReadCounter { counter, value: count(found.as_ref().map(|found| &found.value)) });
     }
     Ok(ops)
 }

@@ -322,7 +322,9 @@ impl Admission {
         if count <= max {
             return Ok(());
         }
-        let text = format!("request has too many keys: {count}, the limit is {max}; split it or use Kv.Txn");
+        let text = format!(
+            "request has too many keys: {count}, the limit is {max}; split it, in a Kv.Txn if it must be atomic"
+        );
         Err(error_status(Reason::TooLarge, &text))
     }
 

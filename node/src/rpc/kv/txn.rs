@@ -13,10 +13,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{AsOf, Committed, KvError, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions};
+use flotilla_kv::{
+    AsOf, Committed, GetManyRequest, KeyWrite, KvError, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions,
+};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
-use flotilla_types::{Key, Outcome, RecordReader, RecordWriter, RequestId, Strength, TxnId, Wait, keys};
+use flotilla_types::{Key, Outcome, RecordReader, RecordWriter, RequestId, Row, TxnId, Wait, keys};
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -76,6 +78,7 @@ impl StepError {
             KvError::RetryTxn { key, other, .. } => (key.clone(), *other),
             KvError::TxnAborted { other, .. } => (None, *other),
             KvError::Locked(by) => (Some(by.key.clone()), Some(by.holder)),
+            KvError::KeyExists { key } => (Some(key.clone()), None),
             _ => (None, None),
         };
         v1::TxnFailure {
@@ -197,6 +200,8 @@ const fn step_name(step: Option<&Step>) -> &'static str {
     match step {
         Some(Step::Begin(_)) => "txn.begin",
         Some(Step::Get(_)) => "txn.get",
+        Some(Step::GetMany(_)) => "txn.get_many",
+        Some(Step::WriteMany(_)) => "txn.write_many",
         Some(Step::Put(_)) => "txn.put",
         Some(Step::Delete(_)) => "txn.delete",
         Some(Step::Scan(_)) => "txn.scan",
@@ -273,6 +278,7 @@ impl Session {
             causality_token: begin.causality_token.map(Into::into),
             as_of: read_time(begin)?,
             durable_locks: begin.durable_locks,
+            unbuffered: begin.unbuffered,
         };
         self.admission.check_txn_priority(options.priority)?;
         let id = admitted.router.request_id()?;
@@ -295,13 +301,22 @@ impl Session {
         Ok(match step {
             Step::Get(get) => {
                 let key = admission.user_key(&get.key)?;
-                let row = match parse_enum::<v1::LockStrength>(get.lock, "lock")? {
-                    v1::LockStrength::Unspecified => txn.get(key, wait, deadline).await?,
-                    v1::LockStrength::Share => txn.get_and_lock(key, Strength::Shared, wait, deadline).await?,
-                    v1::LockStrength::Update => txn.get_and_lock(key, Strength::Exclusive, wait, deadline).await?,
-                };
-                let (value, written_at) = row.map(|row| (row.value, row.timestamp.into())).unzip();
-                Reply::Value(v1::TxnValue { value, written_at })
+                Reply::Value(txn_value(match parse_enum::<v1::LockStrength>(get.lock, "lock")?.strength() {
+                    None => txn.get(key, wait, deadline).await?,
+                    Some(strength) => txn.get_and_lock(key, strength, wait, deadline).await?,
+                }))
+            }
+            Step::GetMany(get) => {
+                let rows = txn.get_many(check_get_many(admission, &get)?, wait, deadline).await?;
+                Reply::Values(v1::TxnValues { values: rows.into_iter().map(txn_value).collect() })
+            }
+            Step::WriteMany(v1::TxnWriteMany { writes }) => {
+                let bytes =
+                    writes.iter().map(|write| write.key.len() + write.value.as_ref().map_or(0, Bytes::len)).sum();
+                let writes = check_write_many(admission, writes)?;
+                let _memory = admission.reserve_txn_memory(bytes, timeout).await?;
+                txn.write_many(writes, wait, deadline).await?;
+                Reply::Done(v1::TxnDone {})
             }
             Step::Put(put) => {
                 let key = admission.user_key(&put.key)?;
@@ -383,6 +398,29 @@ impl Session {
         self.unscoped_id = None;
         Some(encode_handle(&handle, unscoped_id))
     }
+}
+
+fn txn_value(row: Option<Row>) -> v1::TxnValue {
+    let (value, written_at) = row.map(|row| (row.value, row.timestamp.into())).unzip();
+    v1::TxnValue { value, written_at }
+}
+
+/// Validates a batched read. Its response may be as large as the largest request.
+fn check_get_many(admission: &Admission, get: &v1::TxnGetMany) -> Result<GetManyRequest, Status> {
+    admission.check_key_count(get.keys.len())?;
+    let keys = get.keys.iter().map(|key| admission.user_key(key)).collect::<Result<_, _>>()?;
+    let lock = parse_enum::<v1::LockStrength>(get.lock, "lock")?.strength();
+    Ok(GetManyRequest { keys, lock, bytes_max: admission.config.limits.request_bytes as u64 })
+}
+
+/// Validates the writes of a batch.
+fn check_write_many(admission: &Admission, writes: Vec<v1::TxnWrite>) -> Result<Vec<KeyWrite>, Status> {
+    admission.check_key_count(writes.len())?;
+    let check = |v1::TxnWrite { key, value, must_be_absent }| {
+        value.iter().try_for_each(|value| admission.check_value(value))?;
+        Ok(KeyWrite { key: admission.user_key(&key)?, value, must_be_absent })
+    };
+    writes.into_iter().map(check).collect()
 }
 
 /// Returns the read time of a historical transaction, or `None` for an ordinary one.
