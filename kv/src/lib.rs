@@ -12,6 +12,7 @@
 //! retry loop (same request id; next replica, or back off)            send.rs, backoff.rs
 //!   ├─ which range?    cache ─► meta2 ─► meta1 ─► Transport::root    cache.rs, lookup.rs
 //!   ├─ which replica?  leader hints, circuit breakers                replicas.rs
+//!   ├─ which path?     directly, or through another node             relay.rs
 //!   ▼
 //! Transport::send
 //! ```
@@ -40,6 +41,7 @@ mod lookup;
 mod ports;
 mod protect;
 mod read;
+mod relay;
 mod replicas;
 mod router;
 mod send;
@@ -53,6 +55,7 @@ pub use error::{KvError, RetryReason};
 pub use ports::{Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
+pub use relay::relay;
 pub use router::{Router, RouterConfig};
 pub use trace::{Attempt, Trace};
 pub use txn::{

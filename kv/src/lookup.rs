@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId, Read, ReadAt, Row, keys};
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, select};
 
 use crate::read::scanned;
 use crate::send::{Action, Target};
@@ -50,6 +50,19 @@ impl Router {
         Ok(self.shared.cache.insert(self.read_record(target.clone(), deadline).await?))
     }
 
+    /// Looks up `target` again, because no replica in `suspect` could serve it. Returns `suspect` if the lookup fails
+    /// or takes too long: the range may well recover before the meta ranges do.
+    pub(crate) async fn find_again(
+        &self,
+        target: &Target,
+        suspect: Arc<RangeDescriptor>,
+        deadline: Duration,
+    ) -> Arc<RangeDescriptor> {
+        let mono = self.shared.clock.mono();
+        let time = (deadline.saturating_sub(mono) / 2).min(self.shared.config.attempt_timeout * 2);
+        self.find_unless_suspect(target, Some(&suspect), mono + time).await.unwrap_or(suspect)
+    }
+
     /// Reads the addressing record of the range that contains `key`, bypassing the cache. The record may lag behind a
     /// split, but is never ahead of one.
     ///
@@ -82,7 +95,7 @@ impl Router {
         let mut at = span.start.clone();
         while at < span.end {
             let page = match keys::meta_lookup(&at) {
-                None => vec![self.root(None).await?],
+                None => vec![self.root(None, deadline).await?],
                 Some(records) => self.page(&records, PAGE_RECORDS, deadline).await?,
             };
             let before = at.clone();
@@ -134,7 +147,7 @@ impl Router {
                 Target::Key(key) => keys::meta_lookup(key),
                 Target::Before(end) => lookup_below(end),
             };
-            let Some(records) = records else { return self.root(self.shared.cache.stale_root()).await };
+            let Some(records) = records else { return self.root(self.shared.cache.stale_root(), deadline).await };
             let found = self.page(&records, 1, deadline).await?.into_iter().next();
             let holds = |found: &RangeDescriptor| match &target {
                 Target::Key(key) => found.span.contains(key),
@@ -170,8 +183,12 @@ impl Router {
         }
     }
 
-    async fn root(&self, stale: Option<Generation>) -> Result<RangeDescriptor, KvError> {
-        let found = self.shared.transport.root(stale).await;
+    async fn root(&self, stale: Option<Generation>, deadline: Duration) -> Result<RangeDescriptor, KvError> {
+        let timer = self.shared.clock.sleep(deadline.saturating_sub(self.shared.clock.mono()));
+        let found = match select(self.shared.transport.root(stale), timer).await {
+            Either::Left((found, _)) => found,
+            Either::Right(_) => Err("no node responded in time".to_owned()),
+        };
         found.map_err(|message| KvError::Unavailable {
             range: None,
             message: format!("cannot locate the first range: {message}"),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    ClockError, Generation, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId, Timestamp,
+    ClockError, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId, Timestamp,
 };
 use futures::future::BoxFuture;
 use thiserror::Error;
@@ -15,6 +15,21 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// The router drops the future when the attempt times out. The request may still be executed after that.
     fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>>;
+
+    /// Sends a request like [`Self::send`], but to the node `via`, which passes it to [`relay`](crate::relay()) for the
+    /// store `to`. Both hops carry clock readings. Fails with `NotSent` if `via` is too old to relay.
+    fn relay(
+        &self,
+        via: StoreId,
+        to: StoreId,
+        request: RangeRequest,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>>;
+
+    /// Returns the state of the connection to every other store, ordered by store id.
+    fn peers(&self) -> Vec<PeerStatus>;
+
+    /// Returns the round-trip time to another store, if it has been measured.
+    fn round_trip(&self, to: StoreId) -> Option<Duration>;
 
     /// Returns the distance to a store: 0 for the local store, and larger the fewer locality tiers the two share.
     fn distance(&self, to: StoreId) -> usize;
@@ -30,7 +45,7 @@ pub enum SendError {
     /// The range responded with an error.
     #[error(transparent)]
     Range(#[from] RangeError),
-    /// The request never left this node, so it was definitely not executed.
+    /// The request never left this node or its relay, so it was definitely not executed.
     #[error("the request was not sent: {0}")]
     NotSent(String),
     /// The request was sent but no response arrived, so its outcome is unknown.

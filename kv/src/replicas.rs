@@ -133,6 +133,13 @@ impl Replicas {
         }
     }
 
+    /// Forgets all failures of `store`, to which a new path has been found.
+    pub(crate) fn reset(&self, store: StoreId) {
+        self.unresponsive.remove(&store);
+        self.any_unresponsive.store(!self.unresponsive.is_empty(), Ordering::Relaxed);
+        self.breakers.retain(|(_, failed), _| *failed != store);
+    }
+
     /// Opens the replica's breaker, or lengthens its pause, after a failure to respond.
     pub(crate) fn open_breaker(&self, range: RangeId, store: StoreId, mono: Duration) {
         let first = Breaker { probe_at: mono + PROBE_MIN, pause: PROBE_MIN * 2 };

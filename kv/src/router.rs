@@ -8,6 +8,7 @@ use flotilla_types::{ClusterVersion, Key, RangeDescriptor, RequestId, StoreId, n
 
 use crate::backoff::{Backoff, JitterRng};
 use crate::cache::RangeCache;
+use crate::relay::Routes;
 use crate::replicas::Replicas;
 use crate::txn::buffer::BufferMemory;
 use crate::txn::limiter::CleanupLimiter;
@@ -18,7 +19,7 @@ use crate::{Clock, KvError, Tasks, Transport, TxnConfig};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterConfig {
     /// How long to wait for one replica before trying the next. Doubles after each unanswered attempt of a request, up
-    /// to four times this value.
+    /// to four times this value. A short deadline reduces it.
     pub attempt_timeout: Duration,
     /// The attempt timeout for admin commands, which may have to wait for a Raft snapshot.
     pub admin_timeout: Duration,
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     pub(crate) config: RouterConfig,
     pub(crate) cache: RangeCache,
     pub(crate) replicas: Replicas,
+    pub(crate) routes: Routes,
     pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
     pub(crate) registry: Registry,
@@ -103,6 +105,7 @@ impl Router {
             config,
             cache,
             replicas,
+            routes: Routes::default(),
             rng,
             registry,
             waits,

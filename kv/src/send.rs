@@ -7,13 +7,16 @@
 //! | not the leaseholder, range not found | try the next replica at once |
 //! | all replicas tried | back off; look the range up again unless a quorum reported an election |
 //! | keys belong to another range | cache the descriptors in the response and rebuild the command |
-//! | not sent | open the breaker; try the next replica |
-//! | no response | open the breaker; note that a write may have been applied; try the next replica |
+//! | not sent | open the breaker; search for a relay; try the next replica |
+//! | no response | the same, and note that a write may have been applied |
 //! | `Ambiguous` | note that a write may have been applied; try the next replica |
 //! | overloaded | wait as long as the response suggests; try the same replica |
 //!
 //! A sufficiently old historical read goes to the nearest replica first. All other requests, and historical reads that
 //! the nearest replica rejects, start at the cached leader.
+//!
+//! No replica can use up a short deadline by not responding: it gets at most half of the remaining time. A replica
+//! that then reports a timeout is alive, and gets the rest, so a request that waits for a lock can use all of its time.
 //!
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result.
 
@@ -22,18 +25,25 @@ use std::time::Duration;
 
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
-    StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult,
+    StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
 };
 use futures::future::{Either, select};
 use smallvec::SmallVec;
 
 use crate::backoff::Backoff;
+use crate::relay::Route;
 use crate::router::Shared;
 use crate::trace::{self, Attempt};
 use crate::{KvError, RetryReason, Router, SendError};
 
 /// Network time allowed for a response, on top of the timeout that the replica is given for execution.
 const RESPONSE_SLACK: Duration = Duration::from_millis(250);
+/// A missing response counts against a store only if it had this much network time. Otherwise it may be on its way.
+const CONCLUSIVE_SLACK: Duration = Duration::from_millis(100);
+/// The remaining time is not divided between two attempts if each would get less than this, plus four round trips.
+const SHARE_MIN: Duration = Duration::from_millis(40);
+/// A node counts as cut off when no other node has responded for this long.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// The attempt timeout for a store that is marked unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Upper limit on the factor by which unanswered attempts lengthen the attempt timeout.
@@ -131,6 +141,27 @@ enum Next {
     Fail(Failed),
 }
 
+/// What determined the time limit of an attempt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Limit {
+    /// The configured attempt timeout.
+    #[default]
+    Configured,
+    /// Half of the time until the caller's deadline.
+    Half,
+    /// The caller's deadline.
+    Deadline,
+}
+
+/// How an attempt was sent.
+#[derive(Debug, Clone, Copy, Default)]
+struct Sent {
+    limit: Limit,
+    /// Whether the attempt waited long enough for a missing response to count against the store.
+    conclusive: bool,
+    relayed: bool,
+}
+
 /// The retry state of one request.
 struct Attempts {
     /// The stores tried in the current round.
@@ -149,8 +180,10 @@ struct Attempts {
     unanswered: u32,
     /// The number of further `Overloaded` responses that are retried.
     overload_retries: u32,
-    /// How long the last attempt was allowed to wait, if the caller's deadline shortened its timeout.
-    shortened_wait: Option<Duration>,
+    /// The store that responded to the last attempt, if one did.
+    responded: Option<StoreId>,
+    /// How the last attempt was sent.
+    sent: Sent,
 }
 
 impl Attempts {
@@ -164,7 +197,8 @@ impl Attempts {
             unavailable_since: None,
             unanswered: 0,
             overload_retries,
-            shortened_wait: None,
+            responded: None,
+            sent: Sent::default(),
         }
     }
 
@@ -200,7 +234,7 @@ impl Attempts {
     /// Handles an attempt that timed out at the range without effect: fails if the caller's deadline caused the
     /// timeout, and retries otherwise.
     fn out_of_time(&mut self, error: KvError) -> Next {
-        if self.shortened_wait.is_some() {
+        if self.sent.limit == Limit::Deadline {
             return self.reject(error);
         }
         self.last = Some(error);
@@ -287,7 +321,12 @@ impl Router {
             if began >= deadline {
                 return Err(attempts.into_deadline_error().into());
             }
-            let descriptor = match self.find_unless_suspect(target, suspect.as_ref(), deadline).await {
+            let found = match suspect.take_if(|_| !looked_up_again) {
+                // Boxed, so that the rare lookup does not enlarge the future of every request.
+                Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
+                None => self.find_unless_suspect(target, suspect.as_ref(), deadline).await,
+            };
+            let descriptor = match found {
                 Ok(found) => {
                     suspect = None;
                     // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
@@ -298,8 +337,12 @@ impl Router {
                     found
                 }
                 Err(error) => {
+                    let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
                     attempts.last.get_or_insert(error);
                     self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
+                    if unreachable && self.is_cut_off(None) {
+                        return Err(attempts.into_deadline_error().into());
+                    }
                     continue;
                 }
             };
@@ -322,15 +365,21 @@ impl Router {
                 if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
                     suspect = Some(Arc::clone(&descriptor));
                 }
+                // A store that its breaker has excluded may have become reachable through another node.
+                let stores = descriptor.replicas.iter().map(|replica| replica.store);
+                stores.filter(|store| !attempts.tried.contains(store)).for_each(|store| self.search_route(store));
                 attempts.new_round();
                 attempts.last.get_or_insert_with(|| KvError::Unavailable {
                     range: Some(descriptor.range),
                     message: "no replica of the range responds".to_owned(),
                 });
                 self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
+                if self.is_cut_off(Some(&descriptor)) {
+                    return Err(attempts.into_deadline_error().into());
+                }
                 continue;
             };
-            let next = match self.attempt(store, &descriptor, command.clone(), deadline, &mut attempts).await {
+            let next = match self.attempt(store, &descriptor, &command, deadline, &mut attempts).await {
                 Ok(reply) => {
                     shared.replicas.record_response(descriptor.range, store);
                     if command.historical_timestamp().is_none() {
@@ -355,6 +404,16 @@ impl Router {
         }
     }
 
+    /// Returns whether this node reaches no other node, and `range`, if given, needs one for its quorum. A request then
+    /// fails without waiting for its deadline, so that the client can try another node.
+    fn is_cut_off(&self, range: Option<&RangeDescriptor>) -> bool {
+        let peers = self.shared.transport.peers();
+        let is_local = |store| peers.iter().all(|peer| peer.store != store);
+        !peers.is_empty()
+            && peers.iter().all(|peer| peer.unreachable_for.is_some_and(|time| time >= CUT_OFF_AFTER))
+            && range.is_none_or(|range| !range.is_quorum(|replica| is_local(replica.store)))
+    }
+
     /// Returns the nearest replica if `command` reads at a timestamp old enough to be closed on followers. A follower
     /// that has not closed the timestamp, or that finds an intent, responds with `NotLeaseholder`.
     fn nearest(&self, descriptor: &RangeDescriptor, command: &Command) -> Option<StoreId> {
@@ -370,33 +429,67 @@ impl Router {
         &self,
         store: StoreId,
         descriptor: &RangeDescriptor,
-        command: Command,
+        command: &Command,
         deadline: Duration,
         attempts: &mut Attempts,
     ) -> Result<RangeReply, SendError> {
         let shared = &self.shared;
-        let timeout_max = match command {
-            Command::Admin(_) => shared.config.admin_timeout,
-            _ => shared.config.attempt_timeout * (1 << attempts.unanswered.min(2)).min(TIMEOUT_FACTOR_MAX),
-        };
-        let timeout_max =
-            if shared.replicas.is_unresponsive(store) { timeout_max.min(UNRESPONSIVE_TIMEOUT) } else { timeout_max };
-        let started = shared.clock.mono();
-        let left = deadline.saturating_sub(started);
-        // Reserve some of the remaining time for the response, which tells the caller whether anything was applied.
-        let (available, wait) = (left - (left / 8).min(RESPONSE_SLACK), left.min(timeout_max + RESPONSE_SLACK));
-        let timeout = timeout_max.min(available);
-        attempts.shortened_wait = (available < timeout_max).then_some(wait);
-        let request = RangeRequest { range: descriptor.range, timeout, command };
-        let sent = shared.transport.send(store, request);
+        let (started, route) = (shared.clock.mono(), shared.routes.get(store));
+        let (limit, timeout, wait) =
+            self.time_limits(store, route, command, deadline.saturating_sub(started), attempts);
+        attempts.sent = Sent { limit, conclusive: wait - timeout >= CONCLUSIVE_SLACK, relayed: route.is_some() };
+        let sent =
+            self.dispatch(store, route, RangeRequest { range: descriptor.range, timeout, command: command.clone() });
         let timer = shared.clock.sleep(wait);
         let response = match select(sent, timer).await {
             Either::Left((response, _)) => response,
-            Either::Right(_) => Err(SendError::Lost(format!("{store} did not respond within {wait:?}"))),
+            Either::Right(_) => Err(SendError::Lost(format!("{store} did not respond within {:?}", rounded(wait)))),
         };
+        attempts.responded = matches!(response, Err(SendError::Range(_))).then_some(store);
         let duration = shared.clock.mono().saturating_sub(started);
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, response.as_ref().err());
         response
+    }
+
+    /// Returns the time limits of an attempt with `left` until the deadline: what determined them, the replica's
+    /// timeout, and how long to wait for the response. The difference between the two lets the replica report whether
+    /// anything was applied.
+    fn time_limits(
+        &self,
+        store: StoreId,
+        route: Option<Route>,
+        command: &Command,
+        left: Duration,
+        attempts: &Attempts,
+    ) -> (Limit, Duration, Duration) {
+        let Shared { config, replicas, transport, .. } = &*self.shared;
+        let timeout = match command {
+            _ if replicas.is_unresponsive(store) => UNRESPONSIVE_TIMEOUT,
+            Command::Admin(_) => config.admin_timeout,
+            _ => config.attempt_timeout * (1 << attempts.unanswered.min(2)).min(TIMEOUT_FACTOR_MAX),
+        };
+        let (wait, half) = (timeout + RESPONSE_SLACK, left / 2);
+        if half < wait && attempts.responded != Some(store) {
+            let round_trip = route.map(|route| route.round_trip).or_else(|| transport.round_trip(store));
+            let round_trip = round_trip.unwrap_or_default();
+            if half >= SHARE_MIN + round_trip * 4 {
+                let slack = (half / 4).min(RESPONSE_SLACK).max(round_trip * 2);
+                return (Limit::Half, timeout.min(half - slack), half);
+            }
+        }
+        let available = left - (left / 8).min(RESPONSE_SLACK);
+        let limit = if available < timeout { Limit::Deadline } else { Limit::Configured };
+        (limit, timeout.min(available), wait.min(left))
+    }
+
+    /// Records that the path of an attempt to `store` has failed, and searches for another. Returns false if the
+    /// attempt went directly and a route has been found since, so that the failure says nothing about later attempts.
+    fn record_path_failure(&self, store: StoreId, sent: Sent) -> bool {
+        if sent.relayed {
+            self.shared.routes.remove(store);
+        }
+        self.search_route(store);
+        self.shared.routes.get(store).is_none()
     }
 
     /// Updates the routing state after a failed attempt and decides how to continue.
@@ -413,13 +506,16 @@ impl Router {
         let error = match error {
             SendError::Range(error) => error,
             SendError::NotSent(message) => {
-                shared.replicas.open_breaker(range, store, mono);
+                if self.record_path_failure(store, attempts.sent) {
+                    shared.replicas.open_breaker(range, store, mono);
+                }
                 attempts.last = Some(KvError::Unavailable { range: Some(range), message });
                 return Next::Replica;
             }
             SendError::Lost(message) => {
-                // A wait that the deadline cut short says nothing about the store: the response may be on its way.
-                if attempts.shortened_wait.is_none_or(|wait| wait >= 4 * RESPONSE_SLACK) {
+                if !attempts.sent.conclusive {
+                    self.search_route(store);
+                } else if self.record_path_failure(store, attempts.sent) {
                     shared.replicas.mark_unresponsive(store, mono);
                     shared.replicas.open_breaker(range, store, mono);
                 }
@@ -451,6 +547,10 @@ impl Router {
                 Next::Replica
             }
             RangeError::StoreNotServing { .. } => {
+                // The error may be the relay's own, about its clock.
+                if attempts.sent.relayed {
+                    self.record_path_failure(store, attempts.sent);
+                }
                 attempts.last = Some(unavailable);
                 Next::Replica
             }
@@ -481,7 +581,8 @@ impl Router {
                 if !only_reads(command) {
                     attempts.maybe_applied = Some(message);
                 }
-                Next::Replica
+                // The write was probably just slower than its share of the time.
+                if attempts.sent.limit == Limit::Half { Next::Route } else { Next::Replica }
             }
             RangeError::DeadlineExceeded { .. } => {
                 let message = format!("{range} could not start the request in time");

@@ -503,6 +503,52 @@ fn hung_store_costs_one_timeout_for_all_its_ranges() {
 }
 
 #[test]
+fn hung_store_does_not_use_up_a_short_deadline() {
+    for millis in [300, 1_000, 1_700] {
+        // With cached leaders, only the user range has moved. Without, the lookups try the hung store first too.
+        for cached in [true, false] {
+            let world = World::new(1);
+            let router = world.router();
+            if cached {
+                world.run(router.get(key("a"), world.deadline(10))).unwrap();
+            }
+            world.state().hung = vec![STORES[0]];
+            [key("a"), keys::META2, Key::MIN].iter().for_each(|key| world.state().move_leader(key, Some(STORES[1])));
+            let deadline = world.deadline(0) + Duration::from_millis(if cached { millis } else { millis + 700 });
+            let written = world.run(router.write(router.request_id().unwrap(), put("a", "1"), deadline));
+            assert!(written.is_ok(), "{millis} ms, cached: {cached}: {written:?}");
+        }
+    }
+}
+
+#[test]
+fn blocked_request_uses_its_whole_deadline() {
+    let world = World::new(1);
+    let router = world.router();
+    world.run(router.get(key("a"), world.deadline(10))).unwrap();
+    world.state().locked = vec![key("a")];
+    let (deadline, before) = (world.deadline(1), world.state().requests);
+    let error = world.run(router.write(router.request_id().unwrap(), put("a", "1"), deadline)).unwrap_err();
+    assert!(matches!(error, KvError::DeadlineExceeded { .. }), "{error:?}");
+    assert!(deadline - world.deadline(0) < Duration::from_millis(125));
+    assert_eq!(world.state().requests, before + 2);
+}
+
+#[test]
+fn unavailable_meta_range_does_not_use_up_the_deadline_of_a_cached_range() {
+    let world = World::new(1);
+    let router = world.router();
+    world.run(router.get(key("a"), world.deadline(10))).unwrap();
+    world.state().move_leader(&keys::META2, None);
+    world.state().down = STORES.to_vec();
+    let recover = async {
+        flotilla_kv::Clock::sleep(&world, Duration::from_millis(100)).await;
+        world.state().down.clear();
+    };
+    world.run(join(router.get(key("a"), world.deadline(2)), recover)).0.unwrap();
+}
+
+#[test]
 fn historical_read_tries_the_nearest_replica_then_the_leaseholder() {
     let world = World::new(1);
     let router = world.router();

@@ -20,6 +20,8 @@ pub(crate) enum Fault {
     DatacenterCrash(Locality),
     /// These stores are partitioned from all others in both directions.
     Partition(Vec<StoreId>),
+    /// Like `Partition`, but the given store stays connected to both sides.
+    PartialPartition(Vec<StoreId>, StoreId),
     /// Messages from the first store to the second are dropped.
     OneWay(StoreId, StoreId),
     /// The process is paused, as by SIGSTOP.
@@ -115,15 +117,15 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
             Fault::CrashTrigger(CrashTrigger { step, kills_gateway: random.random_bool(0.5) })
         }
         22..25 => Fault::Crash(stores.to_vec()),
-        25..40 => {
+        roll @ 25..46 => {
             let side = random.random_range(1..stores.len());
             let mut left = stores.to_vec();
             while left.len() > side {
                 left.remove(random.random_range(0..left.len()));
             }
-            Fault::Partition(left)
+            if roll < 37 { Fault::Partition(left) } else { Fault::PartialPartition(left, target) }
         }
-        40..55 => Fault::OneWay(target, random_store(random, stores)),
+        46..55 => Fault::OneWay(target, random_store(random, stores)),
         55..62 => Fault::Pause(target),
         62..70 => Fault::Stall(target),
         70..76 => Fault::SlowDisk(target),
@@ -190,6 +192,15 @@ impl World {
                     }
                 }
             }
+            Fault::PartialPartition(left, bridge) => {
+                self.trace.count("partial partitions");
+                let outer = || all.iter().filter(|store| *store != bridge);
+                for store in outer() {
+                    for other in outer().filter(|other| left.contains(store) != left.contains(other)) {
+                        self.network.cut_off(*store, *other);
+                    }
+                }
+            }
             Fault::OneWay(from, to) if from != to => {
                 self.trace.count("one-way partitions");
                 self.network.cut_off(*from, *to);
@@ -250,7 +261,9 @@ impl World {
     pub(crate) fn revert(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
-            Fault::Partition(_) | Fault::OneWay(..) | Fault::BadNetwork => self.network.heal(),
+            Fault::Partition(_) | Fault::PartialPartition(..) | Fault::OneWay(..) | Fault::BadNetwork => {
+                self.network.heal()
+            }
             Fault::SlowDisk(store) => self.update_host(*store, |host| host.disk.set_slow(false)),
             Fault::Step(store, _) | Fault::Drift(store, _) => {
                 self.update_host(*store, |host| lock(&host.wall).reset(now))

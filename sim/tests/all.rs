@@ -9,6 +9,7 @@ mod follower_reads;
 mod historical_reads;
 mod latency;
 mod lock_waits;
+mod partial_partitions;
 mod placement;
 mod savepoints;
 mod seeds;

@@ -19,8 +19,16 @@ fn sample_seeds_pass_and_cover_main_faults() {
         all.for_each(|(name, count)| *counts.entry(name).or_default() += count);
         operations += report.operations;
     }
-    let general_faults =
-        ["crashes", "partitions", "one-way partitions", "pauses", "stalled disks", "messages duplicated"];
+    let general_faults = [
+        "crashes",
+        "partitions",
+        "one-way partitions",
+        "partial partitions",
+        "relayed requests",
+        "pauses",
+        "stalled disks",
+        "messages duplicated",
+    ];
     let txn_faults = [
         "requests duplicated",
         "requests delayed",

@@ -14,6 +14,8 @@ impl ClusterVersion {
     pub const USERS_AND_GATEWAYS: Self = Self(2);
     /// Adds the range operations for batched reads and for the one-phase commit of interactive transactions.
     pub const BATCHED_TXNS: Self = Self(3);
+    /// The same version also adds the relaying of forwarded requests.
+    pub const RELAYS: Self = Self(3);
 }
 
 impl Default for ClusterVersion {

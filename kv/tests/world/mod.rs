@@ -15,9 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Clock, Router, RouterConfig, SendError, Tasks, Transport};
 use flotilla_types::{
-    Admin, BatchOp, ClockError, Command, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row, ScanResult, StoreId,
-    Term, Timestamp, Write, WriteResult, keys,
+    Admin, BatchOp, ClockError, Command, Generation, Key, KeySpan, PeerStatus, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row,
+    ScanResult, StoreId, Term, Timestamp, Write, WriteResult, keys,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -249,6 +249,18 @@ impl Transport for World {
             Ok(result?)
         }
         .boxed()
+    }
+
+    fn relay(&self, _: StoreId, _: StoreId, _: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+        panic!("relays are tested in the simulator")
+    }
+
+    fn peers(&self) -> Vec<PeerStatus> {
+        Vec::new()
+    }
+
+    fn round_trip(&self, _: StoreId) -> Option<Duration> {
+        None
     }
 
     fn distance(&self, to: StoreId) -> usize {

@@ -149,6 +149,12 @@ impl Link {
         lock(&self.reachability).is_up()
     }
 
+    /// Returns whether the peer has responded on the current Raft connection. The kernel of a stopped process accepts a
+    /// connection too.
+    pub(super) fn has_responded(&self) -> bool {
+        lock(&self.unacknowledged).responded
+    }
+
     /// Records that the peer has announced a graceful shutdown.
     pub(super) fn on_shutdown_notice(&self, mono: Duration) {
         tracing::info!(peer = %self.peer, "peer is shutting down");
@@ -168,15 +174,17 @@ impl Link {
     }
 
     /// Queues a request for the peer. The returned channel yields the response, or an error if the request cannot be
-    /// queued or the connection fails.
+    /// queued or the connection fails. With `relay_to`, the peer passes the request on to that store.
     pub(super) fn forward(
         &self,
         request: RangeRequest,
+        relay_to: Option<StoreId>,
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (response, outcome) = oneshot::channel();
         lock(&self.waiting).insert(id, response);
-        let request = ForwardedRequest { id, request: Some((&request).into()) };
+        let request =
+            ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
         if self.raft.queued().1 > self.requests_bytes_max {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
@@ -296,13 +304,13 @@ mod tests {
     #[tokio::test]
     async fn unsent_and_ambiguous_requests_fail_differently() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
-        let (_pending, outcome) = link.forward(request());
+        let (_pending, outcome) = link.forward(request(), None);
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
         let incarnation = link.open_raft();
-        let (_first, sent) = link.forward(request());
+        let (_first, sent) = link.forward(request(), None);
         let taken = link.raft.take(incarnation, 1).await.unwrap();
         assert_eq!(taken.len(), 1);
-        let (_second, queued) = link.forward(request());
+        let (_second, queued) = link.forward(request(), None);
         link.on_raft_failure("reset");
         assert!(matches!(sent.await.unwrap(), Err(SendError::Lost(_))));
         assert!(matches!(queued.await.unwrap(), Err(SendError::NotSent(_))));
@@ -312,12 +320,12 @@ mod tests {
     async fn response_completes_its_request_and_late_response_is_ignored() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
-        let (pending, outcome) = link.forward(request());
+        let (pending, outcome) = link.forward(request(), None);
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
         link.complete(1, Err(error.clone().into()));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Range(error)));
         drop(pending);
-        let (pending, _outcome) = link.forward(request());
+        let (pending, _outcome) = link.forward(request(), None);
         drop(pending);
         assert!(lock(&link.waiting).is_empty());
         link.complete(2, Err(SendError::Lost(String::new())));
@@ -327,10 +335,10 @@ mod tests {
     async fn failing_pending_requests_keeps_the_connection_open() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
-        let (_first, outcome) = link.forward(request());
+        let (_first, outcome) = link.forward(request(), None);
         link.fail_pending("silent");
         assert!(matches!(outcome.await.unwrap(), Err(SendError::Lost(_))));
-        let (_second, outcome) = link.forward(request());
+        let (_second, outcome) = link.forward(request(), None);
         link.complete(2, Err(SendError::Lost("response".to_owned())));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("response".to_owned())));
     }
@@ -399,7 +407,7 @@ mod tests {
             let command = Command::Write { id: RequestId::new(1, 1, 1), write };
             RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), command }
         };
-        let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20))).collect();
+        let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20), None)).collect();
         assert_eq!(link.raft.take(incarnation, 1 << 20).await.unwrap().len(), 1, "one item always fits");
         assert_eq!(link.raft.take(incarnation, 3 << 20).await.unwrap().len(), 2);
     }

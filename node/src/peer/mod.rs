@@ -46,7 +46,7 @@ use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_types::{
     ClusterId, ClusterVersion, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, StoreId, Timestamp, VersionRange,
+    RangeRequest, StoreId, Timestamp, VersionRange, rounded,
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::stream;
@@ -333,9 +333,8 @@ impl Peers {
         F: Future<Output = Result<T, Status>>,
     {
         let response = async { rpc(self.client(peer).await?).await };
-        tokio::time::timeout(timeout, response)
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not respond within {timeout:?}"))))
+        let timed_out = |_| Status::deadline_exceeded(format!("{peer} did not respond within {:?}", rounded(timeout)));
+        tokio::time::timeout(timeout, response).await.map_err(timed_out)?
     }
 
     /// Returns the maximum clock offset with which this node is configured.
@@ -485,6 +484,23 @@ impl Peers {
 
     fn link(&self, peer: StoreId) -> Option<Arc<Link>> {
         self.links.get(&peer).map(|link| Arc::clone(&link))
+    }
+
+    /// Sends a request to `peer` and waits for the response. With `relay_to`, the peer passes it on to that store.
+    async fn forward(
+        &self,
+        peer: StoreId,
+        request: RangeRequest,
+        relay_to: Option<StoreId>,
+    ) -> Result<RangeReply, SendError> {
+        // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
+        self.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
+        let link = self.link(peer).ok_or_else(|| SendError::NotSent(format!("{peer} is not a known peer")))?;
+        if !link.has_responded() {
+            return Err(SendError::NotSent(format!("{peer}: not connected")));
+        }
+        let (_pending, outcome) = link.forward(request, relay_to);
+        outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
     }
 
     /// Counts dropped messages. For the Raft connection, also reports the peer as unreachable, so that leaders probe it
@@ -646,14 +662,32 @@ impl flotilla_kv::Transport for PeerNetwork {
             if let Some(store) = peers.store().filter(|store| store.store() == to) {
                 return store.request(request).await.map_err(SendError::Range);
             }
-            // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
-            peers.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
-            let Some(link) = peers.link(to) else {
-                return Err(SendError::NotSent(format!("{to} is not a known peer")));
-            };
-            let (_pending, outcome) = link.forward(request);
-            outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
+            peers.forward(to, request, None).await
         })
+    }
+
+    fn relay(
+        &self,
+        via: StoreId,
+        to: StoreId,
+        request: RangeRequest,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            if peers.protocol_version(via).is_none_or(|version| version < ClusterVersion::RELAYS) {
+                return Err(SendError::NotSent(format!("{via} runs a version that cannot relay requests")));
+            }
+            peers.forward(via, request, Some(to)).await
+        })
+    }
+
+    fn peers(&self) -> Vec<PeerStatus> {
+        self.0.statuses()
+    }
+
+    fn round_trip(&self, to: StoreId) -> Option<Duration> {
+        let link = self.0.link(to)?;
+        lock(&link.reachability).status(to, self.0.clock.mono()).round_trip
     }
 
     fn distance(&self, to: StoreId) -> usize {
@@ -672,6 +706,27 @@ impl flotilla_kv::Transport for PeerNetwork {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn request_is_relayed_only_by_a_peer_that_supports_it_and_has_responded() {
+        use flotilla_kv::Transport as _;
+        use flotilla_types::{Command, Read, ReadAt, keys};
+
+        for (max, reason) in [(2, "cannot relay"), (3, "not connected")] {
+            let clock = Arc::new(NodeClock::new(Duration::ZERO));
+            let peers = Peers::new(Directory::in_memory(), clock, Dialer::insecure(), 0, |_| {});
+            let mut relay = LocalNode::local(2, 2).member();
+            relay.contact.versions = VersionRange::from_wire(1, max);
+            peers.directory.learn(vec![relay]);
+            let link = Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO));
+            link.open_raft();
+            peers.links.insert(StoreId(2), link);
+            let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
+            let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, command };
+            let result = futures::FutureExt::now_or_never(PeerNetwork(peers).relay(StoreId(2), StoreId(3), request));
+            assert!(matches!(&result, Some(Err(SendError::NotSent(text))) if text.contains(reason)), "{result:?}");
+        }
+    }
 
     #[tokio::test]
     async fn concurrent_root_lookups_are_shared() {

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_kv::SendError;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
-use flotilla_types::{RangeError, RangeReply, RangeRequest, StoreId};
+use flotilla_types::{RangeReply, RangeRequest, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -27,7 +28,9 @@ pub(crate) enum Packet {
     Liveness(LivenessMessage),
     Snapshot(SnapshotHeader, Vec<Bytes>),
     Request(CallId, RangeRequest),
-    Reply(CallId, Result<RangeReply, RangeError>),
+    /// A request that the receiver passes on to the given store.
+    Relay(CallId, StoreId, RangeRequest),
+    Reply(CallId, Result<RangeReply, SendError>),
 }
 
 impl Packet {

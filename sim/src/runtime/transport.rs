@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use flotilla_kv::{SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    ClusterVersion, Command, Generation, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
+    ClusterVersion, Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
     RangeSettings, StoreId, TxnOp,
 };
 use futures::FutureExt;
@@ -27,9 +28,17 @@ pub(crate) type RpcResult = Result<RangeReply, SendError>;
 pub(crate) enum TaskOutput {
     Send {
         gateway: StoreId,
+        via: Option<StoreId>,
         to: StoreId,
         call: CallId,
         request: Box<RangeRequest>,
+    },
+    /// Returns the result of a relayed request to its gateway.
+    Relayed {
+        relay: StoreId,
+        gateway: StoreId,
+        call: CallId,
+        result: Box<RpcResult>,
     },
     /// Delivers the result of a descriptor lookup to the gateway's raftstore.
     DescriptorFound {
@@ -84,6 +93,8 @@ struct Inner {
     outputs: Vec<TaskOutput>,
     calls: BTreeMap<CallId, (StoreId, oneshot::Sender<RpcResult>)>,
     next: u64,
+    /// What each node knows about its connections to the others.
+    peers: BTreeMap<StoreId, Vec<PeerStatus>>,
 }
 
 /// Pending outputs and in-flight RPCs, shared by all routers and the world.
@@ -98,6 +109,11 @@ impl Outbox {
     /// Queues an output for the world.
     pub(crate) fn push(&self, output: TaskOutput) {
         lock(&self.0).outputs.push(output);
+    }
+
+    /// Sets what the router of `gateway` learns about the other stores.
+    pub(crate) fn set_peers(&self, gateway: StoreId, peers: Vec<PeerStatus>) {
+        lock(&self.0).peers.insert(gateway, peers);
     }
 
     /// Registers an RPC from `gateway`. Returns its id and the receiver for its response.
@@ -151,14 +167,32 @@ impl Tasks for SimTransport {
     }
 }
 
-impl Transport for SimTransport {
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+impl SimTransport {
+    fn call(&self, via: Option<StoreId>, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
         if let Command::Txn { op: op @ (TxnOp::GetMany { .. } | TxnOp::Commit(_)), .. } = &request.command {
             assert!(self.version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {}", self.version);
         }
         let (call, receiver) = self.outbox.call(self.gateway);
-        self.outbox.push(TaskOutput::Send { gateway: self.gateway, to, call, request: Box::new(request) });
+        self.outbox.push(TaskOutput::Send { gateway: self.gateway, via, to, call, request: Box::new(request) });
         receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has crashed".to_owned())))).boxed()
+    }
+}
+
+impl Transport for SimTransport {
+    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+        self.call(None, to, request)
+    }
+
+    fn relay(&self, via: StoreId, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+        self.call(Some(via), to, request)
+    }
+
+    fn peers(&self) -> Vec<PeerStatus> {
+        lock(&self.outbox.0).peers.get(&self.gateway).cloned().unwrap_or_default()
+    }
+
+    fn round_trip(&self, to: StoreId) -> Option<Duration> {
+        self.peers().iter().find(|peer| peer.store == to)?.round_trip
     }
 
     /// Models two localities: one for odd store ids and one for even store ids.

@@ -64,6 +64,7 @@ impl Peers {
             if let Either::Left((_, pause)) = select(pings, pause).await {
                 pause.await;
             }
+            self.outbox.set_peers(self.store, self.statuses());
         }
     }
 

@@ -10,6 +10,7 @@
 //! descriptor lookups, transaction pushes, meta record updates and protected timestamp reads.
 
 mod control;
+mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -26,8 +27,8 @@ use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_storage::mvcc;
 use flotilla_system::settings::initial_records;
 use flotilla_types::{
-    Command, EndKind, EndTxn, Key, KeySpan, Locality, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
+    Command, EndKind, EndTxn, Key, KeySpan, Locality, PeerStatus, PushTxn, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
 };
 use futures::channel::oneshot;
 use rand::{Rng, SeedableRng};
@@ -317,7 +318,7 @@ impl World {
                 if let Err(RangeError::Ambiguous { .. }) = &result {
                     self.trace.count("ambiguous responses");
                 }
-                self.send(store, gateway, sent, Packet::Reply(call, result));
+                self.send(store, gateway, sent, Packet::Reply(call, result.map_err(SendError::Range)));
             }
             HostOutput::LookupDescriptor(range, key) => self.lookup_descriptor(store, range, key),
             HostOutput::Push { range, push_id, keys, push } => self.push(store, range, push_id, keys, *push),
@@ -359,14 +360,14 @@ impl World {
                 self.schedule(detection_delay * 10, SimEvent::SnapshotSent(header.id, false));
             }
             // Only a refused connection is reported. For any other lost request, the router times out.
-            Packet::Request(call, _) if refused => {
+            Packet::Request(call, _) | Packet::Relay(call, ..) if refused => {
                 let result = Err(SendError::NotSent(format!("connection refused by {to}")));
                 self.schedule(detection_delay, SimEvent::CallCompleted(call, result));
             }
             Packet::Range(_) if refused || self.random.random_bool(0.2) => {
                 self.schedule(detection_delay, SimEvent::Unreachable(from, to));
             }
-            Packet::Request(..) | Packet::Reply(..) | Packet::Range(_) | Packet::Liveness(_) => {}
+            Packet::Request(..) | Packet::Relay(..) | Packet::Reply(..) | Packet::Range(_) | Packet::Liveness(_) => {}
         }
     }
 
@@ -430,6 +431,7 @@ impl World {
                 self.in_flight.insert(caller, (from, to, call));
                 self.send_event(to, Event::Request { caller, gateway: from, request });
             }
+            Packet::Relay(call, store, request) => self.relay(from, to, store, call, request),
             Packet::Reply(call, result) => {
                 let hit = |trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| trigger.matches(&reply.reply));
                 if let Some(CrashTrigger { kills_gateway, .. }) = self.crash_trigger.take_if(|trigger| hit(trigger)) {
@@ -440,7 +442,7 @@ impl World {
                     });
                     self.crash_and_restart(if kills_gateway { to } else { from });
                 }
-                self.outbox.complete(call, result.map_err(SendError::Range));
+                self.outbox.complete(call, result);
             }
         }
     }
@@ -507,10 +509,11 @@ impl World {
     fn drain_outbox(&mut self) {
         for output in self.outbox.take() {
             match output {
-                TaskOutput::Send { gateway, to, call, request } => {
+                TaskOutput::Send { gateway, via, to, call, request } => {
                     let clock = self.node(gateway).map(|node| node.clock.reading());
-                    match clock {
-                        Some(Ok(sent)) => self.send_request(gateway, to, sent, call, *request),
+                    match (clock, via) {
+                        (Some(Ok(sent)), None) => self.send_request(gateway, to, sent, call, *request),
+                        (Some(Ok(sent)), Some(via)) => self.send(gateway, via, sent, Packet::Relay(call, to, *request)),
                         _ => {
                             let message = "the gateway is down or its clock exceeds its HLC upper bound".to_owned();
                             self.schedule(
@@ -519,6 +522,9 @@ impl World {
                             );
                         }
                     }
+                }
+                TaskOutput::Relayed { relay, gateway, call, result } => {
+                    self.return_relayed(relay, gateway, call, *result)
                 }
                 TaskOutput::DescriptorFound { gateway, range, current } => {
                     self.trace.count("descriptor lookups completed");
@@ -677,6 +683,10 @@ impl World {
         if let Some(Err(message)) = self.with(store, |host, env| host.start(env, &time, &outbox, seed)) {
             self.fail(format!("{store} cannot start: {message}"));
         }
+        // Only the services send pings. Without them, all other stores count as reachable.
+        let others = self.hosts.keys().filter(|other| **other != store);
+        let status = |other: &StoreId| PeerStatus { store: *other, unreachable_for: None, round_trip: None };
+        self.outbox.set_peers(store, others.map(status).collect());
         self.poll_protected_timestamps(store);
         self.start_services(store);
     }

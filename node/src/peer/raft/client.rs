@@ -135,6 +135,8 @@ pub(super) fn result_from_wire(result: Option<wire::forwarded_reply::Result>) ->
     match result {
         Some(R::Reply(reply)) => RangeReply::try_from(reply).map_err(malformed),
         Some(R::Error(error)) => Err(RangeError::try_from(error).map_or_else(malformed, SendError::Range)),
+        Some(R::NotSent(reason)) => Err(SendError::NotSent(reason)),
+        Some(R::Lost(reason)) => Err(SendError::Lost(reason)),
         None => Err(SendError::Lost("the response is empty".to_owned())),
     }
 }

@@ -1,10 +1,11 @@
-//! The accepting side of a Raft connection. It delivers messages to the store, executes forwarded requests, and sends
-//! back acknowledgements and responses.
+//! The accepting side of a Raft connection. It delivers messages to the store, executes or relays forwarded
+//! requests, and sends back acknowledgements and responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_kv::SendError;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
 use flotilla_range::message::PeerMessage;
@@ -25,7 +26,7 @@ use crate::peer::handshake::{self, Caller};
 use crate::peer::link::RETRY_AFTER;
 use crate::peer::metrics::{ConnectionClass, PeerMetrics};
 use crate::peer::outbox::{ByteSize, Outbox};
-use crate::peer::{Peers, clock_offset_error, convert};
+use crate::peer::{PeerNetwork, Peers, clock_offset_error, convert};
 use crate::store::StoreHandle;
 
 /// Maximum number of forwarded requests in flight from one peer, including those whose responses are still queued.
@@ -130,6 +131,14 @@ impl ByteSize for Outgoing {
     }
 }
 
+/// A forwarded request that was admitted.
+struct Admitted {
+    id: u64,
+    request: RangeRequest,
+    /// The store to which the request is passed on, if it is not for this one.
+    relay_to: Option<StoreId>,
+}
+
 /// The server's state for one accepted connection.
 struct Connection {
     peers: Arc<Peers>,
@@ -181,7 +190,7 @@ impl Connection {
             self.peers.check_not_superseded(self.caller)?;
             let (source, clock) = self.source_of(&frame);
             let admitted = self.handle_frame(frame, requests.len())?.into_iter();
-            requests.extend(admitted.map(|(id, request)| self.execute(source, clock, id, request)));
+            requests.extend(admitted.map(|admitted| self.execute(source, clock, admitted)));
             if !ack_pending {
                 ack_pending = true;
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);
@@ -227,7 +236,7 @@ impl Connection {
 
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
     /// the number of this peer's requests that are already executing.
-    fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<(u64, RangeRequest)>, Status> {
+    fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<Admitted>, Status> {
         self.metrics().class(ConnectionClass::Raft).received.increment(1);
         // A gateway's frame holds only requests, and `execute` forwards the clock for each of them.
         let clock_ok = self.gateway.is_some() || self.peers.forward_clock(self.caller.store, frame.now);
@@ -263,14 +272,16 @@ impl Connection {
             0
         };
         let mut admitted = Vec::with_capacity(frame.requests.len());
-        for wire::ForwardedRequest { id, request } in frame.requests {
+        for wire::ForwardedRequest { id, request, relay_to } in frame.requests {
             if admitted.len() >= capacity {
                 let queue = "the node's forwarded request queue".into();
                 self.reject(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
                 continue;
             }
             match required(request, "a forwarded request").and_then(RangeRequest::try_from) {
-                Ok(request) => admitted.push((id, request)),
+                Ok(request) => {
+                    admitted.push(Admitted { id, request, relay_to: (relay_to != 0).then_some(StoreId(relay_to)) })
+                }
                 Err(error) => self.reject(id, RangeError::Invalid { message: error.to_string() })?,
             }
         }
@@ -278,7 +289,7 @@ impl Connection {
     }
 
     fn reject(&self, id: u64, error: RangeError) -> Result<(), Status> {
-        self.enqueue([reply(id, Err(error))])
+        self.enqueue([reply(id, Err(error.into()))])
     }
 
     /// Returns the store to which the requests of `frame` are attributed, and its clock readings if a gateway sent it.
@@ -293,15 +304,18 @@ impl Connection {
         &self,
         source: StoreId,
         clock: Option<FrameClock>,
-        id: u64,
-        request: RangeRequest,
-    ) -> (u64, Result<RangeReply, RangeError>) {
+        Admitted { id, request, relay_to }: Admitted,
+    ) -> (u64, Result<RangeReply, SendError>) {
         if let Some(clock) = clock
             && !clock.forward(&self.peers.clock).await
         {
-            return (id, Err(clock_offset_error(self.store.store())));
+            return (id, Err(clock_offset_error(self.store.store()).into()));
         }
-        (id, self.store.request_from(source, request).await)
+        if let Some(to) = relay_to {
+            let network = PeerNetwork(Arc::clone(&self.peers));
+            return (id, Box::pin(flotilla_kv::relay(&network, &*self.peers.clock, to, request)).await);
+        }
+        (id, self.store.request_from(source, request).await.map_err(SendError::Range))
     }
 
     fn metrics(&self) -> Arc<PeerMetrics> {
@@ -312,16 +326,21 @@ impl Connection {
 
 /// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes
 /// are always kept, because the writes have taken effect.
-fn shed_if_full(result: Result<RangeReply, RangeError>, full: bool) -> Result<RangeReply, RangeError> {
+fn shed_if_full(result: Result<RangeReply, SendError>, full: bool) -> Result<RangeReply, SendError> {
     if !full || !result.as_ref().is_ok_and(is_read_only) {
         return result;
     }
-    Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER })
+    Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER }.into())
 }
 
-fn reply(id: u64, result: Result<RangeReply, RangeError>) -> Outgoing {
+fn reply(id: u64, result: Result<RangeReply, SendError>) -> Outgoing {
     use wire::forwarded_reply::Result as R;
-    let result = result.map_or_else(|error| R::Error(error.into()), |reply| R::Reply(reply.into()));
+    let result = match result {
+        Ok(reply) => R::Reply(reply.into()),
+        Err(SendError::Range(error)) => R::Error(error.into()),
+        Err(SendError::NotSent(reason)) => R::NotSent(reason),
+        Err(SendError::Lost(reason)) => R::Lost(reason),
+    };
     Outgoing::Reply(Box::new(wire::ForwardedReply { id, result: Some(result) }))
 }
 
@@ -330,6 +349,14 @@ mod tests {
     use flotilla_types::{Reply, Timestamp, TxnOpResult, WriteResult};
 
     use super::*;
+
+    #[test]
+    fn gateway_learns_whether_its_relay_has_sent_a_request() {
+        for error in [SendError::NotSent("down".to_owned()), SendError::Lost("reset".to_owned())] {
+            let Outgoing::Reply(sent) = reply(1, Err(error.clone())) else { panic!("not a reply") };
+            assert_eq!(super::super::client::result_from_wire(sent.result), Err(error));
+        }
+    }
 
     #[test]
     fn only_read_results_are_shed_when_the_queue_is_full() {

@@ -1,0 +1,197 @@
+//! Reaches a store through a third node during a partial partition (docs/design/cluster.md, "Partial partitions").
+//!
+//! When a request to a store gets no response, a background task *probes* the store, directly and through several
+//! other nodes. The first path to deliver the store's response becomes the route of all requests to that store. While a
+//! route is in use, its requests trigger further probes of the direct path, and the first response ends the route.
+//!
+//! ```text
+//!  gateway ──✗── store
+//!      └─► relay ──┘        forwards the request once, to the store that the gateway named
+//! ```
+//!
+//! - No request takes a path that has not answered a probe. A store that is really down therefore causes no relayed
+//!   request, and so no additional delay or ambiguity.
+//! - A relay does not use its own router. It neither retries nor relays again, so a request takes at most one extra hop
+//!   and cannot loop.
+//! - The relay returns its own [`SendError`], so the gateway knows whether a write may have been executed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either, select, select_ok};
+
+use crate::{Clock, Router, SendError, Transport};
+
+/// A probe is a read from this range, which does not exist. A working store rejects it at once.
+const PROBE_RANGE: RangeId = RangeId(0);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum interval between the searches for a route to one store.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of relays that one search probes. The next search continues with the following ones.
+const RELAYS_PER_SEARCH: usize = 8;
+/// The head start of the direct probe, so that a single lost response does not divert a store's traffic.
+const RELAY_PROBE_DELAY: Duration = Duration::from_millis(50);
+/// How long a relay waits beyond the timeout of a request. It only limits the relay's memory: the gateway has its own
+/// timer.
+const RELAY_SLACK: Duration = Duration::from_secs(10);
+
+/// Sends another node's request to the store `to`, once and directly. A node calls this for each request that it
+/// receives through [`Transport::relay`].
+///
+/// # Errors
+/// The error of the attempt, which must be passed on to the gateway unchanged.
+pub async fn relay(
+    transport: &dyn Transport,
+    clock: &dyn Clock,
+    to: StoreId,
+    request: RangeRequest,
+) -> Result<RangeReply, SendError> {
+    metrics::counter!("flotilla_relay_forwarded_total").increment(1);
+    let timer = clock.sleep(request.timeout.saturating_add(RELAY_SLACK));
+    match select(transport.send(to, request), timer).await {
+        Either::Left((response, _)) => response,
+        Either::Right(_) => Err(SendError::Lost(format!("{to} did not respond to the relay"))),
+    }
+}
+
+/// A path to a store through another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) via: StoreId,
+    /// The duration of the probe that found the route.
+    pub(crate) round_trip: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Destination {
+    route: Option<Route>,
+    /// The monotonic time from which another search may begin.
+    search_at: Duration,
+    searches: usize,
+}
+
+/// The routes to the stores that have ever failed to respond.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    stores: Mutex<BTreeMap<StoreId, Destination>>,
+    /// Whether any store has a route. Lets the hot path skip the lock.
+    any: AtomicBool,
+}
+
+impl Routes {
+    fn stores(&self) -> MutexGuard<'_, BTreeMap<StoreId, Destination>> {
+        self.stores.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the route to `store`, or `None` if requests go directly.
+    pub(crate) fn get(&self, store: StoreId) -> Option<Route> {
+        if self.any.load(Ordering::Relaxed) { self.stores().get(&store)?.route } else { None }
+    }
+
+    /// Replaces the route to `store`, and returns the previous one.
+    fn set(&self, store: StoreId, route: Option<Route>) -> Option<Route> {
+        let mut stores = self.stores();
+        let previous = std::mem::replace(&mut stores.entry(store).or_default().route, route);
+        self.any.store(stores.values().any(|destination| destination.route.is_some()), Ordering::Relaxed);
+        previous
+    }
+
+    /// Removes the route to `store` after a request on it has failed, and allows a new search at once.
+    pub(crate) fn remove(&self, store: StoreId) {
+        if self.set(store, None).is_some() {
+            self.stores().entry(store).or_default().search_at = Duration::ZERO;
+        }
+    }
+
+    /// Returns the number of earlier searches for `store`, or `None` if it is too early for another.
+    fn claim_search(&self, store: StoreId, mono: Duration) -> Option<usize> {
+        let mut stores = self.stores();
+        let destination = stores.entry(store).or_default();
+        (destination.search_at <= mono).then(|| {
+            destination.search_at = mono + SEARCH_INTERVAL;
+            destination.searches += 1;
+            destination.searches - 1
+        })
+    }
+}
+
+impl Router {
+    /// Sends one attempt to `store`, directly or along `route`.
+    pub(crate) fn dispatch(
+        &self,
+        store: StoreId,
+        route: Option<Route>,
+        request: RangeRequest,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+        let Some(Route { via, .. }) = route else { return self.shared.transport.send(store, request) };
+        self.search_route(store);
+        metrics::counter!("flotilla_relayed_requests_total", "peer" => store.0.to_string()).increment(1);
+        self.shared.transport.relay(via, store, request)
+    }
+
+    /// Starts a search for the best path to `store` in the background, unless one has begun recently.
+    pub(crate) fn search_route(&self, store: StoreId) {
+        let shared = &self.shared;
+        let Some(search) = shared.routes.claim_search(store, shared.clock.mono()) else { return };
+        // The requests on a route show whether it works, so only the direct path needs a probe then.
+        let relays = if shared.routes.get(store).is_some() {
+            Vec::new()
+        } else {
+            let Some(relays) = self.candidate_relays(store, search) else { return };
+            relays
+        };
+        let router = self.clone();
+        shared.tasks.spawn(async move { router.find_route(store, relays).await }.boxed());
+    }
+
+    /// Returns the nodes through which search number `search` probes `store`, or `None` if there are none.
+    fn candidate_relays(&self, store: StoreId, search: usize) -> Option<Vec<StoreId>> {
+        let mut peers = self.shared.transport.peers();
+        // The local store is not among them.
+        peers.iter().find(|peer| peer.store == store)?;
+        peers.retain(|peer| peer.store != store && peer.unreachable_for.is_none());
+        let first = (search * RELAYS_PER_SEARCH).checked_rem(peers.len())?;
+        peers.rotate_left(first);
+        Some(peers.iter().take(RELAYS_PER_SEARCH).map(|peer| peer.store).collect())
+    }
+
+    async fn find_route(&self, store: StoreId, relays: Vec<StoreId>) {
+        let shared = &self.shared;
+        let paths = std::iter::once(None).chain(relays.into_iter().map(Some));
+        let first = select_ok(paths.map(|via| self.probe(store, via).boxed()));
+        let Either::Left((Ok((route, _)), _)) = select(first, shared.clock.sleep(PROBE_TIMEOUT)).await else { return };
+        match (shared.routes.set(store, route), route) {
+            (None, Some(Route { via, .. })) => {
+                shared.replicas.reset(store);
+                tracing::info!(peer = %store, %via, "relaying requests to a peer that is not reachable directly");
+            }
+            (Some(_), None) => tracing::info!(peer = %store, "no longer relaying requests to a peer"),
+            _ => {}
+        }
+    }
+
+    /// Probes `store` directly or through `via`. Returns that path if the store responds.
+    async fn probe(&self, store: StoreId, via: Option<StoreId>) -> Result<Option<Route>, ()> {
+        let (clock, transport) = (&self.shared.clock, &self.shared.transport);
+        if via.is_some() {
+            clock.sleep(RELAY_PROBE_DELAY).await;
+        }
+        let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
+        let (request, sent_at) = (RangeRequest { range: PROBE_RANGE, timeout: PROBE_TIMEOUT, command }, clock.mono());
+        let response = match via {
+            Some(via) => transport.relay(via, store, request).await,
+            None => transport.send(store, request).await,
+        };
+        // Any other error may have come from a node on the way.
+        match response {
+            Err(SendError::Range(RangeError::RangeNotFound { store: responder, .. })) if responder == store => {
+                Ok(via.map(|via| Route { via, round_trip: clock.mono().saturating_sub(sent_at) }))
+            }
+            _ => Err(()),
+        }
+    }
+}
