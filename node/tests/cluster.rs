@@ -52,6 +52,22 @@ async fn fully_replicated(all: &Client) -> Option<Vec<RangeDescriptor>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_node_in_the_join_list_does_not_delay_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let bind = || TcpListener::bind("127.0.0.1:0");
+    let (hung, next) = (bind().await.unwrap(), bind().await.unwrap());
+    let mut config = NodeConfig::local(dir.path().to_owned());
+    config.join = [&hung, &next].map(|listener| listener.local_addr().unwrap().to_string()).into();
+    let joining = Node::start(config, None).await.unwrap();
+    let ((mut first, _), mut sink) = (hung.accept().await.unwrap(), tokio::io::sink());
+    tokio::select! {
+        _ = next.accept() => {}
+        _ = tokio::io::copy(&mut first, &mut sink) => panic!("the node waited until it gave up on the first address"),
+    }
+    joining.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_of_three_survives_losing_first_node() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;

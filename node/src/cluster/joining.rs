@@ -4,7 +4,6 @@
 //! A node does exactly one of the two, once. Before it bootstraps, it verifies that no node in `--join` has a cluster,
 //! so that a repeated or concurrent `init` cannot create a second one.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,8 +11,10 @@ use std::time::Duration;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::settings::Assignment;
 use flotilla_types::{ClusterId, ClusterVersion, StoreId, nanoseconds};
-use futures::future::try_join_all;
-use tokio::sync::{mpsc, oneshot};
+use futures::StreamExt as _;
+use futures::future::{join_all, try_join_all};
+use futures::stream::FuturesUnordered;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::{Response, Status};
 
 use super::Registrar;
@@ -137,6 +138,9 @@ pub async fn become_member(
 
 /// Sends join requests to the nodes in `--join`, with exponential backoff, until one succeeds or reports that
 /// this directory was removed from the cluster.
+///
+/// Each address is retried on its own, so that a hung node does not delay the others. Only one join request is in
+/// flight at a time, or the node might register with two clusters. It goes only to a node that has just responded.
 async fn join_cluster(
     fresh: &FreshDir,
     local: &Contact,
@@ -144,32 +148,40 @@ async fn join_cluster(
     peers: &Peers,
     handler: &InitHandler,
 ) -> Result<Membership, String> {
-    let mut backoff = BACKOFF_MIN;
-    let mut last_errors = BTreeMap::new();
+    let request = wire::JoinRequest {
+        store_uuid: fresh.uuid().0.to_vec().into(),
+        contact: Some(local.into()),
+        max_offset_ns: nanoseconds(peers.max_offset()),
+    };
+    let turn = Semaphore::new(1);
+    let others = join.iter().filter(|address| **address != local.peer_address);
+    let mut attempts: FuturesUnordered<_> =
+        others.map(|address| join_through(address, &request, &turn, peers)).collect();
+    let Some(result) = attempts.next().await else { return std::future::pending().await };
+    result.inspect(|_| handler.set_joining())
+}
+
+async fn join_through(
+    address: &str,
+    request: &wire::JoinRequest,
+    turn: &Semaphore,
+    peers: &Peers,
+) -> Result<Membership, String> {
+    let (mut backoff, mut last_reason) = (BACKOFF_MIN, None);
     loop {
-        for address in join.iter().filter(|address| **address != local.peer_address) {
-            let request = wire::JoinRequest {
-                store_uuid: fresh.uuid().0.to_vec().into(),
-                contact: Some(local.into()),
-                max_offset_ns: nanoseconds(peers.max_offset()),
-            };
-            match request_join(&peers.dialer, address, request)
-                .await
-                .and_then(|response| accept_join_response(response, peers))
-            {
-                Ok(membership) => {
-                    handler.set_joining();
-                    return Ok(membership);
-                }
-                Err(status) if Fence::of(&status) == Some(Fence::Removed) => return Err(status.message().to_owned()),
-                Err(status) => {
-                    let reason = status.message().to_owned();
-                    // Log only when the reason changes.
-                    if last_errors.insert(address, reason.clone()).as_ref() != Some(&reason) {
-                        tracing::info!(address, reason, "cannot join a cluster yet; retrying");
-                    }
-                }
-            }
+        let attempt = async {
+            request_root(&peers.dialer, address).await?;
+            let _turn = turn.acquire().await;
+            accept_join_response(request_join(&peers.dialer, address, request.clone()).await?, peers)
+        };
+        let reason = match attempt.await {
+            Ok(membership) => return Ok(membership),
+            Err(status) if Fence::of(&status) == Some(Fence::Removed) => return Err(status.message().to_owned()),
+            Err(status) => status.message().to_owned(),
+        };
+        // Log only when the reason changes.
+        if last_reason.replace(reason.clone()).as_ref() != Some(&reason) {
+            tracing::info!(address, reason, "cannot join a cluster yet; retrying");
         }
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -262,20 +274,21 @@ async fn confirm_no_cluster(
 /// any peer. That happens if the peers changed their addresses or the saved peer directory was lost. The registry
 /// cannot help, because reading it requires reaching those peers.
 pub(super) async fn rediscover_peers(registrar: Arc<Registrar>, join: Vec<String>) {
-    let Registrar { cluster, local } = registrar.as_ref();
+    let others = join.iter().filter(|address| **address != registrar.local.contact.peer_address);
+    // Each address is retried on its own, so that a hung node does not delay the others.
+    join_all(others.map(|address| rediscover_through(&registrar, address))).await;
+}
+
+async fn rediscover_through(Registrar { cluster, local }: &Registrar, address: &str) {
     let directory = &cluster.peers.directory;
     let is_alone = || directory.members().len() > 1 && cluster.peers.reachable().is_empty();
     let mut backoff = BACKOFF_MIN;
-    while !join.is_empty() && (!cluster.registry_current.load(Ordering::Relaxed) || is_alone()) {
-        for address in join.iter().filter(|address| **address != local.contact.peer_address) {
-            match request_root(&cluster.peers.dialer, address)
-                .await
-                .and_then(|response| trusted_members(response, cluster.id, local.store, directory))
-            {
-                Ok(others) => directory.learn(others),
-                Err(status) => {
-                    tracing::debug!(address, reason = status.message(), "cannot fetch member addresses; retrying");
-                }
+    while !cluster.registry_current.load(Ordering::Relaxed) || is_alone() {
+        let response = request_root(&cluster.peers.dialer, address).await;
+        match response.and_then(|response| trusted_members(response, cluster.id, local.store, directory)) {
+            Ok(others) => directory.learn(others),
+            Err(status) => {
+                tracing::debug!(address, reason = status.message(), "cannot fetch member addresses; retrying");
             }
         }
         tokio::time::sleep(backoff).await;

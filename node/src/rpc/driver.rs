@@ -94,8 +94,11 @@ impl DriverRouter {
                     request.set_timeout(remaining());
                     admitted.principal.forward(request.metadata_mut());
                     let forward = async { remote(context.connect(driver).await?, request).await };
-                    let response = tokio::time::timeout(remaining(), forward).await;
-                    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
+                    let response = tokio::select! {
+                        response = forward => response,
+                        () = replaced(router, driver, deadline) => Err(Status::unavailable("it was replaced")),
+                        () = tokio::time::sleep(remaining()) => Err(Status::deadline_exceeded("no response")),
+                    };
                     response.map(Response::into_inner).map_err(|status| forwarding_status(driver, status))
                 }
                 Err(status) => Err(status),
@@ -119,6 +122,17 @@ async fn locate(router: &Router, deadline: Duration) -> Result<NodeId, Status> {
     read.map_err(|error| unavailable(&format!("the system range does not respond: {error}")))?;
     let (_, leader) = router.cached_leader(&keys::SYSTEM).ok_or_else(|| unavailable("it is moving to another node"))?;
     Ok(leader.into())
+}
+
+/// Completes when another node than `driver` leads the system range. A hung node would otherwise hold the request until
+/// its deadline, and a timeout cannot be used because some requests take long.
+async fn replaced(router: &Router, driver: NodeId, deadline: Duration) {
+    loop {
+        tokio::time::sleep(RETRY_DELAY).await;
+        if locate(router, deadline).await.is_ok_and(|current| current != driver) {
+            return;
+        }
+    }
 }
 
 /// Converts the error of a forwarded request. The client would take an error about the connection or the state of the

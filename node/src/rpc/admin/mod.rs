@@ -94,12 +94,15 @@ impl Admin for AdminService {
             (true, Some(_)) => Vec::new(),
             (true, None) => context.members(),
             (false, _) => {
-                let deadline = admitted.deadline.min(admitted.router.clock().mono() + MEMBERSHIP_TIMEOUT);
+                let deadline = phase_deadline(&admitted.router, admitted.deadline, MEMBERSHIP_TIMEOUT);
                 if let Some(lifecycle) = context.lifecycle() {
                     // After a failure, the list shows the memberships that were read last.
                     let _ = lifecycle.refresh(deadline).await;
                 }
-                context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?
+                context
+                    .nodes(phase_deadline(&admitted.router, admitted.deadline, STATS_TIMEOUT))
+                    .await
+                    .map_err(|error| kv_status(&error))?
             }
         };
         nodes.retain(|node| request.get_ref().include_removed || node.membership != Membership::Removed);
@@ -285,6 +288,12 @@ impl AdminService {
     }
 }
 
+/// Returns the deadline of an optional part of a request: after `timeout`, or half of the remaining time.
+fn phase_deadline(router: &Router, deadline: Duration, timeout: Duration) -> Duration {
+    let mono = router.clock().mono();
+    mono + timeout.min(deadline.saturating_sub(mono) / 2)
+}
+
 /// Returns the leader of each range, as reported by the nodes that respond in time.
 async fn leaders(
     context: &Arc<dyn NodeContext>,
@@ -292,7 +301,7 @@ async fn leaders(
     deadline: Duration,
 ) -> BTreeMap<RangeId, (NodeId, ReplicaView)> {
     // Each of the two phases gets its own timeout, because a hung node exhausts both.
-    let stats_deadline = || deadline.min(router.clock().mono() + STATS_TIMEOUT);
+    let stats_deadline = || phase_deadline(router, deadline, STATS_TIMEOUT);
     let nodes = context.nodes(stats_deadline()).await.unwrap_or_default();
     let live = nodes.into_iter().filter(|node| node.live);
     let fetches = live.map(|NodeView { node, .. }| {

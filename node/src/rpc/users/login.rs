@@ -37,7 +37,7 @@ impl Logins {
         Arc::new(Self { pool: HashingPool::new(), throttle: Mutex::default() })
     }
 
-    /// Checks the password that the client at `remote` sent for `user`.
+    /// Checks the password that the client at `remote` sent for `user`, in a request with `timeout`.
     ///
     /// A login takes no admission slot, so that clients without credentials cannot use up those of the others.
     pub(super) async fn log_in(
@@ -46,6 +46,7 @@ impl Logins {
         remote: SocketAddr,
         user: String,
         password: Password,
+        timeout: Duration,
     ) -> Result<v1::LoginResponse, Status> {
         if user.len() > NAME_BYTES_MAX {
             return Err(error_status(Reason::Invalid, &format!("a user name has at most {NAME_BYTES_MAX} bytes")));
@@ -56,7 +57,7 @@ impl Logins {
         let reservation = self.pool.reserve()?;
         // A new password must work at once on every node, and an old one must not.
         let cache = admission.context.catalog();
-        let _ = tokio::time::timeout(REFRESH_TIMEOUT, cache.refresh()).await;
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT.min(timeout / 2), cache.refresh()).await;
         let catalog = Arc::clone(&cache.current());
         if !catalog.is_loaded() {
             return Err(error_status(Reason::NodeNotServing, "node has not read the users yet; retry shortly"));

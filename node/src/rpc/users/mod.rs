@@ -103,8 +103,8 @@ impl AuthService {
 impl auth_server::Auth for AuthService {
     async fn login(&self, request: Request<v1::LoginRequest>) -> RpcResult<v1::LoginResponse> {
         let (remote, password) = (connection(&request)?.remote, parse_password(&request, &request.get_ref().password)?);
-        let user = request.into_inner().user;
-        Arc::clone(&self.logins).log_in(&self.admission, remote, user, password).await.map(Response::new)
+        let (timeout, user) = (self.admission.timeout(request.metadata()), request.into_inner().user);
+        Arc::clone(&self.logins).log_in(&self.admission, remote, user, password, timeout).await.map(Response::new)
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
@@ -133,7 +133,8 @@ impl auth_server::Auth for AuthService {
         }
         let (user, remote) = (admitted.principal.user().to_owned(), connection(&request)?.remote);
         let current = parse_password(&request, current_password)?;
-        Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current).await?;
+        let timeout = self.admission.timeout(request.metadata());
+        Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current, timeout).await?;
         let password = self.verifier(&request, Some(password)).await?;
         self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
     }
