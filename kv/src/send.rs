@@ -358,6 +358,10 @@ impl Router {
                     continue;
                 }
             };
+            // The lookup may have taken the remaining time. A write that is sent now could only become ambiguous.
+            if shared.clock.mono() >= deadline {
+                return Err(attempts.into_deadline_error().into());
+            }
             let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
             let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
             let Some(store) = chosen else {
