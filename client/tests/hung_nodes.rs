@@ -133,6 +133,19 @@ async fn rejection_is_reported_if_the_deadline_cuts_off_the_last_attempt() {
     assert_eq!(error.reason(), Some(Reason::NodeNotServing), "{error}");
 }
 
+#[tokio::test]
+async fn connection_that_was_merely_slow_stays_in_use() {
+    let cluster = Cluster::start(1).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, node) = (listener.local_addr().unwrap().to_string(), cluster.addresses[0].clone());
+    // Only the first connection is served, and only after the client has opened a second.
+    tokio::spawn(async move {
+        let ((mut first, _), _second) = (listener.accept().await.unwrap(), listener.accept().await.unwrap());
+        tokio::io::copy_bidirectional(&mut first, &mut TcpStream::connect(node).await.unwrap()).await
+    });
+    connect(&[address]).await.put("a", "1").await.unwrap();
+}
+
 #[derive(Parser)]
 struct Line {
     #[command(subcommand)]
@@ -145,7 +158,7 @@ async fn command_gets_past_dead_backends_of_a_load_balancer() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (host, node) = (format!("--host={}", listener.local_addr().unwrap()), cluster.addresses[0].clone());
     tokio::spawn(async move {
-        let _dead = [listener.accept().await, listener.accept().await, listener.accept().await];
+        let _dead = [listener.accept().await, listener.accept().await];
         loop {
             let (mut inbound, _) = listener.accept().await.unwrap();
             let mut outbound = TcpStream::connect(&node).await.unwrap();

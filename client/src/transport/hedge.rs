@@ -110,7 +110,10 @@ impl<T, F: Future<Output = Result<T, Failure>>> Attempts<F> {
             let Poll::Ready(outcome) = self.overdue[index].response.as_mut().poll(context) else { continue };
             let attempt = self.overdue.remove(index);
             match outcome {
-                Ok(response) => return Some(self.complete(attempt, response)),
+                Ok(response) => {
+                    attempt.node.restore(&attempt.connections);
+                    return Some(self.complete(attempt, response));
+                }
                 Err(failure) => self.record_failure(&attempt.node, &failure),
             }
         }

@@ -168,6 +168,18 @@ impl Node {
         self.stream.retire();
     }
 
+    /// Returns to `earlier` connections, which have turned out to be merely slow, unless their replacements work too.
+    /// A node that is slow to accept connections would otherwise have to accept more of them.
+    pub(super) fn restore(&self, earlier: &Arc<Connections>) {
+        let mut connections = self.connections.write().unwrap_or_else(PoisonError::into_inner);
+        if connections.have_responded() {
+            return;
+        }
+        *connections = Arc::clone(earlier);
+        drop(connections);
+        self.stream.retire();
+    }
+
     /// Returns whether operations may use the shared stream.
     pub(crate) fn has_streams(&self) -> bool {
         self.has_streams.load(Ordering::Relaxed)

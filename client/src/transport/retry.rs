@@ -283,7 +283,12 @@ impl<'a> RetryState<'a> {
     /// Returns for how long a node may be silent on `connections`.
     fn silence_limit(&self, connections: &Connections) -> Duration {
         let (limit, timeout) = (self.options.silence_timeout, self.deadline - self.started);
-        let first = if connections.have_responded() { limit.min(timeout / 4) } else { limit.min(timeout) / 8 };
+        let first = match (connections.have_responded(), self.pool.len()) {
+            (true, _) => limit.min(timeout / 4),
+            // The next attempt goes to the same address, which may just be busy with the handshakes of many clients.
+            (false, 1) => (limit / 2).min(timeout / 8),
+            (false, _) => limit.min(timeout) / 8,
+        };
         (first * (1 << self.overdue.min(16))).min(TIMEOUT_MAX)
     }
 
