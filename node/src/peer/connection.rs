@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::progress::{Keepalive, PING_TIMEOUT_DISABLED, Progress};
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_security::tls::PeerProtocol;
@@ -13,9 +14,11 @@ use hyper_util::rt::TokioIo;
 use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_util::either::Either;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use super::handshake::LocalNode;
 use super::link::{HeartbeatItem, Link};
 use super::metrics::ConnectionClass;
 use super::{Peers, convert};
@@ -37,9 +40,18 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(2);
 /// HTTP/2 flow-control window of a stream, in bytes.
 pub(super) const STREAM_WINDOW: u32 = 8 << 20;
 
+/// What a gRPC connection carries, which determines when it counts as dead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Traffic {
+    /// Heartbeats and RPCs, which are useless if they are late. A ping must be acknowledged in time.
+    Control,
+    /// A snapshot, behind which a ping may be queued for long. The connection must only make progress.
+    Bulk,
+}
+
 /// Opens a new gRPC connection to `address`, without identifying the caller.
 pub(crate) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, Status> {
-    connect_as(dialer, address, "flotilla").await
+    connect_as(dialer, address, "flotilla", Traffic::Control).await
 }
 
 /// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses its open one.
@@ -49,24 +61,33 @@ pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Sta
     }
     let address = address(peers, peer)?;
     match peers.local_node() {
-        Some(local_node) => connect_as(&peers.dialer, &address, &local_node.user_agent()).await,
+        Some(local_node) => connect_as(&peers.dialer, &address, &local_node.user_agent(), Traffic::Control).await,
         None => connect(&peers.dialer, &address).await,
     }
 }
 
-async fn connect_as(dialer: &Dialer, address: &str, user_agent: &str) -> Result<Channel, Status> {
+/// Opens a new gRPC connection to `peer` for a snapshot.
+pub(super) async fn bulk_channel(peers: &Peers, local_node: &LocalNode, peer: StoreId) -> Result<Channel, Status> {
+    connect_as(&peers.dialer, &address(peers, peer)?, &local_node.user_agent(), Traffic::Bulk).await
+}
+
+async fn connect_as(dialer: &Dialer, address: &str, user_agent: &str, traffic: Traffic) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(user_agent));
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
     let endpoint = endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_timeout(if traffic == Traffic::Bulk { PING_TIMEOUT_DISABLED } else { PING_TIMEOUT })
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(16 << 20);
     let (dialer, target) = (dialer.clone(), address.to_owned());
     let connector = tower::service_fn(move |_| {
         let (dialer, target) = (dialer.clone(), target.clone());
-        async move { dialer.dial(&target, PeerProtocol::Grpc).await.map(TokioIo::new) }
+        let wrap = move |stream| match traffic {
+            Traffic::Control => Either::Left(stream),
+            Traffic::Bulk => Either::Right(Keepalive::new(stream, Progress::default(), PING_INTERVAL + PING_TIMEOUT)),
+        };
+        async move { dialer.dial(&target, PeerProtocol::Grpc).await.map(wrap).map(TokioIo::new) }
     });
     endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(address, &error))
 }

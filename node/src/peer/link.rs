@@ -10,7 +10,7 @@ use flotilla_kv::SendError;
 use flotilla_proto::internal::ForwardedRequest;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
-use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
+use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReplicaId, StoreId, Term, TxnOp};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
@@ -35,6 +35,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// counting as stuck after this long without a sent frame, because a link that is really stuck reconnects and sends
 /// again within seconds.
 const STUCK_EXPIRY: Duration = Duration::from_secs(60);
+/// The lowest size limit of scan responses on a slow link, and the interval at which such a limit doubles.
+const SCAN_BYTES_MIN: u64 = 16 << 10;
+const SCAN_LIMIT_DOUBLING: Duration = Duration::from_secs(5);
 
 /// An item queued for the Raft connection.
 pub(super) enum RaftItem {
@@ -87,6 +90,8 @@ struct Unacknowledged {
     /// packets, each new connection completes its handshake and then gets stuck, so the wait must be measured across
     /// connections.
     stuck: Option<(Duration, Duration)>,
+    /// When part of a large message last crossed the current connection. Acknowledgements wait behind such a message.
+    progress_at: Duration,
 }
 
 impl Unacknowledged {
@@ -98,7 +103,7 @@ impl Unacknowledged {
         }
         let (_, oldest) = self.frames.front()?;
         // Until the peer responds on this connection it may simply have been down, so earlier connections do not count.
-        stuck.filter(|_| self.responded).or(Some(*oldest))
+        stuck.filter(|_| self.responded).or(Some(self.progress_at.max(*oldest)))
     }
 }
 
@@ -122,6 +127,8 @@ pub(super) struct Link {
     unacknowledged: Mutex<Unacknowledged>,
     /// Monotonic time at which the peer was last reported as unreachable.
     reported_at: Mutex<Option<Duration>>,
+    /// The arguments of the last call of [`Link::limit_scans`].
+    scan_limit: Mutex<Option<(u64, Duration)>>,
 }
 
 impl Link {
@@ -141,6 +148,7 @@ impl Link {
             waiting: Mutex::default(),
             unacknowledged: Mutex::default(),
             reported_at: Mutex::default(),
+            scan_limit: Mutex::default(),
         }
     }
 
@@ -194,6 +202,24 @@ impl Link {
             self.complete(id, Err(SendError::NotSent(format!("{}: {reason}", self.peer))));
         }
         (Pending { link: self, id }, outcome)
+    }
+
+    /// Records that the link is so slow that a response should have at most `bytes`. The router would give up on a
+    /// larger one and request it again, which only lengthens the queue.
+    pub(super) fn limit_scans(&self, bytes: u64, mono: Duration) {
+        *lock(&self.scan_limit) = Some((bytes.max(SCAN_BYTES_MIN), mono));
+    }
+
+    /// Lowers the size limit of a scan to what the link can carry. The router continues at the response's resume key.
+    /// The limit grows with time, so that the link's recovery is noticed.
+    pub(super) fn fit_scan(&self, command: &mut Command, mono: impl FnOnce() -> Duration) {
+        if let Command::Read { read: Read::Scan { bytes_max, .. }, .. }
+        | Command::Txn { op: TxnOp::Scan { bytes_max, .. }, .. } = command
+            && let Some((bytes, measured_at)) = *lock(&self.scan_limit)
+        {
+            let doublings = mono().saturating_sub(measured_at).as_secs() / SCAN_LIMIT_DOUBLING.as_secs();
+            *bytes_max = bytes.saturating_mul(1 << doublings.min(32)).min(*bytes_max);
+        }
     }
 
     /// Completes the pending request `id`. Does nothing if the request is no longer pending.
@@ -255,7 +281,12 @@ impl Link {
         }
     }
 
-    /// Returns the monotonic time since which an acknowledgement has been outstanding, if one is.
+    /// Records that part of a large message has crossed the connection, in either direction.
+    pub(super) fn made_progress(&self, mono: Duration) {
+        lock(&self.unacknowledged).progress_at = mono;
+    }
+
+    /// Returns the monotonic time since which an acknowledgement has been outstanding without progress, if one is.
     pub(super) fn unacknowledged_since(&self) -> Option<Duration> {
         lock(&self.unacknowledged).since()
     }
@@ -288,7 +319,7 @@ impl Drop for Pending<'_> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Command, Key, Read, ReadAt, RequestId, Write};
+    use flotilla_types::{Key, KeySpan, ReadAt, RequestId, Write};
 
     use super::*;
 
@@ -351,8 +382,25 @@ mod tests {
         (1..=3).for_each(|n| link.sent(incarnation, n, at(n * 10)));
         link.acknowledged(1);
         assert_eq!(link.unacknowledged_since(), Some(at(20)));
+        link.made_progress(at(900));
+        assert_eq!(link.unacknowledged_since(), Some(at(900)), "a slow connection is not stuck");
         link.acknowledged(3);
         assert_eq!(link.unacknowledged_since(), None);
+    }
+
+    #[test]
+    fn scans_are_limited_on_a_slow_link_and_recover() {
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
+        let scan = |bytes_max| {
+            let read = Read::Scan { span: KeySpan::ALL, reverse: false, rows_max: 0, bytes_max };
+            Command::Read { at: ReadAt::Leaseholder, read }
+        };
+        link.limit_scans(32 << 10, Duration::ZERO);
+        for (seconds, expected) in [(0, 32 << 10), (10, 128 << 10), (100_000, 1 << 20)] {
+            let mut command = scan(1 << 20);
+            link.fit_scan(&mut command, || Duration::from_secs(seconds));
+            assert_eq!(command, scan(expected));
+        }
     }
 
     #[test]

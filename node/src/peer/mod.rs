@@ -125,6 +125,8 @@ pub struct Peers {
     message_bytes_max: usize,
     /// Size limit of each queue of Raft messages, requests or responses to a peer.
     queue_bytes_max: AtomicUsize,
+    /// Total size of the responses that are queued for all peers and gateways.
+    queued_response_bytes: Arc<AtomicUsize>,
 }
 
 impl Peers {
@@ -161,6 +163,7 @@ impl Peers {
             stop: CancellationToken::new(),
             message_bytes_max,
             queue_bytes_max: AtomicUsize::new(link::RAFT_BYTES_DEFAULT),
+            queued_response_bytes: Arc::default(),
         })
     }
 
@@ -490,7 +493,7 @@ impl Peers {
     async fn forward(
         &self,
         peer: StoreId,
-        request: RangeRequest,
+        mut request: RangeRequest,
         relay_to: Option<StoreId>,
     ) -> Result<RangeReply, SendError> {
         // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
@@ -499,6 +502,7 @@ impl Peers {
         if !link.has_responded() {
             return Err(SendError::NotSent(format!("{peer}: not connected")));
         }
+        link.fit_scan(&mut request.command, || self.clock.mono());
         let (_pending, outcome) = link.forward(request, relay_to);
         outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use flotilla_client::progress::Progress;
 use flotilla_proto::internal::{self as wire, peer_server::Peer, snapshot_part::Part};
 use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
@@ -149,6 +150,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<wire::SnapshotPart>>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
+        let progress = request.extensions().get::<Progress>().cloned().unwrap_or_default();
         let mut parts = request.into_inner();
         let Some(Part::Header(header)) = first_message(&mut parts).await?.part else {
             return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
@@ -162,8 +164,8 @@ impl Peer for PeerService {
         let mut snapshot =
             store.receive_snapshot(header).map_err(|error| Status::resource_exhausted(error.to_string()))?;
         loop {
-            let part = tokio::time::timeout(SNAPSHOT_IDLE_TIMEOUT, parts.message()).await;
-            match part.map_err(|_| Status::deadline_exceeded("no snapshot frame arrived for a minute"))?? {
+            let part = progress.timeout(SNAPSHOT_IDLE_TIMEOUT, parts.message()).await;
+            match part.ok_or_else(|| Status::deadline_exceeded("no snapshot data arrived for a minute"))?? {
                 Some(wire::SnapshotPart { part: Some(Part::Frame(frame)) }) => {
                     snapshot.frame(frame).await.map_err(|error| Status::data_loss(error.to_string()))?;
                 }

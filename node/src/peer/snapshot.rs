@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::internal::{self as wire, snapshot_part::Part};
+use flotilla_client::progress::{Channel, Progress};
+use flotilla_proto::internal::{self as wire, peer_client::PeerClient, snapshot_part::Part};
 use flotilla_range::message::SnapshotHeader;
 use flotilla_types::StoreId;
 use tokio::runtime::Handle;
@@ -18,15 +19,16 @@ use crate::ports::{SnapshotSink, TransferError};
 
 /// Number of frames buffered between the reading thread and the socket, so that reading overlaps with sending.
 const BUFFERED_FRAMES: usize = 2;
-/// Timeout for sending one frame of about 1 MiB. Any usable network is much faster.
+/// Time for which a transfer may make no progress while a frame waits to be sent.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the response after the last frame. The receiver must first finish its last SST, which may be large.
+/// The same for the response after the last frame. The receiver must first finish its last SST, which may be large.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects the blocking thread that reads a snapshot to the task that streams it over gRPC.
 pub(super) struct SnapshotSender {
     runtime: Handle,
     metrics: Arc<PeerMetrics>,
+    progress: Progress,
     frames: mpsc::Sender<wire::SnapshotPart>,
     result: oneshot::Receiver<Result<(), Status>>,
 }
@@ -36,10 +38,12 @@ impl SnapshotSender {
         let (frames, parts) = mpsc::channel(BUFFERED_FRAMES);
         let (done, result) = oneshot::channel();
         let (peers, runtime, metrics) = (Arc::clone(peers), peers.runtime.clone(), peers.metrics(to));
+        let progress = Progress::default();
+        let recorded = progress.clone();
         peers.tasks.clone().spawn_on(
             async move {
                 let sent = tokio::select! {
-                    sent = send(&peers, to, header, parts) => sent,
+                    sent = send(&peers, to, header, parts, recorded) => sent,
                     () = peers.stop.cancelled() => Err(Status::cancelled("this node is stopping")),
                 };
                 // The send fails if the reading thread has abandoned the transfer.
@@ -47,7 +51,7 @@ impl SnapshotSender {
             },
             &runtime,
         );
-        Self { runtime, metrics, frames, result }
+        Self { runtime, metrics, progress, frames, result }
     }
 }
 
@@ -56,6 +60,7 @@ async fn send(
     to: StoreId,
     header: SnapshotHeader,
     parts: mpsc::Receiver<wire::SnapshotPart>,
+    progress: Progress,
 ) -> Result<(), Status> {
     let local_node = peers.local_node().ok_or_else(|| Status::unavailable("this node is not a member yet"))?;
     let now = peers.clock.now().map_err(|error| Status::unavailable(error.to_string()))?;
@@ -68,7 +73,8 @@ async fn send(
             envelope: Some(convert::envelope_to_wire(header.envelope)),
         })),
     };
-    let mut client = connection::client(peers, to).await?;
+    let channel = Channel::new(connection::bulk_channel(peers, local_node, to).await?, progress);
+    let mut client = PeerClient::new(channel).max_encoding_message_size(peers.message_bytes_max);
     let frames = futures::StreamExt::chain(futures::stream::iter([first]), ReceiverStream::new(parts));
     client.snapshot(frames).await.map(|_| ())
 }
@@ -77,25 +83,23 @@ impl SnapshotSink for SnapshotSender {
     fn frame(&mut self, frame: Bytes) -> Result<(), TransferError> {
         self.metrics.snapshot_frame_sent(frame.len());
         let part = wire::SnapshotPart { part: Some(Part::Frame(frame)) };
-        let sent = self.runtime.block_on(async { tokio::time::timeout(FRAME_TIMEOUT, self.frames.send(part)).await });
-        match sent {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(TransferError(self.reason())),
-            Err(_) => Err(TransferError(format!("the peer accepted no frame for {FRAME_TIMEOUT:?}"))),
+        match self.runtime.block_on(self.progress.timeout(FRAME_TIMEOUT, self.frames.send(part))) {
+            Some(Ok(())) => Ok(()),
+            Some(Err(_)) => Err(TransferError(self.reason())),
+            None => Err(TransferError(format!("the peer accepted no data for {FRAME_TIMEOUT:?}"))),
         }
     }
 
     fn finish(self: Box<Self>) -> bool {
-        let Self { runtime, frames, result, .. } = *self;
+        let Self { runtime, progress, frames, result, .. } = *self;
         drop(frames);
-        let result = runtime.block_on(async { tokio::time::timeout(RESULT_TIMEOUT, result).await });
-        match result {
-            Ok(Ok(Ok(()))) => true,
-            Ok(Ok(Err(status))) => {
+        match runtime.block_on(progress.timeout(RESULT_TIMEOUT, result)) {
+            Some(Ok(Ok(()))) => true,
+            Some(Ok(Err(status))) => {
                 tracing::info!(reason = status.message(), "snapshot transfer failed");
                 false
             }
-            Ok(Err(_)) | Err(_) => false,
+            Some(Err(_)) | None => false,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! and responses.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_kv::{Clock as _, SendError};
 use flotilla_proto::internal as wire;
@@ -12,7 +13,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
-use super::{PREFACE, ProtoCodec, is_read_only};
+use super::{PREFACE, PROGRESS_INTERVAL, ProtoCodec, is_read_only};
 use crate::listener::Stream;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
 use crate::peer::link::{Link, RaftItem};
@@ -79,20 +80,37 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<Stream
 
 async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
     let mut responses = FramedRead::new(from, ProtoCodec::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
+    // How long nothing has arrived, and how much of the next response had arrived at the last check.
+    let (mut silence, mut buffered) = (Duration::ZERO, 0);
     loop {
-        match timeout(PING_INTERVAL + PING_TIMEOUT, responses.next()).await {
-            Ok(Some(Ok(response))) => match response.rejection {
-                Some(rejection) => return handshake::rejection_from_wire(rejection),
-                None => handle_response(peers, link, response),
-            },
+        match timeout(PROGRESS_INTERVAL, responses.next()).await {
+            Ok(Some(Ok(response))) => {
+                if let Some(rejection) = response.rejection {
+                    return handshake::rejection_from_wire(rejection);
+                }
+                handle_response(peers, link, response);
+                (silence, buffered) = (Duration::ZERO, 0);
+            }
             Ok(Some(Err(error))) => return Status::unavailable(format!("connection failed: {error}")),
             Ok(None) => return Status::unavailable("the peer closed the connection"),
-            // Frames were sent but not acknowledged. A middlebox may be accepting the bytes and discarding them.
-            Err(_) if link.unacknowledged_for(peers.clock.mono()) >= PING_TIMEOUT => {
-                return Status::unavailable("the peer does not acknowledge frames");
+            Err(_) if responses.read_buffer().len() > buffered => {
+                let (mono, before) = (peers.clock.mono(), buffered);
+                (silence, buffered) = (Duration::ZERO, responses.read_buffer().len());
+                link.made_progress(mono);
+                // In the first interval, the response may only just have begun.
+                if before > 0 {
+                    link.limit_scans(((buffered - before) / 2) as u64, mono);
+                }
             }
-            // No acknowledgement is overdue: this node has sent nothing, because its log disk is stalled.
-            Err(_) => {}
+            Err(_) => {
+                silence += PROGRESS_INTERVAL;
+                // A middlebox may be accepting the bytes and discarding them. If no acknowledgement is overdue, this
+                // node has sent nothing, because its log disk is stalled.
+                let is_overdue = link.unacknowledged_for(peers.clock.mono()) >= PING_TIMEOUT;
+                if is_overdue && silence >= PING_INTERVAL + PING_TIMEOUT {
+                    return Status::unavailable("the peer does not acknowledge frames");
+                }
+            }
         }
     }
 }
@@ -122,6 +140,9 @@ fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse
         peers.metrics(link.peer).clock_ahead.increment(1);
     }
     link.acknowledged(response.acknowledged);
+    if response.receiving {
+        link.made_progress(peers.clock.mono());
+    }
     for reply in response.replies {
         let result = result_from_wire(reply.result);
         let discard = !clock_ok && result.as_ref().is_ok_and(is_read_only);

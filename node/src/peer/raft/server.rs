@@ -2,7 +2,7 @@
 //! requests, and sends back acknowledgements and responses.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::SendError;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
-use super::{PREFACE, ProtoCodec, is_read_only};
+use super::{PREFACE, PROGRESS_INTERVAL, ProtoCodec, is_read_only};
 use crate::listener::{self, Stream};
 use crate::peer::connection::FRAME_BYTES;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
@@ -38,8 +38,8 @@ const RESPONSES_MAX: usize = 4 * REQUESTS_MAX;
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 /// How long an acknowledgement is delayed, so that one covers many frames.
 const ACK_DELAY: Duration = Duration::from_millis(20);
-/// A connection is closed after this long without a frame. The timeout is generous, because a client with a stalled log
-/// disk sends nothing but still waits for responses.
+/// A connection is closed after this long without any data. The timeout is generous, because a client with a stalled
+/// log disk sends nothing but still waits for responses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the open connection of a removed node is still served, so that the node can complete the requests of its
 /// clients. Its Raft messages are harmless, because no range has it as a member.
@@ -119,14 +119,28 @@ enum Outgoing {
     Acknowledged {
         clock_ahead: bool,
     },
-    Reply(Box<wire::ForwardedReply>),
+    /// A report that more of an incomplete frame has arrived.
+    Receiving,
+    Reply(Box<wire::ForwardedReply>, QueuedBytes),
+}
+
+/// The size of a queued response, which counts towards the total of all connections until it is dropped.
+struct QueuedBytes {
+    bytes: usize,
+    total: Arc<AtomicUsize>,
+}
+
+impl Drop for QueuedBytes {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl ByteSize for Outgoing {
     fn byte_size(&self) -> usize {
         match self {
-            Self::Reply(reply) => 48 + reply.encoded_len(),
-            Self::Acknowledged { .. } => 48,
+            Self::Reply(_, queued) => queued.bytes,
+            Self::Acknowledged { .. } | Self::Receiving => 48,
         }
     }
 }
@@ -162,16 +176,27 @@ impl Connection {
         let mut requests = FuturesUnordered::new();
         let mut acknowledge = std::pin::pin!(sleep(Duration::ZERO));
         let mut ack_pending = false;
+        let mut check_progress = std::pin::pin!(sleep(PROGRESS_INTERVAL));
+        // How long nothing has arrived, and how much of the next frame had arrived at the last check.
+        let (mut silence, mut buffered) = (Duration::ZERO, 0);
         loop {
             let frame = tokio::select! {
-                frame = timeout(IDLE_TIMEOUT, frames.next()) => frame,
+                frame = frames.next() => frame,
+                () = &mut check_progress => {
+                    check_progress.as_mut().reset(Instant::now() + PROGRESS_INTERVAL);
+                    silence += PROGRESS_INTERVAL;
+                    if frames.read_buffer().len() > buffered {
+                        (silence, buffered) = (Duration::ZERO, frames.read_buffer().len());
+                        self.enqueue([Outgoing::Receiving])?;
+                    } else if silence > IDLE_TIMEOUT {
+                        return Ok(());
+                    }
+                    continue;
+                }
                 Some(first) = requests.next() => {
                     // One raftstore iteration completes many requests, so collect all that are ready.
                     let others = std::iter::from_fn(|| requests.next().now_or_never().flatten());
-                    // While the queue is full, the results of reads are replaced by a retryable error.
-                    let full = self.responses.queued().1 >= self.peers.queue_bytes_max();
-                    let ready = std::iter::once(first).chain(others);
-                    self.enqueue(ready.map(|(id, result)| reply(id, shed_if_full(result, full))))?;
+                    self.enqueue_results(std::iter::once(first).chain(others))?;
                     continue;
                 }
                 () = &mut acknowledge, if ack_pending => {
@@ -182,11 +207,9 @@ impl Connection {
                     continue;
                 }
             };
-            let frame = match frame {
-                Ok(Some(frame)) => frame?,
-                // The connection was closed or has timed out. The client needs no notification.
-                Ok(None) | Err(_) => return Ok(()),
-            };
+            // If the connection was closed, the client needs no notification.
+            let Some(frame) = frame.transpose()? else { return Ok(()) };
+            (silence, buffered) = (Duration::ZERO, 0);
             self.peers.check_not_superseded(self.caller)?;
             let (source, clock) = self.source_of(&frame);
             let admitted = self.handle_frame(frame, requests.len())?.into_iter();
@@ -214,7 +237,8 @@ impl Connection {
             for item in items {
                 match item {
                     Outgoing::Acknowledged { clock_ahead } => response.clock_ahead |= clock_ahead,
-                    Outgoing::Reply(reply) => response.replies.push(*reply),
+                    Outgoing::Receiving => response.receiving = true,
+                    Outgoing::Reply(reply, _) => response.replies.push(*reply),
                 }
             }
             self.metrics().raft_response_sent(&response);
@@ -232,6 +256,21 @@ impl Connection {
             return Ok(());
         }
         Err(Status::resource_exhausted("the response queue is full: the caller is not reading"))
+    }
+
+    /// Queues the results of requests. While the queue is full, the results of reads are replaced by a retryable error.
+    fn enqueue_results(
+        &self,
+        results: impl Iterator<Item = (u64, Result<RangeReply, SendError>)>,
+    ) -> Result<(), Status> {
+        let (mut queued, limit) = (self.responses.queued().1, self.peers.queue_bytes_max());
+        let total = &self.peers.queued_response_bytes;
+        self.enqueue(results.map(|(id, result)| {
+            let full = is_full(queued, total.load(Ordering::Relaxed), limit);
+            let item = reply(id, shed_if_full(result, full), total);
+            queued += item.byte_size();
+            item
+        }))
     }
 
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
@@ -289,7 +328,7 @@ impl Connection {
     }
 
     fn reject(&self, id: u64, error: RangeError) -> Result<(), Status> {
-        self.enqueue([reply(id, Err(error.into()))])
+        self.enqueue([reply(id, Err(error.into()), &self.peers.queued_response_bytes)])
     }
 
     /// Returns the store to which the requests of `frame` are attributed, and its clock readings if a gateway sent it.
@@ -333,7 +372,8 @@ fn shed_if_full(result: Result<RangeReply, SendError>, full: bool) -> Result<Ran
     Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER }.into())
 }
 
-fn reply(id: u64, result: Result<RangeReply, SendError>) -> Outgoing {
+/// Builds a response, and adds its size to `total` until it is dropped.
+fn reply(id: u64, result: Result<RangeReply, SendError>, total: &Arc<AtomicUsize>) -> Outgoing {
     use wire::forwarded_reply::Result as R;
     let result = match result {
         Ok(reply) => R::Reply(reply.into()),
@@ -341,7 +381,16 @@ fn reply(id: u64, result: Result<RangeReply, SendError>) -> Outgoing {
         Err(SendError::NotSent(reason)) => R::NotSent(reason),
         Err(SendError::Lost(reason)) => R::Lost(reason),
     };
-    Outgoing::Reply(Box::new(wire::ForwardedReply { id, result: Some(result) }))
+    let reply = Box::new(wire::ForwardedReply { id, result: Some(result) });
+    let (bytes, total) = (48 + reply.encoded_len(), Arc::clone(total));
+    total.fetch_add(bytes, Ordering::Relaxed);
+    Outgoing::Reply(reply, QueuedBytes { bytes, total })
+}
+
+/// Returns whether a queue of `queued` bytes is full, if all queues together hold `total` and each may hold `limit`.
+/// The memory budget covers two full queues. Beyond that, a peer that keeps reading is still served.
+const fn is_full(queued: usize, total: usize, limit: usize) -> bool {
+    queued >= limit || (queued >= FRAME_BYTES && total >= limit.saturating_mul(2))
 }
 
 #[cfg(test)]
@@ -353,9 +402,22 @@ mod tests {
     #[test]
     fn gateway_learns_whether_its_relay_has_sent_a_request() {
         for error in [SendError::NotSent("down".to_owned()), SendError::Lost("reset".to_owned())] {
-            let Outgoing::Reply(sent) = reply(1, Err(error.clone())) else { panic!("not a reply") };
+            let Outgoing::Reply(sent, _) = reply(1, Err(error.clone()), &Arc::default()) else { panic!("not a reply") };
             assert_eq!(super::super::client::result_from_wire(sent.result), Err(error));
         }
+    }
+
+    #[test]
+    fn queues_of_stalled_peers_share_one_limit() {
+        let (limit, mut total) = (8 << 20, 0);
+        for _ in 0..100 {
+            let mut queued = 0;
+            while !is_full(queued, total, limit) {
+                (queued, total) = (queued + 1024, total + 1024);
+            }
+        }
+        assert_eq!(total, 2 * limit + 98 * FRAME_BYTES);
+        assert!(!is_full(0, total, limit));
     }
 
     #[test]

@@ -18,9 +18,11 @@ use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::rate_limiter::RateLimiter;
 
-/// A transfer may take this long, plus one second per MiB. A slower one is aborted, because its engine snapshot keeps
+/// A transfer may take this long, plus `TIMEOUT_PER_MIB`. A slower one is aborted, because its engine snapshot keeps
 /// obsolete data on disk.
 const TIMEOUT_BASE: Duration = Duration::from_secs(600);
+/// Allows for a link of 140 kbit/s.
+const TIMEOUT_PER_MIB: Duration = Duration::from_secs(60);
 
 /// Starts, rate-limits and stops outgoing snapshot transfers. Shared by the raftstore thread and the transfer threads.
 pub(crate) struct SendManager {
@@ -107,7 +109,7 @@ impl SendManager {
                 }
             };
             mebibytes += frame.len() as f64 / f64::from(1 << 20);
-            if started.elapsed() > TIMEOUT_BASE + Duration::from_secs_f64(mebibytes) {
+            if started.elapsed() > TIMEOUT_BASE + TIMEOUT_PER_MIB.mul_f64(mebibytes) {
                 tracing::warn!(%range, %to, mebibytes, "aborted a slow snapshot transfer; it will be retried");
                 return false;
             }
