@@ -3,5 +3,7 @@
 mod api;
 mod bulk_load;
 mod protect;
+mod slow_links;
+mod stalls;
 mod streams;
 mod txns;

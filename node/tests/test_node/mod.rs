@@ -3,6 +3,7 @@
 #![allow(unreachable_pub)]
 
 pub mod secure;
+pub mod slow_link;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
