@@ -332,3 +332,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses over 90% of its limit on open files."
           runbook_url: docs/guides/runbook.md#flotillafiledescriptorslow
+
+      - alert: FlotillaLogLinesDropped
+        expr: increase(flotilla_log_lines_dropped_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines, because its standard error is too slow or closed."
+          runbook_url: docs/guides/runbook.md#flotillaloglinesdropped
+
+      - alert: FlotillaAuditLinesDropped
+        expr: increase(flotilla_audit_lines_dropped_total[15m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} is incomplete."
+          runbook_url: docs/guides/runbook.md#flotillaauditlinesdropped

@@ -534,3 +534,31 @@ tests:
         eval_time: 91m
         exp_samples:
           - {labels: '{alertname="FlotillaFileDescriptorsLow", instance="a"}', value: 1}
+
+  - name: FlotillaLogLinesDropped
+    interval: 1m
+    input_series:
+      - series: flotilla_log_lines_dropped_total{job="flotilla", instance="a"}
+        values: 7+0x60 8+1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaLogLinesDropped", instance="a"}', value: 1}
+
+  - name: FlotillaAuditLinesDropped
+    interval: 1m
+    input_series:
+      - series: flotilla_audit_lines_dropped_total{job="flotilla", instance="a"}
+        values: 7+0x60 8+1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaAuditLinesDropped", instance="a"}', value: 1}

@@ -24,9 +24,11 @@
 //! # Invariants
 //! - A node has at most one store. Its cluster ID and store ID never change once they are assigned.
 //! - Storage I/O runs on dedicated threads, never on the tokio runtime, so a slow disk cannot stall the sockets.
+//! - Only one thread writes to standard error ([`stderr`]), so a slow reader of the log cannot stall the others.
 //! - A node serves data only while it trusts its clock.
 //! - An overloaded node rejects requests with a retryable error instead of queueing them without bound.
 
+#![warn(clippy::print_stderr)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod auth;
@@ -45,5 +47,6 @@ pub mod ports;
 mod rate_limit;
 pub mod rpc;
 pub mod run;
+pub mod stderr;
 pub mod store;
 pub mod system;

@@ -33,6 +33,7 @@ use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Gateway, Node, NodeError, Progress};
+use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
 use flotilla_storage::scheduling;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -104,16 +105,13 @@ fn main() -> ExitCode {
         Command::Start(args) => start(&runtime, *args, policy),
         Command::Gateway(args) => gateway(&runtime, *args),
         Command::Store(command) => match command.run() {
-            Ok(text) => {
-                let _ = writeln!(std::io::stdout(), "{text}");
-                ExitCode::SUCCESS
-            }
+            Ok(text) => print(format!("{text}\n").as_bytes()),
             Err(error) => fail(&error.to_string(), 2),
         },
-        Command::Demo(args) => {
-            logs::start_quiet();
-            runtime.block_on(demo::run(args))
-        }
+        Command::Demo(args) => match logs::start_quiet() {
+            Ok(()) => runtime.block_on(demo::run(args)),
+            Err(error) => fail(&format!("cannot start logging: {error}"), 1),
+        },
         Command::Microbench(args) => match runtime.block_on(microbench::run(args)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string(), 1),
@@ -128,11 +126,12 @@ fn main() -> ExitCode {
         }
     };
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    stderr::flush(stderr::EXIT_TIMEOUT);
     status
 }
 
 fn fail(message: &str, status: u8) -> ExitCode {
-    let _ = writeln!(std::io::stderr(), "error: {message}");
+    stderr::print_error(message);
     ExitCode::from(status)
 }
 
@@ -140,10 +139,14 @@ fn print_completion(shell: Shell) -> ExitCode {
     // Generate into a buffer, because clap_complete panics if a write fails.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "flotilla", &mut script);
-    match std::io::stdout().write_all(&script) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            fail(&format!("cannot write the completion script: {error}"), 1)
-        }
+    print(&script)
+}
+
+/// Prints the result of a command. A closed pipe is not an error.
+fn print(result: &[u8]) -> ExitCode {
+    let mut stdout = std::io::stdout();
+    match stdout.write_all(result).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => fail(&format!("cannot write the output: {error}"), 2),
         _ => ExitCode::SUCCESS,
     }
 }
@@ -216,7 +219,7 @@ fn exit_code(result: Result<(), NodeError>) -> ExitCode {
 
 /// Starts logging and metrics, and raises the limit on open files.
 fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<PrometheusHandle, String> {
-    logs::start(process.log_format);
+    logs::start(process.log_format).map_err(|error| format!("cannot start logging: {error}"))?;
     raise_open_file_limit();
     if process.until_stdin_closes {
         exit_when_stdin_closes().map_err(|error| format!("cannot watch standard input: {error}"))?;
@@ -276,6 +279,7 @@ fn exit_when_stdin_closes() -> std::io::Result<()> {
     let watch = || {
         let mut buffer = [0; 64];
         while std::io::stdin().read(&mut buffer).is_ok_and(|read| read > 0) {}
+        stderr::flush(stderr::EXIT_TIMEOUT);
         std::process::exit(1);
     };
     std::thread::Builder::new().name("stdin".to_owned()).spawn(watch).map(drop)

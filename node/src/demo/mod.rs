@@ -19,8 +19,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use flotilla_client::{Client, Discovery, Error as ClientError, Options, messages};
+use tempfile::TempDir;
 use thiserror::Error;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::stderr;
 use children::{ChildError, Children};
 use distribution::Distribution;
 use workload::Workload;
@@ -67,7 +70,10 @@ pub enum DemoError {
     /// Acknowledged writes are missing.
     #[error("{0}")]
     Lost(String),
-    /// A file system operation failed.
+    /// The signal with this number arrived.
+    #[error("interrupted by signal {0}")]
+    Interrupted(u8),
+    /// A system call failed.
     #[error("cannot {action}: {source}")]
     System {
         /// The operation that failed.
@@ -82,69 +88,100 @@ fn failed(action: &'static str) -> impl Fn(ClientError) -> DemoError {
 }
 
 /// Runs the demo and prints its progress to standard output. Returns success only if no acknowledged write is missing.
+/// If a signal interrupts it, it stops the nodes, removes its temporary directory, and returns 128 plus the signal's
+/// number.
 pub async fn run(args: DemoArgs) -> ExitCode {
-    let mut printer = Printer;
-    match run_steps(&args, &mut printer).await {
+    match run_cluster(&args).await {
         Ok(()) => ExitCode::SUCCESS,
+        Err(DemoError::Interrupted(signal)) => ExitCode::from(128 + signal),
         Err(error) => {
-            eprintln!("error: {error}");
+            stderr::print_error(&error.to_string());
             ExitCode::FAILURE
         }
     }
 }
 
-/// Prints progress to standard output. Ignores write errors such as a closed pipe, so that the demo still finishes and
-/// sets its exit code.
-struct Printer;
+/// Prints a line to standard output, on another thread so that a slow reader delays neither the workload nor signals.
+/// Ignores write errors such as a closed pipe, so that the demo still finishes and sets its exit code.
+async fn print(text: impl Into<String>) {
+    let text = text.into();
+    let _ = tokio::task::spawn_blocking(move || writeln!(std::io::stdout(), "{text}")).await;
+}
 
-impl Printer {
-    fn line(&mut self, text: impl AsRef<str>) {
-        let mut out = std::io::stdout().lock();
-        let _ = writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush());
+/// The handlers of SIGINT and SIGTERM.
+struct Signals(Signal, Signal);
+
+impl Signals {
+    fn install() -> Result<Self, DemoError> {
+        let install = |kind| signal(kind).map_err(|source| DemoError::System { action: "handle signals", source });
+        Ok(Self(install(SignalKind::interrupt())?, install(SignalKind::terminate())?))
+    }
+
+    /// Runs `work` until it ends or a signal arrives.
+    async fn interrupt<T>(&mut self, work: impl Future<Output = T>) -> Result<T, DemoError> {
+        tokio::select! {
+            result = work => Ok(result),
+            _ = self.0.recv() => Err(DemoError::Interrupted(2)),
+            _ = self.1.recv() => Err(DemoError::Interrupted(15)),
+        }
     }
 }
 
-async fn run_steps(args: &DemoArgs, printer: &mut Printer) -> Result<(), DemoError> {
-    let data_dir = DataDir::new(args.store.as_deref())?;
-    let mut nodes = Children::start(&data_dir.dir, args.nodes).await?;
-    let client = init_cluster(&mut nodes).await?;
-    printer.line(format!(
+/// What the demo has measured.
+struct Verdict {
+    acknowledged: usize,
+    lost: usize,
+    longest_gap: Duration,
+}
+
+async fn run_cluster(args: &DemoArgs) -> Result<(), DemoError> {
+    let mut signals = Signals::install()?;
+    let (dir, temporary) = data_dir(args.store.as_deref())?;
+    let mut nodes = Children::start(&dir, args.nodes).await?;
+    let verdict = signals.interrupt(run_steps(args, &dir, &mut nodes)).await.and_then(|verdict| verdict);
+    if verdict.as_ref().is_ok_and(|verdict| verdict.lost == 0) {
+        // A signal is the normal way to end this step.
+        let _ = signals.interrupt(offer_commands(&nodes)).await;
+    }
+    nodes.stop().await;
+    drop(temporary);
+    let Verdict { acknowledged, lost, longest_gap } = verdict?;
+    let (verified, longest) = (acknowledged - lost, longest_gap.as_millis());
+    let result = format!("result acknowledged={acknowledged} verified={verified} lost={lost} longest_gap_ms={longest}");
+    signals.interrupt(print(result)).await?;
+    if lost > 0 { Err(DemoError::Lost(format!("{lost} acknowledged writes are missing"))) } else { Ok(()) }
+}
+
+async fn run_steps(args: &DemoArgs, dir: &Path, nodes: &mut Children) -> Result<Verdict, DemoError> {
+    let client = init_cluster(nodes).await?;
+    print(format!(
         "Started {} in {}; data and logs are in {}",
         count(args.nodes.into(), "node"),
         count(usize::from(args.nodes).min(children::DATACENTERS.len()), "datacenter"),
-        data_dir.dir.display()
-    ));
+        dir.display()
+    ))
+    .await;
 
-    printer.line(format!("Writing {} MiB into one range, which may hold {RANGE_MAX_SIZE}...", workload::LOAD_MIB));
+    print(format!("Writing {} MiB into one range, which may hold {RANGE_MAX_SIZE}...", workload::LOAD_MIB)).await;
     let workload = Workload::start(&client);
     workload.wait_until_loaded().await?;
-    let settled = Distribution::when_settled(&client, &mut nodes).await?;
-    printer.line(format!("The cluster has split its data and placed {} ranges by itself:", settled.ranges()));
-    printer.line(settled.table(&[("replicas", &settled.replicas), ("leaders", &settled.leaders)]));
+    let settled = Distribution::when_settled(&client, nodes).await?;
+    print(format!("The cluster has split its data and placed {} ranges by itself:", settled.ranges())).await;
+    print(settled.table(&[("replicas", &settled.replicas), ("leaders", &settled.leaders)])).await;
     let mut longest = Duration::ZERO;
     if args.nodes >= NODES_TO_SURVIVE {
-        longest = lose_datacenter(&mut nodes, &client, &workload, printer).await?;
+        longest = lose_datacenter(nodes, &client, &workload).await?;
     }
     let written = workload.stop().await;
     let acknowledged = written.acknowledged.len();
-    printer.line(format!("Stopped writing: {acknowledged} writes acknowledged, {} failed", written.failed));
+    print(format!("Stopped writing: {acknowledged} writes acknowledged, {} failed", written.failed)).await;
 
     let mut lost = 0;
     for address in nodes.client_addresses() {
         lost = lost.max(workload::verify(address, &written.acknowledged).await?);
     }
-    printer.line(format!("Read them back through every node: {lost} missing\n"));
-    if lost == 0 {
-        offer_commands(&nodes, printer).await;
-    }
-    nodes.stop().await;
-    drop(data_dir);
-    let longest = longest.as_millis();
-    printer.line(format!(
-        "result acknowledged={acknowledged} verified={} lost={lost} longest_gap_ms={longest}",
-        acknowledged - lost
-    ));
-    if lost > 0 { Err(DemoError::Lost(format!("{lost} acknowledged writes are missing"))) } else { Ok(()) }
+    print(format!("Read them back through every node: {lost} missing\n")).await;
+    Ok(Verdict { acknowledged, lost, longest_gap: longest })
 }
 
 /// Initializes the cluster and waits until all nodes have joined and are serving.
@@ -173,12 +210,7 @@ fn count(n: usize, noun: &str) -> String {
 
 /// Kills the first datacenter, compares the elections with their prediction, and restarts it. Returns the longest pause
 /// of a writer.
-async fn lose_datacenter(
-    nodes: &mut Children,
-    client: &Client,
-    workload: &Workload,
-    printer: &mut Printer,
-) -> Result<Duration, DemoError> {
+async fn lose_datacenter(nodes: &mut Children, client: &Client, workload: &Workload) -> Result<Duration, DemoError> {
     let lost = children::datacenter(0);
     let before = Distribution::read(client).await?;
     let request = messages::WhatIfRequest { losses: vec![lost.to_owned()], ..Default::default() };
@@ -188,44 +220,46 @@ async fn lose_datacenter(
 
     workload.take_longest_gap();
     let killed = nodes.kill_datacenter(lost).await?;
-    printer.line(format!("Killed {lost} ({}) with SIGKILL, while writes continue...", count(killed, "node")));
+    print(format!("Killed {lost} ({}) with SIGKILL, while writes continue...", count(killed, "node"))).await;
     let elected = poll_until("every range to elect a leader", || async {
         Distribution::read(client).await.ok().filter(|now| now.is_led_without(lost))
     })
     .await?;
     workload.wait_for_every_writer().await?;
     let longest = workload.take_longest_gap();
-    printer.line(format!(
+    print(format!(
         "Writes paused for at most {:.1} s. The other datacenters took over its leaders:",
         longest.as_secs_f64()
-    ));
-    printer.line(elected.table(&[
+    ))
+    .await;
+    print(elected.table(&[
         ("leaders before", &before.leaders),
         ("what-if predicted", &predicted),
         ("leaders now", &elected.leaders),
-    ]));
+    ]))
+    .await;
 
     nodes.restart_killed()?;
-    printer.line(format!("Restarted {lost}. It catches up, and gets its share of the leaders back:"));
+    print(format!("Restarted {lost}. It catches up, and gets its share of the leaders back:")).await;
     nodes.wait_all_healthy(STEP_TIMEOUT).await?;
     let restored = Distribution::when_settled(client, nodes).await?;
-    printer.line(restored.table(&[("replicas", &restored.replicas), ("leaders", &restored.leaders)]));
+    print(restored.table(&[("replicas", &restored.replicas), ("leaders", &restored.leaders)])).await;
     Ok(longest)
 }
 
 /// Prints example commands. On a terminal, keeps the cluster running until Ctrl-C so that the user can try them.
-async fn offer_commands(nodes: &Children, printer: &mut Printer) {
+async fn offer_commands(nodes: &Children) {
     let addresses = nodes.client_addresses().join(",");
-    printer.line("To query the cluster while the demo is running:");
-    printer.line(format!("  export FLOTILLA_INSECURE=true FLOTILLA_HOST={addresses}"));
-    printer.line("  flotilla placement status");
-    printer.line(format!("  flotilla placement whatif --lose {}", children::datacenter(0)));
-    printer.line("  flotilla node ls");
-    printer.line("  flotilla range ls");
-    printer.line(format!("  curl http://{}/metrics", nodes.http_addresses()[0]));
+    print("To query the cluster while the demo is running:").await;
+    print(format!("  export FLOTILLA_INSECURE=true FLOTILLA_HOST={addresses}")).await;
+    print("  flotilla placement status").await;
+    print(format!("  flotilla placement whatif --lose {}", children::datacenter(0))).await;
+    print("  flotilla node ls").await;
+    print("  flotilla range ls").await;
+    print(format!("  curl http://{}/metrics", nodes.http_addresses()[0])).await;
     if std::io::stdout().is_terminal() {
-        printer.line("Press Ctrl-C to stop the cluster.");
-        let _ = tokio::signal::ctrl_c().await;
+        print("Press Ctrl-C to stop the cluster.").await;
+        std::future::pending::<()>().await;
     }
 }
 
@@ -254,30 +288,16 @@ async fn single_node_client(address: &str) -> Result<Client, DemoError> {
     Client::connect([address.to_owned()], options).await.map_err(failed("connect to a node"))
 }
 
-/// The directory for the nodes' data and logs. A temporary directory is removed on drop.
-struct DataDir {
-    dir: PathBuf,
-    temporary: bool,
-}
-
-impl DataDir {
-    fn new(given: Option<&Path>) -> Result<Self, DemoError> {
-        let temporary = given.is_none();
-        let name = format!("flotilla-demo-{}", std::process::id());
-        let dir = given.map_or_else(|| std::env::temp_dir().join(name), Path::to_path_buf);
-        let failed = |source| DemoError::System { action: "create the data directory", source };
-        std::fs::create_dir_all(&dir).map_err(failed)?;
-        if std::fs::read_dir(&dir).map_err(failed)?.next().is_some() {
-            return Err(DemoError::NotEmpty(dir));
-        }
-        Ok(Self { dir, temporary })
+/// Creates the directory for the nodes' data and logs. If none is `given`, also returns the guard that removes it.
+fn data_dir(given: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), DemoError> {
+    let failed = |source| DemoError::System { action: "create the data directory", source };
+    let Some(dir) = given else {
+        let temporary = TempDir::with_prefix("flotilla-demo-").map_err(failed)?;
+        return Ok((temporary.path().to_owned(), Some(temporary)));
+    };
+    std::fs::create_dir_all(dir).map_err(failed)?;
+    if std::fs::read_dir(dir).map_err(failed)?.next().is_some() {
+        return Err(DemoError::NotEmpty(dir.to_owned()));
     }
-}
-
-impl Drop for DataDir {
-    fn drop(&mut self) {
-        if self.temporary {
-            let _ = std::fs::remove_dir_all(&self.dir);
-        }
-    }
+    Ok((dir.to_owned(), None))
 }

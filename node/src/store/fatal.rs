@@ -2,10 +2,8 @@
 //! (docs/design/durability.md).
 
 use std::fmt;
-use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Once};
-use std::time::Duration;
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::log::LogFatal;
@@ -13,9 +11,7 @@ use flotilla_storage::{exit, open_files};
 use thiserror::Error;
 
 use super::fault_marker::{FaultMarkers, WRITE_TIMEOUT};
-
-/// Time allowed for logging the failure before the process exits regardless.
-const LOG_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::stderr;
 
 /// A failure after which the process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -121,9 +117,9 @@ fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
     static FIRST: Once = Once::new();
     FIRST.call_once(|| {
         let code = failure.exit_code();
-        // The watchdog ends the process even if logging blocks, for example on a full pipe.
+        // The watchdog ends the process even if a program that embeds the node has a logger that blocks.
         let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
-            std::thread::sleep(WRITE_TIMEOUT + LOG_TIMEOUT);
+            std::thread::sleep(WRITE_TIMEOUT + stderr::EXIT_TIMEOUT);
             exit::immediately(code)
         });
         if watchdog.is_err() {
@@ -134,8 +130,8 @@ fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
                 markers.record(&cause);
             }
             tracing::error!(%failure, "fatal store failure");
-            // Also write to stderr, in case logging is disabled or filtered.
-            let _ = writeln!(std::io::stderr(), "error: fatal store failure: {failure}");
+            stderr::print_error(&format!("fatal store failure: {failure}"));
+            stderr::flush(stderr::EXIT_TIMEOUT);
         }));
         exit::immediately(code)
     });

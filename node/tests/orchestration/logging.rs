@@ -125,10 +125,9 @@ async fn only_faults_are_logged_as_warnings() {
     eventually("three replicas of every range", || async { one.cli("node can-stop 1").then_some(()) }).await;
 
     assert!(two.cli("kv put private-key private-value"));
-    let lines = two.lines();
-    let span = &lines.iter().find(|line| message(line) == "request finished").unwrap()["span"];
+    let span = &two.wait_for("request finished").await["span"];
     assert!(span["operation"] == "put" && span["user"] == "root" && span["request_id"].is_string(), "{span}");
-    assert!(lines.iter().any(|line| message(line) == "attempt finished" && line["span"] == *span));
+    assert!(two.lines().iter().any(|line| message(line) == "attempt finished" && line["span"] == *span));
 
     three.signal(Signal::TERM);
     assert!(three.child.wait().unwrap().success());

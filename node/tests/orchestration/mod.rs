@@ -1,5 +1,6 @@
-//! Tests of what an orchestrator relies on: readiness, rolling restarts, `init`, and the disk fault marker.
+//! Tests of what an orchestrator relies on: readiness, rolling restarts, `init`, logs, and the disk fault marker.
 
+mod blocked_output;
 mod disk_fault;
 mod init;
 mod logging;
