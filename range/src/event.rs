@@ -24,7 +24,7 @@ use flotilla_types::{
 pub use self::reads::{FinishedRead, PoolFull, ReadClass, ReadHandle, ReadTask, Readers};
 pub(crate) use self::reads::{PooledReads, Waiter};
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
-use crate::stats::measure::{MeasureJob, Measurement};
+use crate::stats::measure::{MeasureError, MeasureJob, Measurement};
 
 /// The clock readings that are used throughout one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,8 +111,8 @@ pub enum Event {
         range: RangeId,
         /// The job's number.
         number: u64,
-        /// The result, or `None` if the job failed.
-        result: Option<Measurement>,
+        /// The result, or why there is none. A replica that could not be read is quarantined.
+        result: Result<Measurement, MeasureError>,
     },
     /// A replica's data could not be read while it was being hashed or sent as a snapshot. The replica is quarantined.
     Damaged {

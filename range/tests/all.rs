@@ -5,6 +5,7 @@
 
 mod basic;
 mod consistency_checks;
+mod corruption;
 mod dedup;
 mod deleted_entries;
 mod follower_reads;
@@ -16,8 +17,8 @@ mod linearizability;
 mod lock_wait_queue;
 mod membership;
 mod non_voters;
-mod read_pool;
 mod one_phase_commit;
+mod read_pool;
 mod reads;
 mod reports;
 mod sleep;

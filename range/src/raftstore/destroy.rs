@@ -131,10 +131,14 @@ pub(super) fn delete_spans(descriptor: &RangeDescriptor, out: &mut IterationOutp
 
 /// Returns whether the range's tombstone covers `replica`, or `None` if the tombstone cannot be read.
 pub(super) fn tombstone_covers(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> Option<bool> {
-    match engine.get(&keys::replica_tombstone(range)).ok()? {
-        Some(next) => decode_replica_id(&next).ok().map(|next| replica < next),
-        None => Some(false),
-    }
+    let covers = match engine.get(&keys::replica_tombstone(range)) {
+        Ok(Some(next)) => decode_replica_id(&next).map(|next| replica < next).map_err(|error| error.to_string()),
+        Ok(None) => Ok(false),
+        Err(error) => Err(error.to_string()),
+    };
+    // No replica owns the record, so there is none to quarantine.
+    let log = |error: &String| tracing::error!(%range, error, "cannot read a replica tombstone; check the disk");
+    covers.inspect_err(log).ok()
 }
 
 /// Returns whether a readable tombstone proves that `replica` was destroyed on this store.

@@ -63,6 +63,7 @@ use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason,
 pub use crate::replica::LockStats;
 use crate::replica::Replica;
 use crate::stats::leader::SplitLimits;
+use crate::stats::measure::MeasureError;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
 use destroy::Destroyer;
@@ -132,7 +133,11 @@ impl RaftStore {
             self.process_range(ctx, range, engine, &mut out);
         }
         self.evict_entry_caches(&mut out);
-        self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out);
+        if let Err((range, error)) = self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out)
+            && let Some(group) = self.schedule_group(range)
+        {
+            group.quarantine(ctx, QuarantineReason::Damaged(error.to_string()));
+        }
         self.snapshots.send_due(ctx, &mut self.replicas, &mut out);
         self.reporter.update_if_due(&mut self.replicas, ctx.mono);
         self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
@@ -198,13 +203,12 @@ impl RaftStore {
                 }
             }
             Event::Measured { range, number, result } => {
-                self.reporter.on_measured(self.replicas.get_mut(range), number, result, ctx.mono, out);
-            }
-            Event::Damaged { range, replica, reason } => {
-                if let Some(group) = self.schedule_group(range).filter(|group| group.me() == replica) {
-                    group.quarantine(ctx, QuarantineReason::Damaged(reason));
+                if let Err(MeasureError::Unreadable { replica, error }) = &result {
+                    self.quarantine_damaged(ctx, range, *replica, error.to_string());
                 }
+                self.reporter.on_measured(self.replicas.get_mut(range), number, result.ok(), ctx.mono, out);
             }
+            Event::Damaged { range, replica, reason } => self.quarantine_damaged(ctx, range, replica, reason),
             Event::Inconsistent { range, replica: id, reason } => {
                 self.wake(ctx, range);
                 if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
@@ -403,6 +407,7 @@ impl RaftStore {
         if let Some(range) = self.gc.estimate_if_low_on_space(ctx, self.health.is_disk_full(), &mut self.replicas, out)
         {
             self.wake(ctx, range);
+            self.scheduler.enqueue(range);
         }
     }
 
@@ -633,6 +638,13 @@ impl RaftStore {
         let group = self.replicas.group_mut(range)?;
         self.scheduler.enqueue(range);
         Some(group)
+    }
+
+    /// Quarantines a replica that another thread could not read, unless the store now holds a different one.
+    fn quarantine_damaged(&mut self, ctx: &Ctx<'_>, range: RangeId, replica: ReplicaId, reason: String) {
+        if let Some(group) = self.schedule_group(range).filter(|group| group.me() == replica) {
+            group.quarantine(ctx, QuarantineReason::Damaged(reason));
+        }
     }
 
     /// Calls `update` on a range's Raft group, and schedules the range only if that left work to do.

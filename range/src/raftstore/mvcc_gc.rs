@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use flotilla_storage::engine::EngineError;
 use flotilla_types::{Protections, RangeDescriptor, RangeId, Timestamp};
 
 use super::snapshots::Snapshots;
@@ -89,15 +90,15 @@ impl MvccGc {
         }
     }
 
-    /// Advances tombstone GC, if it has work that is due.
+    /// Advances tombstone GC, if it has work that is due. The error names the range that could not be read.
     pub(super) fn collect_tombstones(
         &mut self,
         ctx: &Ctx<'_>,
         replicas: &ReplicaTable,
         snapshots: &Snapshots,
         out: &mut IterationOutput,
-    ) {
-        self.tombstones.run(ctx, replicas, snapshots, out);
+    ) -> Result<(), (RangeId, EngineError)> {
+        self.tombstones.run(ctx, replicas, snapshots, out)
     }
 
     /// Records that a Raft snapshot has replaced the data of a range.
@@ -106,7 +107,8 @@ impl MvccGc {
     }
 
     /// While space is low, lets one leader read one page to estimate its garbage, even if it is asleep. Leaders are
-    /// served round-robin. Returns the range if it has enough garbage and must be woken to raise its GC threshold.
+    /// served round-robin. Returns the range if it must be woken: to raise its GC threshold, or because the read failed
+    /// and quarantined it.
     pub(super) fn estimate_if_low_on_space(
         &mut self,
         ctx: &Ctx<'_>,
@@ -124,10 +126,10 @@ impl MvccGc {
             return None;
         };
         let replica = replicas.get_mut(range).filter(|replica| replica.has_full_disk(ctx, disk_full))?;
-        if replica.scan_for_garbage(&self.config, &mut out.effects) {
+        if replica.scan_for_garbage(ctx, &self.config, &mut out.effects) {
             self.estimate_queue.push_back(range);
         }
-        replica.has_enough_garbage(&self.config).then_some(range)
+        (replica.has_enough_garbage(&self.config) || !replica.group().usable()).then_some(range)
     }
 
     /// Returns whether a leader must stay awake until its garbage is older than the GC TTL, because one of the range's

@@ -141,7 +141,8 @@ impl Reporter {
             stats.start_measurement(number);
             // An approximation is no better than an existing estimate.
             let unflushed = size.bytes().is_none().then_some(size.unflushed());
-            let job = MeasureJob { range, number, span, gc_threshold, limit: limits.bytes, unflushed };
+            let job =
+                MeasureJob { range, replica: replica.id(), number, span, gc_threshold, limit: limits.bytes, unflushed };
             out.push_engine_read(Effect::Measure(Box::new(job)));
         }
     }

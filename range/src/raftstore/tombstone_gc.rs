@@ -126,20 +126,21 @@ impl TombstoneGc {
     }
 
     /// Adds the deletes of a page that has been read to the iteration's batch, and starts the next page if it is due.
+    /// The error names the range that could not be read.
     pub(super) fn run(
         &mut self,
         ctx: &Ctx<'_>,
         replicas: &ReplicaTable,
         snapshots: &Snapshots,
         out: &mut IterationOutput,
-    ) {
+    ) -> Result<(), (RangeId, EngineError)> {
         let finished = ReadHandle::take_from(&mut self.page);
         if finished.is_none() && self.next_wake().is_none_or(|at| at > ctx.mono) {
-            return;
+            return Ok(());
         }
         self.next_page_at = ctx.mono + PAGE_INTERVAL;
-        let Some((range, mut scan)) = self.queue.pop_front() else { return };
-        let Some(descriptor) = replicas.get_healthy(range).map(|replica| replica.descriptor()) else { return };
+        let Some((range, mut scan)) = self.queue.pop_front() else { return Ok(()) };
+        let Some(descriptor) = replicas.get_healthy(range).map(|replica| replica.descriptor()) else { return Ok(()) };
         let generation = descriptor.generation;
         match finished {
             // The snapshot could be ingested before the deletes are written.
@@ -166,11 +167,11 @@ impl TombstoneGc {
                 }
                 self.requeue(range, scan);
             }
-            // The next request or consistency check that reads this data will hit the error and quarantine the replica.
-            Some(Ok(Err(error))) => tracing::warn!(%range, %error, "tombstone GC could not read the range"),
+            Some(Ok(Err(error))) => return Err((range, error)),
             // The pool was full, or a split may have given some of the keys to another range. Repeat the page.
             Some(Err(_) | Ok(Ok(_))) => self.queue.push_back((range, scan)),
         }
+        Ok(())
     }
 
     /// Moves a scan to the back of the queue after a page, unless it is complete.

@@ -185,6 +185,11 @@ impl ReplicaCore {
         }
     }
 
+    /// Quarantines the replica because background work could not read its data.
+    pub(super) fn quarantine_unreadable(&mut self, ctx: &Ctx<'_>, error: &EngineError) {
+        self.group.quarantine(ctx, QuarantineReason::Damaged(error.to_string()));
+    }
+
     /// Returns the timestamp and uncertainty limit of a read at the current time.
     pub(super) fn current_window(&self, ctx: &Ctx<'_>) -> ReadWindow {
         let at = ctx.now.max(self.state.lease.start);

@@ -566,8 +566,8 @@ impl Replica {
     }
 
     /// Advances the scan for garbage left by earlier terms by one page. Returns whether more pages remain.
-    pub(crate) fn scan_for_garbage(&mut self, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
-        self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, gc, effects))
+    pub(crate) fn scan_for_garbage(&mut self, ctx: &Ctx<'_>, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
+        self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, ctx, gc, effects))
     }
 
     /// Returns whether this store, or a live store with a replica of the range, has a nearly full disk. Followers count

@@ -9,7 +9,7 @@
 
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader};
 use flotilla_storage::{keys, mvcc};
-use flotilla_types::{Key, KeySpan, RangeId, SplitAdvice, Timestamp};
+use flotilla_types::{Key, KeySpan, RangeId, ReplicaId, SplitAdvice, Timestamp};
 
 use super::split_key::split_key;
 
@@ -35,6 +35,7 @@ pub struct MeasureJob {
     pub range: RangeId,
     /// Identifies the job. It is echoed in `Event::Measured`.
     pub number: u64,
+    pub(crate) replica: ReplicaId,
     pub(crate) span: KeySpan,
     /// Versions that this threshold makes unreadable do not count, although compactions may not have removed them yet.
     pub(crate) gc_threshold: Timestamp,
@@ -53,24 +54,37 @@ pub struct Measurement {
     pub(crate) advice: Option<SplitAdvice>,
 }
 
+/// The reason why a [`MeasureJob`] has no result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MeasureError {
+    /// The job was not run to its end.
+    Abandoned,
+    /// A read failed.
+    Unreadable {
+        /// The replica for which the job was issued.
+        replica: ReplicaId,
+        /// The engine's error.
+        error: EngineError,
+    },
+}
+
 /// Runs `job` on `snapshot`, which must have been taken from `engine` when the job was issued.
 ///
 /// `pace` is called with the number of bytes read after about every MiB. It may sleep, and returns `false` to abandon
-/// the job. Returns `None` if the job was abandoned or a read failed; a failure is logged.
+/// the job.
+///
+/// # Errors
+/// The job was abandoned, or a read failed.
 pub fn measure(
     job: &MeasureJob,
     snapshot: &dyn Reader,
     engine: &dyn Engine,
     pace: &mut dyn FnMut(usize) -> bool,
-) -> Option<Measurement> {
-    match run(job, snapshot, engine, pace) {
-        Ok(measurement) => Some(measurement),
-        Err(Interrupted::Abandoned) => None,
-        Err(Interrupted::Failed(error)) => {
-            tracing::warn!(range = %job.range, %error, "could not measure the size of a range");
-            None
-        }
-    }
+) -> Result<Measurement, MeasureError> {
+    run(job, snapshot, engine, pace).map_err(|interrupted| match interrupted {
+        Interrupted::Abandoned => MeasureError::Abandoned,
+        Interrupted::Failed(error) => MeasureError::Unreadable { replica: job.replica, error },
+    })
 }
 
 enum Interrupted {
@@ -255,7 +269,15 @@ mod tests {
 
     fn job(limit: u64) -> MeasureJob {
         let (range, span) = (RangeId(5), user_span());
-        MeasureJob { range, number: 1, span, gc_threshold: Timestamp::ZERO, limit, unflushed: None }
+        MeasureJob {
+            range,
+            replica: ReplicaId(1),
+            number: 1,
+            span,
+            gc_threshold: Timestamp::ZERO,
+            limit,
+            unflushed: None,
+        }
     }
 
     fn measured(engine: &dyn Engine, job: &MeasureJob) -> Measurement {
@@ -310,7 +332,7 @@ mod tests {
         assert!(sampled.bytes_read < bytes / 4 && sampled.bytes.abs_diff(bytes) < bytes / 4, "{sampled:?} of {bytes}");
         assert_eq!(first(u64::MAX, bytes / 2).bytes_read, bytes, "much of the range may be in memtables");
         assert!(matches!(first(bytes / 2, 0).advice, Some(SplitAdvice::Size(_))));
-        assert_eq!(measure(&job(1), engine.snapshot().as_ref(), &engine, &mut |_| false), None);
+        assert_eq!(measure(&job(1), engine.snapshot().as_ref(), &engine, &mut |_| false), Err(MeasureError::Abandoned));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 #![allow(unreachable_pub)]
 
+mod corrupt;
 mod counting;
 mod on_disk;
 pub mod read_pool;
@@ -172,6 +173,8 @@ pub struct World {
     next_caller: u64,
     /// A store whose engine fails every read.
     pub unreadable: Option<StoreId>,
+    /// A store, and the engine key at which its scans fail.
+    pub corrupt_at: Option<(StoreId, Vec<u8>)>,
     /// A store that is allowed to quarantine replicas. A quarantine on any other readable store fails the test.
     pub may_quarantine: Option<StoreId>,
     /// The ranges that were quarantined, in order.
@@ -260,6 +263,7 @@ impl World {
             responded_in: BTreeMap::new(),
             next_caller: 0,
             unreadable: None,
+            corrupt_at: None,
             may_quarantine: None,
             quarantined: Vec::new(),
             crash_at: None,
@@ -413,15 +417,16 @@ impl World {
             let log = &self.disks[&store].1;
             let view = node.liveness.view(hlc);
             let now = Now { hlc, mono: self.time };
-            let unreadable = Unreadable;
-            let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { engine };
+            let key = self.corrupt_at.as_ref().filter(|(on, _)| *on == store).map(|(_, key)| &key[..]);
+            let (unreadable, readable) = (Unreadable, corrupt::CorruptAt { engine, key });
+            let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { &readable };
             let reader = &Counting { inner: reader, reads: &self.engine_reads };
             self.iterations += 1;
             let cached = NonBlocking::new(reader, |key: &[u8]| node.reads.is_cached(key));
             let readers = Readers { cached: &cached, blocking: reader };
             for effect in node.raftstore.step(std::mem::take(&mut node.events), now, readers, view.as_ref()) {
                 match effect {
-                    Effect::Read(task) => node.events.extend(node.reads.submit(task, engine.snapshot())),
+                    Effect::Read(task) => node.events.extend(node.reads.submit(task, engine.snapshot(), key)),
                     Effect::Write(batch) => {
                         engine.write(&batch).unwrap();
                         node.written += 1;
@@ -478,7 +483,7 @@ impl World {
                         files.iter().for_each(|file| engine.discard_ssts(file).unwrap());
                     }
                     Effect::Measure(job) => {
-                        let result = measure(&job, engine.snapshot().as_ref(), engine, &mut |_| true);
+                        let result = measure(&job, &readable, engine, &mut |_| true);
                         let event = Event::Measured { range: job.range, number: job.number, result };
                         self.measured.push((store, node.boot, event));
                     }

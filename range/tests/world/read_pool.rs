@@ -5,6 +5,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_types::StoreId;
 
 use super::World;
+use super::corrupt::CorruptAt;
 
 #[derive(Default)]
 pub struct ReadPool {
@@ -22,12 +23,17 @@ impl ReadPool {
     }
 
     /// Runs a task and returns its event, unless its class is stalled.
-    pub(super) fn submit(&mut self, task: ReadTask, snapshot: Box<dyn Reader + Send>) -> Option<Event> {
+    pub(super) fn submit(
+        &mut self,
+        task: ReadTask,
+        snapshot: Box<dyn Reader + Send>,
+        corrupt_at: Option<&[u8]>,
+    ) -> Option<Event> {
         if self.stalled.contains(&task.class()) {
             self.queued.push((task, snapshot));
             return None;
         }
-        Some(Event::ReadFinished(task.run(snapshot.as_ref())))
+        Some(Event::ReadFinished(task.run(&CorruptAt { engine: snapshot.as_ref(), key: corrupt_at })))
     }
 }
 

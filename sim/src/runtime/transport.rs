@@ -10,8 +10,8 @@ use std::time::Duration;
 use flotilla_kv::{SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    ClusterVersion, Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
-    RangeSettings, StoreId, TxnOp,
+    ClusterVersion, Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply,
+    RangeRequest, RangeSettings, StoreId, TxnOp,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;

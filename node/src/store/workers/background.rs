@@ -8,7 +8,7 @@ use crossbeam::channel::Sender;
 use flotilla_range::event::Event;
 use flotilla_range::message::{SnapshotHeader, SnapshotId};
 use flotilla_range::snapshot::receiver::install;
-use flotilla_range::stats::measure::MeasureJob;
+use flotilla_range::stats::measure::{MeasureError, MeasureJob};
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
@@ -82,7 +82,7 @@ impl Background {
     pub(crate) fn measure(&self, job: Box<MeasureJob>, snapshot: Box<dyn Reader + Send>) {
         let (range, number) = (job.range, job.number);
         if self.measurements.try_send((job, snapshot)).is_err() {
-            self.mailbox.push_event(Event::Measured { range, number, result: None });
+            self.mailbox.push_event(Event::Measured { range, number, result: Err(MeasureError::Abandoned) });
         }
     }
 

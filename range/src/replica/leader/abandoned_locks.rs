@@ -82,10 +82,7 @@ impl AbandonedLocks {
     pub(super) fn run(&mut self, core: &mut ReplicaCore, txns: &TxnState, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         match ReadHandle::take_from(&mut self.page) {
             Some(Ok(Ok(page))) => self.finish_page(core, page, effects),
-            Some(Ok(Err(error))) => {
-                tracing::warn!(range = %core.range(), %error, "could not scan locks");
-                self.resume_key = None;
-            }
+            Some(Ok(Err(error))) => return core.quarantine_unreadable(ctx, &error),
             // A page that the pool has rejected is repeated after the interval.
             Some(Err(_)) | None => {}
         }

@@ -151,7 +151,7 @@ impl DedupGc {
             self.run_at = ctx.mono + PASS_INTERVAL;
             match scanned {
                 Ok(Ok(page)) => self.finish_page(core, ctx, page, effects),
-                Ok(Err(error)) => tracing::warn!(range = %core.range(), %error, "could not scan dedup records"),
+                Ok(Err(error)) => return core.quarantine_unreadable(ctx, &error),
                 Err(_) => {}
             }
         }

@@ -184,7 +184,7 @@ impl GarbageTracker {
         protections: &Protections,
         effects: &mut Vec<Effect>,
     ) {
-        self.finish_page(core, config);
+        self.finish_page(core, ctx, config);
         match ReadHandle::take_from(&mut self.oldest_lock) {
             Some(Ok((began, Ok(oldest)))) => {
                 // Locks that the search has missed are less than half a TTL older than its beginning.
@@ -192,9 +192,7 @@ impl GarbageTracker {
                 let threshold = max_threshold(began.min(protections.as_of), config.ttl, protected, oldest);
                 self.raise_threshold(core, ctx, config, protections.as_of, threshold, effects);
             }
-            Some(Ok((_, Err(error)))) => {
-                tracing::debug!(range = %core.range(), %error, "not raising the GC threshold: cannot read locks");
-            }
+            Some(Ok((_, Err(error)))) => return core.quarantine_unreadable(ctx, &error),
             Some(Err(_)) | None => {}
         }
         if self.next_wake().is_none_or(|at| ctx.mono < at) {
@@ -210,7 +208,7 @@ impl GarbageTracker {
             self.bytes.add(config.ttl, write.at, write.bytes);
             self.tombstones.add(config.ttl, write.at, write.tombstones);
         }
-        if self.scan_page(core, config, effects)
+        if self.scan_page(core, ctx, config, effects)
             && let Some(scan) = &mut self.scan
         {
             scan.pages += 1;
@@ -264,8 +262,14 @@ impl GarbageTracker {
 
     /// Advances the scan for garbage from earlier terms: starts the next page, unless the read pool is still busy with
     /// the previous one. Returns whether the scan is incomplete.
-    pub(super) fn scan_page(&mut self, core: &ReplicaCore, config: &GcConfig, effects: &mut Vec<Effect>) -> bool {
-        self.finish_page(core, config);
+    pub(super) fn scan_page(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        config: &GcConfig,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        self.finish_page(core, ctx, config);
         let Some(scan) = &mut self.scan else { return false };
         if scan.page.is_none() {
             let (span, from) = (core.span().clone(), scan.position.clone());
@@ -277,11 +281,11 @@ impl GarbageTracker {
     }
 
     /// Counts the garbage in the page that the read pool has scanned, if there is one.
-    fn finish_page(&mut self, core: &ReplicaCore, config: &GcConfig) {
+    fn finish_page(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, config: &GcConfig) {
         let Some(scan) = &mut self.scan else { return };
         let Some(Ok(scanned)) = ReadHandle::take_from(&mut scan.page) else { return };
         let Page { garbage, next } = scanned.unwrap_or_else(|error| {
-            tracing::warn!(range = %core.range(), %error, "could not scan for old versions");
+            core.quarantine_unreadable(ctx, &error);
             Page::default()
         });
         // Garbage of this term was counted when it was created.

@@ -30,8 +30,8 @@ mod evaluator;
 mod gc;
 mod lock_waits;
 mod metered_reader;
-mod pool_tasks;
 mod one_phase;
+mod pool_tasks;
 mod proposals;
 mod read_waits;
 mod sequencer;
@@ -697,8 +697,14 @@ impl Leader {
         self.garbage.has_enough(gc)
     }
 
-    pub(super) fn scan_for_garbage(&mut self, core: &ReplicaCore, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
-        core.group.usable() && self.garbage.scan_page(core, gc, effects)
+    pub(super) fn scan_for_garbage(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        gc: &GcConfig,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        core.group.usable() && self.garbage.scan_page(core, ctx, gc, effects)
     }
 
     pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {

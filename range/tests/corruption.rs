@@ -1,0 +1,105 @@
+//! A background reader that hits a corrupt block quarantines the replica, although no request reads that block
+//! (docs/design/durability.md, "Storage errors").
+
+use std::time::Duration;
+
+use flotilla_range::gc::GcConfig;
+use flotilla_storage::keys::{self as physical, PhysicalSpan};
+use flotilla_types::{Admin, Command, KeySpan, StoreId, Write};
+
+use crate::world::txns::{exec, meta, now, txn, write};
+use crate::world::{USER, World, put, user};
+
+const SHORT_GC: GcConfig = GcConfig {
+    ttl: Duration::from_secs(10),
+    interval: Duration::from_secs(2),
+    min_garbage_bytes: 1,
+    min_tombstones: 1,
+};
+
+/// Corrupts the block of `store` that holds the key `z` in one region of the engine.
+fn corrupt(world: &mut World, store: StoreId, region: fn(&KeySpan) -> PhysicalSpan) {
+    world.corrupt_at = Some((store, region(&KeySpan::point(user("z"))).0));
+    world.may_quarantine = Some(store);
+}
+
+fn transfer_to(world: &mut World, to: StoreId) {
+    assert!(world.call(&Command::Admin(Admin::TransferLeader { to })).is_ok());
+}
+
+fn expect_quarantine(world: &mut World) {
+    world.run_until("the quarantine", |world| !world.quarantined.is_empty());
+    assert_eq!(world.quarantined, [USER]);
+    world.write(99, put("served by the others", "1")).unwrap();
+}
+
+/// Returns a cluster with one key, in which no measurement ever reports its result.
+fn without_measurements(gc: GcConfig) -> World {
+    let mut world = World::with_gc(gc);
+    world.hold_measurements = true;
+    world.write(1, put("k", "1")).unwrap();
+    world
+}
+
+#[test]
+fn measurement_quarantines() {
+    let mut world = World::with_gc(GcConfig::default());
+    world.write(1, put("k", "1")).unwrap();
+    let next = world.follower();
+    corrupt(&mut world, next, physical::version_span);
+    transfer_to(&mut world, next);
+    expect_quarantine(&mut world);
+}
+
+#[test]
+fn garbage_scan_quarantines() {
+    let mut world = without_measurements(SHORT_GC);
+    let next = world.follower();
+    corrupt(&mut world, next, physical::version_span);
+    transfer_to(&mut world, next);
+    world.run_busy_for(Duration::from_secs(10));
+    expect_quarantine(&mut world);
+}
+
+#[test]
+fn garbage_scan_of_a_sleeping_leader_with_a_full_disk_quarantines() {
+    let mut world = without_measurements(GcConfig { interval: Duration::from_secs(600), ..SHORT_GC });
+    let next = world.follower();
+    transfer_to(&mut world, next);
+    world.run_until("the transferee sleeps", |world| world.leader(USER) == Some(next) && world.all_asleep());
+    corrupt(&mut world, next, physical::version_span);
+    world.fill(next, true);
+    expect_quarantine(&mut world);
+}
+
+#[test]
+fn tombstone_gc_quarantines() {
+    let mut world = without_measurements(SHORT_GC);
+    world.write(2, Write::Delete { key: user("k") }).unwrap();
+    world.run_busy_for(Duration::from_secs(20));
+    let follower = world.follower();
+    corrupt(&mut world, follower, physical::version_span);
+    world.flush(follower);
+    expect_quarantine(&mut world);
+}
+
+#[test]
+fn scan_of_dedup_records_quarantines() {
+    let mut world = without_measurements(GcConfig::default());
+    world.write(2, Write::DeleteRange { span: KeySpan::point(user("k")), keys_max: 1 }).unwrap();
+    let leader = world.leader(USER).unwrap();
+    corrupt(&mut world, leader, physical::dedup_record_span);
+    world.run_busy_for(Duration::from_secs(40));
+    expect_quarantine(&mut world);
+}
+
+#[test]
+fn scan_of_locks_quarantines() {
+    let mut world = without_measurements(GcConfig::default());
+    let lock = txn(&meta(&world, 2, "a"), now(&world), 1, write("a", "1"));
+    exec(&mut world, lock);
+    let leader = world.leader(USER).unwrap();
+    corrupt(&mut world, leader, physical::lock_span);
+    // The lock keeps the range awake. A write would read the locks itself.
+    expect_quarantine(&mut world);
+}
