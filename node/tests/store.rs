@@ -480,19 +480,6 @@ async fn snapshot_is_aborted_when_disk_space_is_low() {
 }
 
 #[tokio::test]
-async fn store_closes_cleanly_after_its_directory_is_removed() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(store_dir(dir.path(), CLUSTER, &[1], 1));
-    let (failure, mut failures) = tokio::sync::mpsc::channel(4);
-    let on_failure = flotilla_node::store::OnFailure::new(move |reported| drop(failure.try_send(reported)));
-    let (store, handle) = world::start_with(dir.path(), StoreConfig { on_failure, ..config() }).await;
-    world::write(&handle, put("k", "v")).await;
-    dir.close().unwrap();
-    world::close(store).await;
-    assert_eq!(failures.try_recv().ok(), None);
-}
-
-#[tokio::test]
 async fn closing_a_store_completes_all_requests_in_flight() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));

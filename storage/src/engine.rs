@@ -221,6 +221,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Fails on an I/O error.
     fn discard_ssts(&self, prefix: &str) -> Result<(), EngineError>;
     /// Compacts `span` to reclaim the disk space of deleted data. Blocks until done, which may take long.
+    /// [`Engine::check_health`] reports a failure, as it does for [`Engine::collect`].
     fn reclaim(&self, span: &PhysicalSpan);
     /// Returns the GC thresholds that this engine's compaction filters use.
     fn gc(&self) -> &Arc<GcThresholds>;
@@ -243,6 +244,14 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Rebuilds in-memory indexes that had outgrown their memory. Call this periodically on a background thread. It
     /// affects only the cost of reads, and usually returns at once.
     fn maintain(&self) {}
+    /// Verifies that the engine can still keep its data. Call this periodically: no other call reports a deleted file,
+    /// and only a write reports a failed compaction. An engine without files and background work has nothing to check.
+    ///
+    /// # Errors
+    /// Fails if a background flush or compaction has failed, or if a file that the engine needs is missing.
+    fn check_health(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
     /// Returns the size of the engine's data in bytes, for replica placement and admission control.
     fn used_bytes(&self) -> u64;
     /// Returns the engine's current memory usage.

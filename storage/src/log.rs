@@ -250,7 +250,7 @@ pub trait LogStore: Send + Sync + 'static {
     /// background thread calls this periodically.
     ///
     /// # Errors
-    /// Any error is fatal, and the store must stop.
+    /// Any error is fatal, and the store must stop. A log file that has gone missing is an error too.
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal>;
     /// Returns the log's size on disk in bytes.
     fn used_bytes(&self) -> u64;

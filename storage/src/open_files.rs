@@ -6,7 +6,7 @@
 //! | RocksDB's iterators and compactions | SSTs that left the cache while in use: up to 48 in L0 and one per level |
 //! | the Raft log | every log file: 32 at the purge threshold, more while a purge is delayed |
 //! | snapshots | one SST for each incoming transfer |
-//! | manifests, locks, info logs, directories | about 15 |
+//! | manifests, locks, info logs, directories | about 20 |
 
 use rustix::process::{Resource, getrlimit};
 

@@ -24,7 +24,7 @@ mod v1;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -129,6 +129,7 @@ type Engine = raft_engine::Engine<Files>;
 /// The on-disk Raft log of one store.
 pub struct EngineLog {
     engine: Engine,
+    dir: PathBuf,
     cleaned: Mutex<Cleaned>,
     /// Held during a purge, and while writing a batch that resets a log or overwrites entries. A purge copies old
     /// entries to another file, and raft-engine 0.4.2 panics in `MemTable::rewrite` if lower indexes were written in
@@ -161,7 +162,7 @@ impl EngineLog {
         let tail = if found < synced { Tail::Lost { found, synced } } else { Tail::Intact };
         let (memory, mark) = (Mutex::new(memory), Mutex::new(mark));
         let (cleaned, purge_lock) = Default::default();
-        Ok((Self { engine, cleaned, purge_lock, memory, mark, cleaned_max: sizes.cleaned }, tail))
+        Ok((Self { engine, dir: dir.to_owned(), cleaned, purge_lock, memory, mark, cleaned_max: sizes.cleaned }, tail))
     }
 
     /// Locks the in-memory state. Updates replace whole values, so a poisoned lock is safe to use.
@@ -216,6 +217,18 @@ impl EngineLog {
             );
             for (key, head) in remaining {
                 out.put(group, key, head)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a log file was deleted by another process. raft-engine would keep using it through its descriptor, and
+    /// lose its entries at the next start. The caller holds `purge_lock`, so raft-engine deletes no file meanwhile.
+    fn check_files(&self) -> Result<(), LogFatal> {
+        for (queue, extension) in [(LogQueue::Append, "raftlog"), (LogQueue::Rewrite, "rewrite")] {
+            let (first, last) = self.engine.file_span(queue);
+            for path in (first..=last).map(|number| self.dir.join(format!("{number:016}.{extension}"))) {
+                path.metadata().map_err(|error| LogFatal::Io(format!("check {}: {error}", path.display())))?;
             }
         }
         Ok(())
@@ -402,6 +415,7 @@ impl LogStore for EngineLog {
             to_reclean.retain(is_range);
             *self.cleaned() = Cleaned { count: 0, to_reclean };
         }
+        self.check_files()?;
         Ok(pinning.into_iter().filter(is_range).map(RangeId).collect())
     }
 

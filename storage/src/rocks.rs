@@ -5,6 +5,7 @@
 //! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
 //! needed because unflushed writes are replayed from the Raft log.
 
+mod health;
 mod lock_index;
 mod point_reader;
 mod skipped;
@@ -435,6 +436,10 @@ impl Engine for RocksEngine {
         self.locks.load_overflow(&self.db);
     }
 
+    fn check_health(&self) -> Result<(), EngineError> {
+        health::check(self)
+    }
+
     fn used_bytes(&self) -> u64 {
         self.property("rocksdb.live-sst-files-size") + self.property("rocksdb.cur-size-all-mem-tables")
     }
@@ -466,7 +471,11 @@ impl SstBuilder for RocksSst {
         let added = self
             .writer
             .with_dependent_mut(|_, writer| pairs.iter().try_for_each(|(key, value)| writer.put(key, value)));
-        added.map_err(|error| engine_error("write an SST", &error))
+        added.map_err(|error| match error.kind() {
+            // The keys are out of order, which is not the disk's fault.
+            rocksdb::ErrorKind::InvalidArgument => EngineError::Corrupt { action: "write an SST", cause: error.into() },
+            _ => engine_error("write an SST", &error),
+        })
     }
 
     fn finish(mut self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError> {

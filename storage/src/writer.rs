@@ -77,7 +77,11 @@ impl LogWriter {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn spawn(log: Arc<dyn LogStore>, priority: LogPriority, observer: impl LogObserver) -> std::io::Result<Self> {
+    pub fn spawn(
+        log: Arc<dyn LogStore>,
+        priority: LogPriority,
+        mut observer: impl LogObserver,
+    ) -> std::io::Result<Self> {
         let ((queue, submissions), (urgent, urgent_submissions)) = (bounded(QUEUE_CAPACITY), bounded(QUEUE_CAPACITY));
         let run = move || {
             // A failure here only adds some write latency.
@@ -85,7 +89,9 @@ impl LogWriter {
             if priority == LogPriority::Raised {
                 raise_priority();
             }
-            run(log.as_ref(), &urgent_submissions, &submissions, observer);
+            if let Err(error) = catch_fatal(|| run(log.as_ref(), &urgent_submissions, &submissions, &mut observer)) {
+                observer.failed(error);
+            }
         };
         let thread = std::thread::Builder::new().name("log-writer".to_owned()).spawn(run)?;
         Ok(Self { queue: Some(queue), urgent: Some(urgent), thread: Some(thread) })
@@ -143,25 +149,19 @@ fn run(
     log: &dyn LogStore,
     urgent: &Receiver<Submission>,
     submissions: &Receiver<Submission>,
-    mut observer: impl LogObserver,
-) {
+    observer: &mut impl LogObserver,
+) -> Result<(), LogFatal> {
     let mut left_over = None;
     while let Some(first) = left_over.take().or_else(|| wait(urgent, submissions)) {
         let (batch, done);
         (batch, done, left_over) = build_batch(first, urgent, submissions);
         let started = Instant::now();
         observer.write_started(started);
-        let result = catch_fatal(|| log.write(&batch)).and_then(|seq| {
-            observer.synced(done.len(), started);
-            catch_fatal(|| {
-                done.into_iter().for_each(|done| done(seq));
-                Ok(())
-            })
-        });
-        if let Err(error) = result {
-            return observer.failed(error);
-        }
+        let seq = log.write(&batch)?;
+        observer.synced(done.len(), started);
+        done.into_iter().for_each(|done| done(seq));
     }
+    Ok(())
 }
 
 /// Blocks until a submission arrives. Returns `None` once both queues are closed and empty.
@@ -219,4 +219,31 @@ fn estimated_bytes(ops: &[LogOp]) -> usize {
         _ => 64,
     };
     ops.iter().map(of_entries).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory_log::MemoryLog;
+
+    struct PanickingObserver(Sender<LogFatal>);
+
+    impl LogObserver for PanickingObserver {
+        fn synced(&mut self, _: usize, _: Instant) {
+            panic!("injected bug");
+        }
+
+        fn failed(&mut self, error: LogFatal) {
+            self.0.send(error).unwrap();
+        }
+    }
+
+    #[test]
+    fn any_panic_of_the_writer_thread_is_reported() {
+        let (sender, failures) = bounded(1);
+        let log = Arc::new(MemoryLog::default());
+        let writer = LogWriter::spawn(log, LogPriority::Normal, PanickingObserver(sender)).unwrap();
+        writer.submit(Submission { ops: Vec::new(), done: Box::new(|_| {}) }).unwrap();
+        assert!(failures.recv().unwrap().to_string().contains("injected bug"));
+    }
 }

@@ -163,6 +163,7 @@ impl Cluster {
             Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
         let lifecycle = NodeLifecycle::new(&system, &placement, peers);
         tasks.spawn(Arc::clone(&lifecycle).run());
+        tasks.spawn(Arc::clone(peers).propagate_panic());
         tasks.spawn(monitor::run(store.cloned(), Arc::clone(peers)));
         let catch_up = CatchUp::new(router, peers, &placement);
         let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());

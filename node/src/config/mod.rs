@@ -36,7 +36,7 @@ pub use self::shutdown::{FaultArgs, ShutdownArgs};
 use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
-use crate::store::{FaultMarkers, ReadPoolConfig};
+use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
 /// one network round trip and two slow fsyncs (docs/design/leases.md, section 2).
@@ -225,6 +225,8 @@ pub struct NodeConfig {
     pub drain_wait: Duration,
     /// The second directory for the disk fault marker, and the fault to clear.
     pub fault: FaultArgs,
+    /// Handles a fatal failure of the store.
+    pub on_failure: OnFailure,
     /// Disk space reserved for the Raft log, in bytes. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
     /// Support duration and heartbeat interval of store liveness.
@@ -350,6 +352,7 @@ impl TryFrom<StartArgs> for NodeConfig {
         args.removed.reject()?;
         let memory = args.memory.node_budget(args.cache)?;
         let pool = ReadPoolConfig::default();
+        let markers = FaultMarkers::new(args.store.clone(), args.fault.fault_marker_dir.clone());
         let config = Self {
             store: args.store,
             certs_dir,
@@ -366,6 +369,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             memory,
             drain_wait: args.shutdown.drain_wait,
             fault: args.fault,
+            on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
             liveness: LivenessConfig {
                 support_duration: args.support_duration,
@@ -393,8 +397,8 @@ impl TryFrom<StartArgs> for NodeConfig {
 }
 
 impl NodeConfig {
-    /// Returns a configuration for tests and embedded use: ephemeral loopback ports, and a small cache and disk reserve
-    /// so that many nodes can share one machine.
+    /// Returns a configuration for tests: ephemeral loopback ports, and a small cache and disk reserve so that many
+    /// nodes can share one machine. A failure of the store does not end the process.
     #[must_use]
     pub fn local(store: PathBuf) -> Self {
         let any = "127.0.0.1:0".to_owned();
@@ -414,6 +418,7 @@ impl NodeConfig {
             memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
             drain_wait: Duration::ZERO,
             fault: FaultArgs::default(),
+            on_failure: OnFailure::print_only(),
             reserve_bytes: Some(64 << 20),
             liveness: LivenessConfig::default(),
             max_offset: Duration::from_millis(250),

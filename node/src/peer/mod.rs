@@ -33,6 +33,7 @@ mod service;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -49,7 +50,7 @@ use flotilla_types::{
     RangeRequest, StoreId, Timestamp, VersionRange, rounded,
 };
 use futures::future::{BoxFuture, join_all, select};
-use futures::stream;
+use futures::{FutureExt as _, stream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -118,6 +119,8 @@ pub struct Peers {
     root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
     tasks: TaskTracker,
+    /// Cancelled when a task of [`Peers::spawn`] panics.
+    panicked: CancellationToken,
     /// Cancelled by [`Peers::announce_shutdown`].
     shutting_down: CancellationToken,
     stop: CancellationToken,
@@ -159,6 +162,7 @@ impl Peers {
             root_lookup: Mutex::default(),
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
+            panicked: CancellationToken::new(),
             shutting_down: CancellationToken::new(),
             stop: CancellationToken::new(),
             message_bytes_max,
@@ -373,17 +377,24 @@ impl Peers {
     }
 
     /// Spawns a task that is cancelled when the peer layer closes.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let (stop, panicked) = (self.stop.clone(), self.panicked.clone());
         self.tasks.spawn_on(
             async move {
                 tokio::select! {
-                    () = task => {}
+                    ended = AssertUnwindSafe(task).catch_unwind() => ended.unwrap_or_else(|_| panicked.cancel()),
                     () = stop.cancelled() => {}
                 }
             },
             &self.runtime,
         );
+    }
+
+    /// Panics when a task of [`Peers::spawn`] has panicked, so that the owner of this future stops the process. A peer
+    /// whose link has ended would otherwise stay unreachable for good.
+    pub(crate) async fn propagate_panic(self: Arc<Self>) {
+        self.panicked.cancelled().await;
+        resume_unwind(Box::new("a task of the peer layer panicked"));
     }
 
     /// Returns the timestamp for a response, or `None` while the clock cannot issue one.

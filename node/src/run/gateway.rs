@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::{NodeState, Role};
 use super::routing::start_router;
 use super::servers::{Listeners, Servers};
-use super::{NodeError, new_peers};
+use super::{NodeError, first_panic, new_peers};
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
 use crate::config::GatewayConfig;
@@ -158,6 +158,7 @@ impl Lifecycle {
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
             reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            error = first_panic(&mut tasks) => Err(error),
             wrong = self.monitor() => Err(NodeError::Clock(wrong)),
         };
         if let Err(error) = &result {

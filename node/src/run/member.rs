@@ -1,8 +1,7 @@
 //! The components that run only once the node belongs to a cluster: the store, the KV router, the cluster's background
-//! tasks, and the thread that persists the peer directory.
+//! tasks, and the task that persists the peer directory.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +13,7 @@ use flotilla_types::{Key, StoreId};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::routing::{BackgroundTasks, start_router};
 use super::{NodeError, run_blocking};
@@ -24,7 +24,7 @@ use crate::peer::directory::Directory;
 use crate::peer::member::Contact;
 use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
-use crate::store::{DirError, FreshDir, OnFailure, StartError, Store, StoreConfig, StoreDir, StoreHandle};
+use crate::store::{DirError, FreshDir, StartError, Store, StoreConfig, StoreDir, StoreHandle};
 
 /// ID of the store that bootstraps a cluster. This store holds all ranges until other nodes join.
 const FIRST_STORE: StoreId = StoreId(1);
@@ -63,11 +63,9 @@ pub(super) struct Member {
     /// Owns the store's threads. `store` is only a handle to it.
     owner: Store,
     /// The cluster's background tasks.
-    tasks: JoinSet<()>,
+    pub(super) tasks: JoinSet<()>,
     background: Arc<BackgroundTasks>,
-    /// The thread that saves the peer directory.
-    saver: JoinHandle<()>,
-    stop_saver: CancellationToken,
+    saver: Saver,
 }
 
 impl Member {
@@ -104,9 +102,8 @@ impl Member {
             store_dir: config.store.clone(),
         };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
-        let stop_saver = CancellationToken::new();
-        let saver = spawn_saver(Arc::clone(directory), stop_saver.clone())?;
-        Ok(Self { store, router, cluster, owner, tasks, background, saver, stop_saver })
+        let saver = Saver::start(Arc::clone(directory));
+        Ok(Self { store, router, cluster, owner, tasks, background, saver })
     }
 
     /// Runs `task` until the member stops.
@@ -118,14 +115,8 @@ impl Member {
     pub(super) async fn stop(mut self) -> Result<(), NodeError> {
         self.background.shutdown().await;
         self.tasks.shutdown().await;
-        self.stop_saver.cancel();
-        run_blocking("close-store", move || {
-            if self.saver.join().is_err() {
-                tracing::error!("the thread that saves the peer directory panicked");
-            }
-            self.owner.close();
-        })
-        .await
+        self.saver.stop().await;
+        run_blocking("close-store", move || self.owner.close()).await
     }
 }
 
@@ -137,7 +128,7 @@ fn store_config(config: &NodeConfig) -> StoreConfig {
         group: GroupConfig { store_cache_bytes_max: memory.entry_cache, ..GroupConfig::default() },
         mailbox_bytes: memory.mailbox,
         read_pool: config.read_pool,
-        on_failure: OnFailure::exit_with_markers(config.fault_markers()),
+        on_failure: config.on_failure.clone(),
         liveness: config.liveness,
         gc: config.gc,
         log_priority: config.raft_log_priority,
@@ -146,34 +137,42 @@ fn store_config(config: &NodeConfig) -> StoreConfig {
     }
 }
 
-/// Spawns a thread that saves the peer directory whenever it changes. Saving calls fsync, so it must not run on the
-/// tokio runtime.
-fn spawn_saver(directory: Arc<Directory>, stop: CancellationToken) -> Result<JoinHandle<()>, NodeError> {
-    let (runtime, mut changed) = (Handle::current(), directory.watch());
-    let save = move || {
-        if let Err(error) = directory.save() {
-            tracing::warn!(%error, "cannot save the peer directory; will retry");
-        }
-    };
-    let run = move || {
-        save();
-        loop {
-            let running = runtime.block_on(async {
-                tokio::select! {
-                    changed = changed.changed() => changed.is_ok(),
-                    // Save periodically too, to persist the latest known log position of each peer.
-                    () = tokio::time::sleep(SAVE_INTERVAL) => true,
-                    () = stop.cancelled() => false,
-                }
-            });
-            save();
-            if !running {
-                return;
+/// The task that saves the peer directory whenever it changes.
+pub(super) struct Saver {
+    task: AbortOnDropHandle<()>,
+    stop: CancellationToken,
+}
+
+impl Saver {
+    pub(super) fn start(directory: Arc<Directory>) -> Self {
+        let (stop, mut changed) = (CancellationToken::new(), directory.watch());
+        let stopped = stop.clone();
+        let task = tokio::spawn(async move {
+            save(&directory).await;
+            // Save periodically too, to persist the latest known log position of each peer.
+            while stopped.run_until_cancelled(tokio::time::timeout(SAVE_INTERVAL, changed.changed())).await.is_some() {
+                save(&directory).await;
             }
-        }
-    };
-    let spawned = std::thread::Builder::new().name("save-peers".to_owned()).spawn(run);
-    spawned.map_err(|error| NodeError::Thread(error.to_string()))
+            save(&directory).await;
+        });
+        Self { task: AbortOnDropHandle::new(task), stop }
+    }
+
+    /// Saves the directory one last time.
+    async fn stop(self) {
+        self.stop.cancel();
+        // The task cannot panic, because `save` handles the panics of its thread.
+        let _ = self.task.await;
+    }
+}
+
+/// A failure is not fatal, because each attempt writes a whole new file, and the old one stays valid until then.
+async fn save(directory: &Arc<Directory>) {
+    let directory = Arc::clone(directory);
+    let saved = run_blocking("save-peers", move || directory.save()).await;
+    if let Err(error) = saved.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
+        tracing::warn!(%error, "cannot save the peer directory; will retry");
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ mod gateway;
 mod member;
 mod routing;
 mod servers;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,7 +30,7 @@ use flotilla_types::ClusterId;
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use self::context::{NodeState, Role};
@@ -98,6 +100,9 @@ pub enum NodeError {
     /// The gRPC services could not be set up. Exit code 1.
     #[error(transparent)]
     Serve(#[from] ServeError),
+    /// A background task panicked. Exit code 1.
+    #[error("a background task failed; this is a bug, please report it: {0}")]
+    Task(String),
     /// A thread could not be spawned, or panicked. Exit code 1.
     #[error("thread failed: {0}")]
     Thread(String),
@@ -112,7 +117,7 @@ impl NodeError {
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
-            Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Thread(_) => 1,
+            Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Task(_) | Self::Thread(_) => 1,
             Self::Clock(_) => 6,
             Self::Removed(_) => 7,
         }
@@ -404,6 +409,7 @@ impl Lifecycle {
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
             reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            error = first_panic(&mut member.tasks) => Err(error),
             removed = self.directory.wait_for_removal(member.store.store()) => {
                 tracing::info!("node was removed from the cluster; finishing the requests in flight");
                 progress.send_replace(Progress::Ended(removed.to_string()));
@@ -415,6 +421,17 @@ impl Lifecycle {
         member.stop().await?;
         result
     }
+}
+
+/// Waits until one of `tasks` panics. The process must then stop, because it would otherwise keep serving without, for
+/// example, ever seeing a revoked grant.
+async fn first_panic(tasks: &mut JoinSet<()>) -> NodeError {
+    while let Some(ended) = tasks.join_next().await {
+        if let Err(error) = ended {
+            return NodeError::Task(error.to_string());
+        }
+    }
+    std::future::pending().await
 }
 
 /// Runs blocking disk I/O on a new thread and waits for the result.

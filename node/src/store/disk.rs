@@ -140,15 +140,18 @@ impl DiskMonitor {
         if space.free < required_free {
             return Ok(DiskState::Low);
         }
+        // Not fatal: some file systems cannot preallocate, and the store keeps its data without a reserve.
         if let Err(error) = self.reserve.hold() {
             tracing::warn!(%error, "failed to create the reserve that keeps the Raft log writable on a full disk");
         }
         Ok(DiskState::Healthy)
     }
 
-    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `low_space_flag`.
+    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `low_space_flag`. It is fatal if
+    /// `check_dir` fails, or if the file system cannot be queried.
     pub(crate) fn run(
         self,
+        check_dir: impl Fn() -> Result<(), String>,
         stop: &Receiver<()>,
         mailbox: &Mailbox,
         low_space_flag: &AtomicBool,
@@ -156,26 +159,21 @@ impl DiskMonitor {
     ) {
         let mut low_space = false;
         loop {
-            let mut pause = POLL_INTERVAL_MIN;
-            match self.poll(low_space) {
+            let poll = |()| self.poll(low_space).map_err(|error| format!("{}: {error}", self.dir.display()));
+            let (state, pause) = match check_dir().and_then(poll) {
                 Ok((DiskState::Full, _)) => return on_failure.report(Failure::DiskFull),
-                Ok((state, interval)) => {
-                    pause = interval;
-                    let is_low = state == DiskState::Low;
-                    if is_low != low_space {
-                        low_space = is_low;
-                        if low_space {
-                            tracing::error!(
-                                "the disk is nearly full; ranges that need it reject writes until space is freed"
-                            );
-                        } else {
-                            tracing::info!("free disk space is above the watermark again");
-                        }
-                        low_space_flag.store(low_space, Ordering::Relaxed);
-                        mailbox.disk_full(low_space);
-                    }
+                Ok(polled) => polled,
+                Err(cause) => return on_failure.report(Failure::Directory(cause)),
+            };
+            if (state == DiskState::Low) != low_space {
+                low_space = !low_space;
+                if low_space {
+                    tracing::error!("the disk is nearly full; ranges that need it reject writes until space is freed");
+                } else {
+                    tracing::info!("free disk space is above the watermark again");
                 }
-                Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
+                low_space_flag.store(low_space, Ordering::Relaxed);
+                mailbox.disk_full(low_space);
             }
             if !matches!(stop.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
                 return;

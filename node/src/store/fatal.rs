@@ -22,6 +22,9 @@ pub enum Failure {
     /// A write, flush or read of the KV engine failed. Exit code 4.
     #[error("{0}; check the disk before restarting this node")]
     Engine(EngineError),
+    /// The store directory is gone, was replaced, or is on a file system that has failed. Exit code 4.
+    #[error("the store directory can no longer be used: {0}; check the disk before restarting this node")]
+    Directory(String),
     /// The disk is full. Exit code 5.
     #[error("the disk is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull,
@@ -48,6 +51,7 @@ impl Failure {
         match self {
             Self::Log(error) => Some(error.to_string()),
             Self::Engine(error) => Some(error.to_string()),
+            Self::Directory(cause) => Some(cause.clone()),
             Self::DiskFull | Self::OpenFiles(_) | Self::Clock(_) | Self::Panic { .. } => None,
         }
     }
@@ -56,7 +60,7 @@ impl Failure {
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
-            Self::Log(_) | Self::Engine(_) => 4,
+            Self::Log(_) | Self::Engine(_) | Self::Directory(_) => 4,
             Self::Panic { .. } | Self::OpenFiles(_) => 1,
             Self::DiskFull => 5,
             Self::Clock(_) => 6,
@@ -99,6 +103,13 @@ impl OnFailure {
     #[must_use]
     pub fn exit_with_markers(markers: FaultMarkers) -> Self {
         Self::new(move |failure| exit_process(&failure, Some(&markers)))
+    }
+
+    /// Returns a handler that only prints the failure, for a process that runs many stores and removes their
+    /// directories, such as a test. The failed store is then of no further use.
+    #[must_use]
+    pub fn print_only() -> Self {
+        Self::new(|failure| stderr::print_error(&format!("fatal store failure: {failure}")))
     }
 
     pub(crate) fn report(&self, failure: impl Into<Failure>) {

@@ -109,8 +109,8 @@ impl Store {
         let (flush, flush_requests) = flusher::requests();
         let (io, io_jobs) = io::queue();
         let snapshot_bytes = config.snapshot_bytes_per_second;
-        let outgoing = SendManager::new(Arc::clone(&wiring.ports.network), Arc::clone(&wiring.mailbox), snapshot_bytes);
-        let outgoing = Arc::new(outgoing);
+        let (network, mailbox) = (Arc::clone(&wiring.ports.network), Arc::clone(&wiring.mailbox));
+        let outgoing = Arc::new(SendManager::new(network, mailbox, snapshot_bytes, on_failure.clone()));
         let shared = wiring.handle(io.clone());
         let mut store = Self {
             shared: Arc::clone(&shared),
@@ -138,9 +138,9 @@ impl Store {
         let (measurements, measurer) =
             Measurer::new(Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers.stop_signal());
         workers.spawn("measurer", move || measurer.run())?;
-        let (disk, stop, failure) = (booted.disk, workers.stop_signal(), on_failure.clone());
+        let (disk, watch, stop, failure) = (booted.disk, booted.watch, workers.stop_signal(), on_failure.clone());
         let (mailbox, low_space) = (Arc::clone(&wiring.mailbox), Arc::clone(&wiring.low_space));
-        workers.spawn("disk", move || disk.run(&stop, &mailbox, &low_space, &failure))?;
+        workers.spawn("disk", move || disk.run(|| watch.check(), &stop, &mailbox, &low_space, &failure))?;
         let reads =
             ReadPool::start(config.read_pool, Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers)?;
 

@@ -122,6 +122,7 @@ impl Wiring {
             limiter: RateLimiter::new(self.config.snapshot_bytes_per_second),
             in_flight: AtomicUsize::new(0),
             low_space: Arc::clone(&self.low_space),
+            on_failure: self.config.on_failure.clone(),
         });
         Arc::new(Shared {
             identity: self.identity,

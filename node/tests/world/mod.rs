@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_node::clock::NodeClock;
 use flotilla_node::ports::{Network, Ports, Push, RangeTasks, SnapshotSink, TransferError};
-use flotilla_node::store::{IncomingSnapshot, Opened, StartError, Store, StoreConfig, StoreDir, StoreHandle};
+use flotilla_node::store::{
+    IncomingSnapshot, OnFailure, Opened, StartError, Store, StoreConfig, StoreDir, StoreHandle,
+};
 use flotilla_range::liveness::{LivenessConfig, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_storage::rocks::RocksOptions;
@@ -35,6 +37,7 @@ pub fn config() -> StoreConfig {
         },
         log_priority: LogPriority::Normal,
         reserve_bytes: Some(1 << 20),
+        on_failure: OnFailure::print_only(),
         ..StoreConfig::default()
     }
 }
@@ -479,7 +482,7 @@ fn files(dir: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
 
 /// Copies a point-in-time image of a directory that is being written. A single pass could see files from different
 /// moments, so the directory is read until two passes agree.
-fn copy_dir(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     let read = || {
         let mut found = BTreeMap::new();
         files(from, &mut found);

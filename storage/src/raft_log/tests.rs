@@ -151,3 +151,14 @@ fn unreadable_last_entry_is_not_mistaken_for_an_empty_log() {
     let head = heads.iter().find(|(other, _)| *other == range).unwrap().1;
     assert!(head.last.index < head.hard_last.index, "the head does not reveal the lost entry: {head:?}");
 }
+
+#[test]
+fn purge_reports_a_deleted_log_file() {
+    for name in ["0000000000000001.raftlog", "0000000000000001.rewrite"] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = open(dir.path(), 10);
+        log.purge().unwrap();
+        std::fs::remove_file(dir.path().join(name)).unwrap();
+        assert!(log.purge().unwrap_err().to_string().contains(name));
+    }
+}

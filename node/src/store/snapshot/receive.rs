@@ -9,11 +9,12 @@ use bytes::Bytes;
 use flotilla_range::event::Event;
 use flotilla_range::message::SnapshotHeader;
 use flotilla_range::snapshot::receiver::{self, SnapshotReceiver, file_prefix};
-use flotilla_storage::engine::Engine;
+use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_types::{RangeError, SNAPSHOTS_RECEIVED_MAX, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
+use crate::store::fatal::OnFailure;
 use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::io::IoQueue;
@@ -50,6 +51,7 @@ pub(crate) struct ReceiveManager {
     pub(crate) in_flight: AtomicUsize,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<AtomicBool>,
+    pub(crate) on_failure: OnFailure,
 }
 
 impl ReceiveManager {
@@ -116,8 +118,15 @@ impl IncomingSnapshot {
         metrics::snapshot_bytes("in").increment(frame.len() as u64);
         let mut staging = self.staging.take().ok_or(IncomingSnapshotError::Busy)?;
         let (sender, done) = oneshot::channel();
+        let on_failure = self.incoming.on_failure.clone();
         let job = move || {
             let result = staging.write_frame(&frame);
+            // Invalid data and a full disk only end the transfer. Any other failed write is a disk fault.
+            if let Err(IncomingSnapshotError::Rejected(receiver::ReceiveError::Engine(error))) = &result
+                && matches!(error, EngineError::Io { .. })
+            {
+                on_failure.report(error.clone());
+            }
             // If the transfer was cancelled, the send fails and drops `staging`, which deletes its files.
             let _ = sender.send((staging, result));
         };

@@ -14,9 +14,11 @@ use flotilla_types::{SNAPSHOTS_SENT_MAX, StoreId};
 
 use crate::lock::lock;
 use crate::ports::Network;
+use crate::store::fatal::OnFailure;
 use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::rate_limiter::RateLimiter;
+use crate::store::workers::threads;
 
 /// A transfer may take this long, plus `TIMEOUT_PER_MIB`. A slower one is aborted, because its engine snapshot keeps
 /// obsolete data on disk.
@@ -32,6 +34,7 @@ pub(crate) struct SendManager {
     stopping: AtomicBool,
     state: Mutex<State>,
     stopped: Condvar,
+    on_failure: OnFailure,
 }
 
 #[derive(Default)]
@@ -41,7 +44,12 @@ struct State {
 }
 
 impl SendManager {
-    pub(crate) fn new(network: Arc<dyn Network>, mailbox: Arc<Mailbox>, bytes_per_second: u64) -> Self {
+    pub(crate) fn new(
+        network: Arc<dyn Network>,
+        mailbox: Arc<Mailbox>,
+        bytes_per_second: u64,
+        on_failure: OnFailure,
+    ) -> Self {
         Self {
             network,
             mailbox,
@@ -49,6 +57,7 @@ impl SendManager {
             stopping: AtomicBool::new(false),
             state: Mutex::default(),
             stopped: Condvar::new(),
+            on_failure,
         }
     }
 
@@ -73,7 +82,7 @@ impl SendManager {
             outgoing.state().running -= 1;
             outgoing.report_result(id, delivered);
         };
-        match std::thread::Builder::new().name("snapshot-out".to_owned()).spawn(run) {
+        match threads::spawn("snapshot-out", &self.on_failure, run) {
             Ok(thread) => {
                 state.running += 1;
                 state.threads.push(thread);
@@ -139,16 +148,61 @@ impl SendManager {
 
     /// Aborts all transfers and joins their threads. The deadlines of `SnapshotSink` bound the wait.
     pub(crate) fn close(&self) {
-        let threads = {
+        let running = {
             let mut state = self.state();
             self.stopping.store(true, Ordering::Relaxed);
             std::mem::take(&mut state.threads)
         };
         self.stopped.notify_all();
-        for thread in threads {
-            if thread.join().is_err() {
-                tracing::error!("snapshot sender thread panicked");
-            }
+        running.into_iter().for_each(|thread| threads::join("snapshot-out", Some(thread)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use flotilla_range::liveness::LivenessMessage;
+    use flotilla_range::message::{Envelope, PeerMessage};
+    use flotilla_storage::engine::Engine as _;
+    use flotilla_storage::memory::MemoryEngine;
+    use flotilla_types::{RangeId, ReplicaId};
+
+    use super::*;
+    use crate::fixture::range_on;
+    use crate::ports::SnapshotSink;
+    use crate::store::Failure;
+
+    struct PanickingNetwork;
+
+    impl Network for PanickingNetwork {
+        fn send(&self, _: Vec<(StoreId, PeerMessage)>) {}
+        fn send_liveness(&self, _: StoreId, _: LivenessMessage) {}
+        fn unacknowledged(&self) -> BTreeMap<StoreId, Duration> {
+            BTreeMap::new()
         }
+        fn reachable(&self) -> BTreeSet<StoreId> {
+            BTreeSet::new()
+        }
+        fn support_withdrawn(&self, _: StoreId) {}
+        fn open_snapshot(&self, _: StoreId, _: SnapshotHeader) -> Box<dyn SnapshotSink> {
+            panic!("injected bug")
+        }
+    }
+
+    /// The transfer would otherwise never end, and would keep its range from truncating its log.
+    #[test]
+    fn panic_during_a_transfer_is_fatal() {
+        let (sender, failures) = crossbeam::channel::bounded(1);
+        let on_failure = OnFailure::new(move |failure| sender.send(failure).unwrap());
+        let mailbox = Arc::new(Mailbox::new(StoreId(1), 160 << 20));
+        let manager = Arc::new(SendManager::new(Arc::new(PanickingNetwork), mailbox, u64::MAX, on_failure));
+        let (range, message) = (RangeId(7), bytes::Bytes::new());
+        let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message };
+        let header =
+            SnapshotHeader { id: SnapshotId { from: StoreId(1), number: 1 }, descriptor: range_on(2), envelope };
+        manager.start(StoreId(2), header, MemoryEngine::new().snapshot());
+        manager.close();
+        assert!(matches!(failures.try_recv(), Ok(Failure::Panic { thread: "snapshot-out", .. })));
     }
 }

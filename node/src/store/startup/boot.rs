@@ -16,6 +16,7 @@ use flotilla_types::{RecordError, RecordReader, RecordWriter, StoreId};
 use thiserror::Error;
 
 use super::dir::{DirError, StoreDir};
+use super::watch::DirWatch;
 use crate::store::config::StoreConfig;
 use crate::store::disk::{DiskMonitor, DiskState, default_reserve};
 
@@ -111,11 +112,12 @@ pub(crate) struct Booted {
     /// Sequence number of the last log batch that was recovered at startup.
     pub(crate) recovered: LogSeq,
     pub(crate) disk: DiskMonitor,
+    pub(crate) watch: DirWatch,
 }
 
 /// Opens the log and the engine, verifies that they belong to this store, and increments the boot count.
 pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
-    let disk = disk_monitor(dir, config)?;
+    let (disk, watch) = (disk_monitor(dir, config)?, DirWatch::new(dir.path())?);
     let full = || StartError::DiskFull(dir.path().display().to_string());
     let system = |source| StartError::System { action: "cannot read the free disk space", source };
     if disk.before_boot().map_err(system)? == DiskState::Full {
@@ -141,7 +143,7 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     let op = LogOp::Meta { key: MetaKey::Boot, value: encode_boot(boot) };
     log.write(&LogBatch { ops: vec![op] }).map_err(log_error)?;
     let engine = Arc::new(engine);
-    Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk })
+    Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk, watch })
 }
 
 fn disk_monitor(dir: &StoreDir, config: &StoreConfig) -> Result<DiskMonitor, StartError> {

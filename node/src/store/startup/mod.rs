@@ -6,3 +6,4 @@ pub(super) mod dir;
 pub(super) mod files;
 pub(super) mod fresh;
 pub(super) mod identity;
+pub(super) mod watch;

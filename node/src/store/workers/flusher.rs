@@ -188,10 +188,9 @@ impl Flusher {
                 return self.on_failure.report(failure);
             }
         }
-        // The last flush only shortens log replay at the next start, so a failure is not fatal. It fails, for example,
-        // if the directory has been deleted.
+        // The log has everything that this flush writes. But after a failed sync, a restart is not safe.
         if let Err(error) = self.engine.flush() {
-            tracing::warn!(%error, "the final flush failed; the next start will replay the log");
+            self.on_failure.report(error);
         }
     }
 
@@ -229,6 +228,7 @@ impl Flusher {
             Delays { log: self.write_timer.elapsed(), wake: wake_delay },
             Instant::now(),
         );
+        // Not fatal: this only rewrites RocksDB's OPTIONS file, which is never read.
         if let Err(error) = self.engine.set_low_write_load(!busy) {
             tracing::warn!(%error, "failed to adjust the compaction trigger to the write load");
         }
@@ -260,8 +260,11 @@ impl Flusher {
         }
     }
 
+    /// Purges the log. Also verifies that both engines can still keep their data, which an idle store would otherwise
+    /// not notice.
     fn purge(&self, progress: &mut Progress) -> Result<(), Failure> {
         progress.purged_at = Instant::now();
+        self.engine.check_health()?;
         let pinned = self.log.purge()?;
         self.metrics.log_bytes.set(self.log.used_bytes() as f64);
         self.metrics.engine_bytes.set(self.engine.used_bytes() as f64);
@@ -275,16 +278,20 @@ impl Flusher {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::io::Write as _;
+    use std::path::Path;
+
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::memory_log::MemoryLog;
+    use flotilla_storage::rocks::{RocksEngine, RocksOptions};
     use flotilla_types::StoreId;
 
     use super::*;
 
-    #[test]
-    fn flush_that_is_requested_during_an_ingest_is_repeated_after_it() {
-        let flusher = Flusher {
-            engine: Arc::new(MemoryEngine::new()),
+    fn flusher(engine: Arc<dyn Engine>) -> Flusher {
+        Flusher {
+            engine,
             log: Arc::new(MemoryLog::default()),
             write_timer: Arc::default(),
             mailbox: Arc::new(Mailbox::new(StoreId(1), 160 << 20)),
@@ -293,7 +300,43 @@ mod tests {
             on_failure: OnFailure::default(),
             metrics: FlushMetrics::new(),
             requests: requests().1,
-        };
+        }
+    }
+
+    /// Calls `damage` with an idle engine and the path of its file whose name contains `part`, and returns the failure
+    /// that the flusher then finds.
+    fn failure_after(part: &str, damage: impl FnOnce(&dyn Engine, &Path)) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let flusher = flusher(Arc::new(RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap()));
+        flush_mark::put(flusher.engine.as_ref(), 1, 1).unwrap();
+        flusher.engine.flush().unwrap();
+        let mut progress = Progress::new(Instant::now());
+        flusher.purge(&mut progress).unwrap();
+        let mut names = dir.path().read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+        let name = names.find(|name| name.to_str().unwrap().contains(part)).unwrap();
+        damage(flusher.engine.as_ref(), &dir.path().join(name));
+        flusher.purge(&mut progress).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn failed_compaction_of_an_idle_engine_is_fatal() {
+        let failure = failure_after(".sst", |engine, sst| {
+            File::options().write(true).open(sst).unwrap().write_all(b"corrupt").unwrap();
+            engine.collect(&(vec![0], vec![0xff]));
+        });
+        assert!(failure.contains("checksum"), "{failure}");
+    }
+
+    #[test]
+    fn deleted_engine_file_is_fatal() {
+        for part in [".sst", "MANIFEST", "CURRENT"] {
+            assert!(failure_after(part, |_, path| std::fs::remove_file(path).unwrap()).contains(part));
+        }
+    }
+
+    #[test]
+    fn flush_that_is_requested_during_an_ingest_is_repeated_after_it() {
+        let flusher = flusher(Arc::new(MemoryEngine::new()));
         let mut progress = Progress::new(Instant::now());
         let mut poll = |requested| {
             flusher.poll(&mut progress, requested, Duration::ZERO).unwrap();
