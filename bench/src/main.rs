@@ -13,7 +13,7 @@
 //! - [`report`]: result types such as [`report::Run`], printed as tables, JSON or HTML.
 //! - [`runner`]: drives the clients, records latencies and collects server metrics.
 //! - [`target`]: one key-value interface, [`target::Target`], over Flotilla and etcd.
-//! - [`args`], [`error`] and [`table`]: the command line, the error types and text tables.
+//! - [`args`], [`error`], [`table`] and [`output`]: the command line, the error types, text tables, and output files.
 //!
 //! # Invariants
 //! - In an open loop, latency is measured from an operation's scheduled start, which avoids coordinated omission.
@@ -26,7 +26,11 @@
 //! `kv`, `ycsb` and `txn` fail if any operation fails. `bank`, `counter` and `consistency` tolerate failed operations,
 //! so they can run while nodes are being killed.
 
+#![warn(clippy::print_stderr)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[macro_use]
+mod output;
 
 mod args;
 mod cluster;
@@ -72,7 +76,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(failure) => {
-            eprintln!("error: {failure}");
+            note!("error: {failure}");
             ExitCode::FAILURE
         }
     }
@@ -92,7 +96,7 @@ fn threads(command: &Command) -> usize {
 fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        eprintln!("warning: failed to raise the open file limit above {:?}: {error}", limit.current);
+        note!("warning: failed to raise the open file limit above {:?}: {error}", limit.current);
     }
 }
 
@@ -138,5 +142,5 @@ fn print_completion(shell: Shell) -> std::io::Result<()> {
     // For bash, clap_complete 4.6 escapes the hyphen in the program's name in two different ways, so that the script
     // never finds the options of a subcommand.
     let script = String::from_utf8_lossy(&script).replace("flotilla__subcmd__bench", "flotilla__bench");
-    std::io::stdout().write_all(script.as_bytes())
+    output::tables(None).write_all(script.as_bytes())
 }

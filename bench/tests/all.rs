@@ -11,4 +11,5 @@ mod consistency;
 mod fake;
 mod harness;
 mod kv;
+mod pipes;
 mod transactions;

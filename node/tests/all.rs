@@ -19,5 +19,6 @@ mod storage_faults;
 mod store;
 mod system;
 mod test_node;
+mod unix_conventions;
 mod users;
 mod world;

@@ -57,7 +57,7 @@ impl Validity {
 pub enum Existing {
     /// Return [`TlsError::Exists`].
     Fail,
-    /// Succeed without changing any file.
+    /// Succeed without changing any file, unless the certificate has expired or its key is missing.
     Keep,
     /// Replace the certificate and its key.
     Replace,
@@ -93,6 +93,14 @@ impl Authority {
     /// Fails if a file is missing or malformed, or if a key is accessible to all users.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
         Ok(Self { nodes: CaFiles::nodes(dir).open()?, clients: CaFiles::clients(dir).open()? })
+    }
+
+    /// Verifies that both CAs can still sign.
+    ///
+    /// # Errors
+    /// Fails if a CA has expired.
+    pub fn check_not_expired(&self) -> Result<(), TlsError> {
+        self.nodes.valid_until().and_then(|_| self.clients.valid_until()).map(drop)
     }
 
     /// Writes `node.crt`, `node.key` and both CA bundles to `certs_dir`, and returns whether it did. The certificate is
@@ -250,12 +258,17 @@ struct Ca {
 }
 
 impl Ca {
-    fn sign(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {
+    /// Returns when the CA expires, and fails if it has.
+    fn valid_until(&self) -> Result<SystemTime, TlsError> {
         let expiry = CertificateInfo::parse(&self.files.bundle.to_string_lossy(), &self.certificate)?.not_after;
         if expiry <= SystemTime::now() {
             return Err(TlsError::invalid(&self.files.bundle, "the CA has expired; run `flotilla cert rotate-ca`"));
         }
-        params.not_after = params.not_after.min(expiry.into());
+        Ok(expiry)
+    }
+
+    fn sign(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {
+        params.not_after = params.not_after.min(self.valid_until()?.into());
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
@@ -316,13 +329,16 @@ impl Issued {
 }
 
 /// Applies `existing`. The certificate is written last, so a key without it is left from an interrupted attempt.
-fn should_issue((certificate, _key): &(PathBuf, PathBuf), existing: Existing) -> Result<bool, TlsError> {
+fn should_issue((certificate, key): &(PathBuf, PathBuf), existing: Existing) -> Result<bool, TlsError> {
     match existing {
         Existing::Fail if certificate.exists() => {
             Err(TlsError::Exists { path: certificate.clone(), advice: "pass --overwrite to replace it" })
         }
-        Existing::Keep => Ok(!certificate.exists()),
-        Existing::Fail | Existing::Replace => Ok(true),
+        Existing::Keep if certificate.exists() && key.exists() => {
+            let found = PemFile::read(certificate.clone(), "retry")?.describe()?;
+            Ok(found[0].not_after <= SystemTime::now())
+        }
+        Existing::Fail | Existing::Keep | Existing::Replace => Ok(true),
     }
 }
 

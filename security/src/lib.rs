@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod atomic_file;
 pub mod authority;
 pub mod name;
 pub mod password;

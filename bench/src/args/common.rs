@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use flotilla_client::Discovery;
 use flotilla_client::cli::SecurityArgs;
 use serde::{Serialize, Serializer};
@@ -58,8 +59,8 @@ pub(crate) struct RunArgs {
     /// Random seed. The same seed selects the same keys.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Also write the report to this file as JSON.
-    #[arg(long, value_name = "FILE", value_parser = output_path)]
+    /// Also write the report to this file as JSON. `-` is standard output; the tables then go to standard error.
+    #[arg(long, value_name = "FILE", value_parser = output_path())]
     #[serde(skip)]
     pub(crate) json: Option<PathBuf>,
 }
@@ -141,10 +142,11 @@ pub(super) fn serialize_duration<S: Serializer>(duration: &Duration, serializer:
 
 /// Parses the path of an output file. Checks that its directory exists, so that a typo fails before the measurement and
 /// not after it.
-pub(super) fn output_path(text: &str) -> Result<PathBuf, String> {
-    let path = PathBuf::from(text);
-    match path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
-        Some(dir) => Err(format!("directory '{}' does not exist", dir.display())),
-        None => Ok(path),
-    }
+pub(super) fn output_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        match path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
+            Some(dir) => Err(format!("directory '{}' does not exist", dir.display())),
+            None => Ok(path),
+        }
+    })
 }

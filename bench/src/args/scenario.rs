@@ -18,8 +18,8 @@ pub(crate) struct LocalArgs {
     /// Directory in which a temporary directory for the nodes' data is created. Use a real disk: /tmp is often a tmpfs.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     pub(crate) stores: PathBuf,
-    /// Also write the report to this file as JSON.
-    #[arg(long, value_name = "FILE", value_parser = output_path)]
+    /// Also write the report to this file as JSON. `-` is standard output; the tables then go to standard error.
+    #[arg(long, value_name = "FILE", value_parser = output_path())]
     pub(crate) json: Option<PathBuf>,
 }
 

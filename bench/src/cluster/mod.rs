@@ -104,7 +104,7 @@ impl LocalArgs {
 
     /// Starts a cluster like [`LocalArgs::start`] and loads it with [`fill`].
     pub(crate) async fn start_loaded(&self, dir: &Path, keys: u64, ranges: u64) -> Result<Servers, BenchError> {
-        eprintln!("starting and loading a cluster");
+        note!("starting and loading a cluster");
         let mut servers = self.start("flotilla", dir, &[]).await?;
         fill(&mut servers, &values(), keys, ranges).await?;
         Ok(servers)
@@ -163,7 +163,7 @@ impl LocalArgs {
                 })
                 .await?;
         }
-        eprintln!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
+        note!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
         Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(&SETTINGS).await?;
         wait_until_joined(&mut servers).await?;
         leaders::spread_leaders(&mut servers).await?;
@@ -213,7 +213,7 @@ pub(crate) async fn wait_until_idle(pids: &[u32]) -> Result<(), BenchError> {
             return Ok(());
         }
     }
-    eprintln!("warning: the nodes are still busy after {IDLE_TIMEOUT:?}; measuring anyway");
+    note!("warning: the nodes are still busy after {IDLE_TIMEOUT:?}; measuring anyway");
     Ok(())
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn write(args: &Html) -> std::io::Result<bool> {
     let saved = SavedReport::read(&args.report)?;
     let environment = serde_json::to_string_pretty(&saved.environment)?;
     let page = page(&environment, &saved.series()).map_err(|error| std::io::Error::other(error.to_string()))?;
-    std::fs::write(&args.html, page)?;
+    crate::output::write_file(&args.html, page.as_bytes())?;
     Ok(true)
 }
 

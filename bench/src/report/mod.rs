@@ -35,7 +35,7 @@ pub(crate) fn publish(
     json: Option<&Path>,
     runs: &[Run],
 ) -> std::io::Result<bool> {
-    print(workload, runs, &mut std::io::stdout())?;
+    print(workload, runs, &mut crate::output::tables(json))?;
     save(json, &Report { workload, environment, runs })?;
     Ok(!runs.iter().any(Run::failed))
 }

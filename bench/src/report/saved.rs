@@ -1,7 +1,6 @@
 //! Writes and reads JSON reports, and implements `flotilla-bench compare`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{BufReader, Write};
 use std::path::Path;
 
@@ -11,6 +10,7 @@ use super::rounds::median_run;
 use super::run::Run;
 use super::versus::Measurement;
 use crate::args::Compare;
+use crate::output::{self, with_path};
 use crate::runner::machine::Environment;
 use crate::runner::record::LatencyStats;
 use crate::table::or_dash;
@@ -56,18 +56,12 @@ pub(crate) struct Series {
 /// Writes `report` to `path` as JSON. Does nothing if `path` is `None`.
 pub(crate) fn save(path: Option<&Path>, report: &impl Serialize) -> std::io::Result<()> {
     let Some(path) = path else { return Ok(()) };
-    let written = File::create(path).and_then(|file| Ok(serde_json::to_writer_pretty(file, report)?));
-    written.map_err(|error| with_path(path, &error))
-}
-
-/// Prefixes an error message with the file's path.
-fn with_path(path: &Path, error: &std::io::Error) -> std::io::Error {
-    std::io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    output::write_file(path, (serde_json::to_string_pretty(report)? + "\n").as_bytes())
 }
 
 impl SavedReport {
     pub(crate) fn read(path: &Path) -> std::io::Result<Self> {
-        let read = File::open(path).and_then(|file| Ok(serde_json::from_reader(BufReader::new(file))?));
+        let read = output::open_file(path).and_then(|file| Ok(serde_json::from_reader(BufReader::new(file))?));
         let saved: Self = read.map_err(|error| with_path(path, &error))?;
         match &saved.contents {
             Contents::Other { workload } => {
@@ -106,11 +100,11 @@ pub(crate) fn compare(args: &Compare) -> std::io::Result<bool> {
     let (before, after) = (SavedReport::read(&args.before)?, SavedReport::read(&args.after)?);
     for (option, old_value) in before.environment.options.as_object().into_iter().flatten() {
         if let Some(new_value) = after.environment.options.get(option).filter(|new_value| *new_value != old_value) {
-            eprintln!("warning: the reports used different options: {option} changed from {old_value} to {new_value}");
+            note!("warning: the reports used different options: {option} changed from {old_value} to {new_value}");
         }
     }
     let (before, after) = (before.series(), after.series());
-    let mut out = std::io::stdout().lock();
+    let mut out = output::tables(None);
     let mut lines = 0;
     for (before, after) in before.iter().filter_map(|old| Some((old, after.iter().find(|new| new.name == old.name)?))) {
         let mut unmatched: Vec<&Run> = after.runs.iter().collect();
@@ -125,7 +119,7 @@ pub(crate) fn compare(args: &Compare) -> std::io::Result<bool> {
         }
     }
     if lines == 0 {
-        eprintln!("error: the reports have no workload and load level in common");
+        note!("error: the reports have no workload and load level in common");
     }
     Ok(lines > 0)
 }

@@ -70,7 +70,7 @@ impl Environment {
         Ok(Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: std::env::var("FLOTILLA_REVISION").ok().filter(|revision| !revision.is_empty()),
-            command: std::env::args().collect(),
+            command: std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect(),
             options: serde_json::to_value(options)?,
             started_at: at.as_secs(),
             machine: Machine::capture(),

@@ -208,7 +208,7 @@ pub(crate) async fn measure_each<C: Clone + Send + Sync + 'static, W: Workload<C
 /// abort the run: the snapshot then has no metrics, and CPU time only if /proc still provides it.
 async fn snapshot_or_fallback(args: &RunArgs) -> MetricsSnapshot {
     MetricsSnapshot::take(&args.cluster).await.unwrap_or_else(|error| {
-        eprintln!("warning: server metrics are unavailable for this run: {error}");
+        note!("warning: server metrics are unavailable for this run: {error}");
         let processes = &args.cluster.server_pids;
         MetricsSnapshot {
             cpu_seconds: total_cpu(processes).ok().filter(|_| !processes.is_empty()),

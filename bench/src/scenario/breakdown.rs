@@ -83,14 +83,14 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok(Report { workload: "breakdown", environment, series, components })
     })
     .await?;
-    report.print(&mut std::io::stdout().lock())?;
+    report.print(&mut crate::output::tables(args.timed.local.json.as_deref()))?;
     save(args.timed.local.json.as_deref(), &report)?;
     Ok(report.series.iter().flat_map(|series| &series.runs).all(|run| !run.failed()))
 }
 
 /// Measures the disk, the Raft log and the storage engine in isolation.
 async fn measure_storage(args: &Args, dir: &Path) -> Result<Vec<Microbench>, BenchError> {
-    eprintln!("measuring the disk, the Raft log and the storage engine in isolation");
+    note!("measuring the disk, the Raft log and the storage engine in isolation");
     let bench_dir = dir.join("microbench");
     let at_once: Vec<String> = args.clients.iter().map(ToString::to_string).collect();
     let program = args.timed.local.program()?;
@@ -146,7 +146,7 @@ async fn measure_cases(
     for (name, kind, unary) in cases {
         let mut runs = Vec::new();
         for clients in args.clients.iter().copied().map(u32::from) {
-            eprintln!("measuring {name} with {clients} clients");
+            note!("measuring {name} with {clients} clients");
             let chooser = KeyChooser::new(Distribution::Uniform, args.keys);
             let work = OneKey { kind: *kind, chooser, values: Arc::clone(&values) };
             let cluster = ClusterArgs { unary: *unary, ..cluster.clone() };

@@ -95,7 +95,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok(Report { workload: "failover", environment, gaps })
     })
     .await?;
-    print(&report.gaps, &mut std::io::stdout().lock())?;
+    print(&report.gaps, &mut crate::output::tables(args.local.json.as_deref()))?;
     save(args.local.json.as_deref(), &report)?;
     Ok(true)
 }
@@ -109,7 +109,7 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start(args: &Args, dir: &Path, settings: Settings) -> Result<Self, BenchError> {
-        eprintln!("starting a cluster with {} settings", settings.name());
+        note!("starting a cluster with {} settings", settings.name());
         let mesh = Mesh::new(3, |_, _| Duration::ZERO);
         let (mut servers, proxies) = args.local.start_proxied(settings.name(), dir, settings.options(), &mesh).await?;
         cluster::split_evenly(&Client::open(&servers.args()).await?, args.ranges, 1, args.ranges).await?;
@@ -127,7 +127,7 @@ impl TestCluster {
             let worst = all.iter().filter(|(led, _)| *led).map(|(_, gap)| *gap).max().unwrap_or_default();
             let worst_other = all.iter().filter(|(led, _)| !led).map(|(_, gap)| *gap).max().unwrap_or_default();
             let (settings, fault, runs) = (settings.name(), fault.name(), args.runs);
-            eprintln!("{settings} settings, {fault} {} of {runs}: {worst} ms, other ranges {worst_other} ms", run + 1);
+            note!("{settings} settings, {fault} {} of {runs}: {worst} ms, other ranges {worst_other} ms", run + 1);
             gaps.extend(all.iter().filter(|(led, _)| *led).map(|(_, gap)| *gap));
             others = others.max(worst_other);
         }

@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok((environment, cells(args, dir).await?))
     })
     .await?;
-    print(&cells, &mut std::io::stdout().lock())?;
+    print(&cells, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     let passed = cells.iter().all(|cell| !cell.run.failed());
     if args.timed.local.json.is_some() {
         let series = cells.into_iter().map(|Cell { client, leader, run }| Series {
@@ -110,7 +110,7 @@ async fn from_region(
     for (leader, leader_region) in REGIONS.iter().enumerate() {
         // A node that stalled during the previous measurement may have lost leadership.
         cluster::wait_until_settled(servers).await?;
-        eprintln!("measuring clients in {}, leader in {leader_region}", REGIONS[region]);
+        note!("measuring clients in {}, leader in {leader_region}", REGIONS[region]);
         let work = OneRange { first: leader as u64 * KEYS, values: Arc::clone(values) };
         let measured = measure(&client, work, &run, Load { clients: args.clients, rate: None }).await?.0;
         servers.check_alive()?;

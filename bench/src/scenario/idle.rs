@@ -85,7 +85,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     })
     .await?;
     let report = Report { workload: "idle", environment, states };
-    print(&report.states, &mut std::io::stdout().lock())?;
+    print(&report.states, &mut crate::output::tables(args.local.json.as_deref()))?;
     save(args.local.json.as_deref(), &report)?;
     measured.map(|()| true)
 }
@@ -144,7 +144,7 @@ async fn measure(args: &Args, dir: &Path, states: &mut Vec<Usage>) -> Result<(),
 
 /// Splits `from` ranges into `into` ranges and waits until the placement driver has spread their leaders.
 async fn split_and_settle(servers: &mut Servers, client: &Client, (from, into): (u64, u64)) -> Result<(), BenchError> {
-    eprintln!("splitting {from} ranges into {into}");
+    note!("splitting {from} ranges into {into}");
     cluster::split_evenly(client, KEY_SPACE, from, into).await?;
     cluster::wait_until_settled(servers).await
 }
@@ -186,7 +186,7 @@ async fn observe(
     state: &'static str,
     activity: impl Future<Output = ()>,
 ) -> Result<Usage, BenchError> {
-    eprintln!("{ranges} ranges, {state}");
+    note!("{ranges} ranges, {state}");
     let cluster = servers.args();
     let (before, own) = (MetricsSnapshot::take(&cluster).await?, process_cpu(std::process::id())?);
     let began = Instant::now();

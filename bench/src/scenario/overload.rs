@@ -35,7 +35,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     })
     .await?;
     for Series { name, runs } in &report.series {
-        report::print(name, runs, &mut std::io::stdout().lock())?;
+        report::print(name, runs, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     }
     save(args.timed.local.json.as_deref(), &report)?;
     Ok(!report.series.iter().flat_map(|series| &series.runs).any(Run::failed))
@@ -45,7 +45,7 @@ async fn puts(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchError> {
     let mut servers = args.timed.local.start_loaded(dir, args.keys, RANGES).await?;
     let (mut series, values) = (Vec::new(), cluster::values());
     for (name, unary, initial_rate) in TRANSPORTS {
-        eprintln!("measuring puts over {name}");
+        note!("measuring puts over {name}");
         cluster::wait_until_settled(&mut servers).await?;
         let cluster = ClusterArgs { unary, no_wait: true, ..servers.args() };
         let client = Client::open(&cluster).await?;

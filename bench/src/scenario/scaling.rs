@@ -78,7 +78,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok((environment, measure(args, dir).await?))
     })
     .await?;
-    print(&cells, &mut std::io::stdout().lock())?;
+    print(&cells, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     let passed = cells.iter().all(|cell| !cell.run.failed());
     let series = cells.iter().map(|Cell { ranges, transport, run, .. }| {
         let operation = if *transport == Transport::Unary { "put" } else { "stream-put" };
@@ -98,7 +98,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start(args: &Args, dir: &Path, ranges: u64) -> Result<Self, BenchError> {
-        eprintln!("preparing the cluster with {ranges} ranges");
+        note!("preparing the cluster with {ranges} ranges");
         let dir = dir.join(ranges.to_string());
         std::fs::create_dir(&dir)?;
         let servers = args.timed.local.start_loaded(&dir, args.keys, 1).await?;
@@ -141,11 +141,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
                 let work = SingleKeys::uniform(args.keys, &values, 0.0);
                 cluster::wait_until_idle(&nodes).await?;
                 let run = shared_client(work, &run, Load { clients, rate: None }).await?;
-                eprintln!(
-                    "round {round}, {}, {ranges} ranges: {:.0} puts/s",
-                    transport.name(),
-                    run.operations_per_second
-                );
+                note!("round {round}, {}, {ranges} ranges: {:.0} puts/s", transport.name(), run.operations_per_second);
                 runs.push((transport, run));
                 servers.check_alive()?;
             }

@@ -70,7 +70,7 @@ struct Report {
 /// Runs the scenario. Returns `false` if an operation failed, or if the cluster stalled outside the restart window.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.local, async |dir| measure(args, dir).await).await?;
-    let passed = print(&report, &mut std::io::stdout().lock())?;
+    let passed = print(&report, &mut crate::output::tables(args.local.json.as_deref()))?;
     save(args.local.json.as_deref(), &report)?;
     Ok(passed)
 }

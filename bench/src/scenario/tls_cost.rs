@@ -30,7 +30,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok((Environment::capture(args, Some(dir)).await?, measure(args, dir).await?))
     })
     .await?;
-    print(&comparisons, &mut std::io::stdout().lock())?;
+    print(&comparisons, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     let report = Report { workload: "tls-cost", environment, series: comparisons.into_iter().flatten().collect() };
     save(args.timed.local.json.as_deref(), &report)?;
     Ok(report.series.iter().all(succeeded))
@@ -58,7 +58,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Comparison>, BenchError>
                 let work = SingleKeys::uniform(args.keys, &values, 0.0);
                 cluster::wait_until_idle(&nodes).await?;
                 let run = shared_client(work, &run, Load { clients: args.clients, rate: None }).await?;
-                eprintln!("round {round}, {}: {:.0} puts/s", sides[side].name, run.operations_per_second);
+                note!("round {round}, {}: {:.0} puts/s", sides[side].name, run.operations_per_second);
                 sides[side].runs.push(run);
                 clusters[side].check_alive()?;
             }

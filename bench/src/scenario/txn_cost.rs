@@ -50,7 +50,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         Ok(Report { workload: "txn-cost", environment, series: measure(args, dir).await? })
     })
     .await?;
-    print(&report.series, &mut std::io::stdout().lock())?;
+    print(&report.series, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     save(args.timed.local.json.as_deref(), &report)?;
     Ok(report.series.iter().flat_map(|series| &series.runs).all(|run| !run.failed()))
 }
@@ -61,7 +61,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchError> {
     cluster::wait_until_settled(&mut servers).await?;
     let mut series = Vec::new();
     for (case, seed) in CASES.iter().zip(1..) {
-        eprintln!("measuring {}", case.name);
+        note!("measuring {}", case.name);
         let cluster = ClusterArgs { unary: case.unary, ..servers.args() }.for_clients(args.clients);
         let duration = args.timed.duration * 2 * ROUNDS;
         let run = RunArgs { clients: vec![args.clients], ..RunArgs::once(cluster, args.timed.warm_up, duration, seed) };

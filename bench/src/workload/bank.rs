@@ -166,7 +166,7 @@ impl Bank {
             self.checks_wrong.fetch_add(1, Ordering::Relaxed);
             let mut wrong = self.wrong_totals.lock().unwrap_or_else(PoisonError::into_inner);
             if wrong.len() < WRONG_TOTALS_MAX {
-                eprintln!("invariant violated: the total balance is {total:?}, expected {}", self.total);
+                note!("invariant violated: the total balance is {total:?}, expected {}", self.total);
                 wrong.push(total);
             }
         }

@@ -32,7 +32,7 @@ async fn run_on<T: Target>(run: &RunArgs, args: &Kv) -> Result<Vec<Run>, BenchEr
     if args.load {
         load_rows(&client, Arc::new(NumberedRows(Arc::clone(&values))), args.keys).await?;
     } else if args.read_share > 0.0 && matches!(client.read(key(args.keys - 1)).await, Ok(false)) {
-        eprintln!("warning: the last key does not exist, so gets may find nothing; use --load to write all keys first");
+        note!("warning: the last key does not exist, so gets may find nothing; use --load to write all keys first");
     }
     each_load(run, async |run, load| {
         let chooser = KeyChooser::new(args.distribution, args.keys);

@@ -67,7 +67,7 @@ pub(crate) async fn load_rows(client: &impl Target, rows: Arc<impl Rows>, count:
     bar.finish_and_clear();
     let seconds = began.elapsed().as_secs_f64();
     let rate = count as f64 / seconds;
-    eprintln!("loaded {count} keys in {seconds:.1} s, {rate:.0} keys/s");
+    note!("loaded {count} keys in {seconds:.1} s, {rate:.0} keys/s");
     Ok(())
 }
 

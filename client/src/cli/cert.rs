@@ -21,7 +21,7 @@ pub(super) fn execute(cert: Cert, to: &mut (dyn std::io::Write + Send)) -> Resul
         CertCommand::List { certs } => return list(&certs.certs_dir, &mut output),
         CertCommand::CreateCa { ca, lifetime, if_missing } => match Authority::create(&ca.ca_dir, lifetime) {
             Err(TlsError::Exists { .. }) if if_missing => {
-                Authority::open(&ca.ca_dir)?;
+                Authority::open(&ca.ca_dir)?.check_not_expired()?;
                 (false, format!("{} already has the CAs", ca.ca_dir.display()))
             }
             created => {

@@ -128,7 +128,8 @@ impl Failure {
             | Self::File { .. }
             | Self::TimedOut { .. }
             | Self::Stopped(_) => 2,
-            Self::Closed => 0,
+            // The status of a process that SIGPIPE has killed. The reader has not received the whole result.
+            Self::Closed => 141,
             Self::Data(_) => 1,
         }
     }

@@ -43,6 +43,8 @@ const REFUSED_WAIT: Duration = Duration::from_secs(5);
 /// | 0 | success |
 /// | 1 | a negative or incomplete result: key not found, comparison failed, replicas differ, output truncated |
 /// | 2 | invalid usage, or the command failed |
+/// | 3 | the user is not authenticated, or lacks a permission |
+/// | 141 | the reader closed the pipe before it had all keys and values |
 pub async fn run(command: Command, planner: Planner) -> ExitCode {
     let to = &mut std::io::stdout();
     let outcome = match command {

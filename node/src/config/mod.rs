@@ -311,6 +311,9 @@ pub enum ConfigError {
     /// The second copy of the disk fault marker would be in the store directory.
     #[error("--fault-marker-dir must be outside the --store directory, and should be on another disk")]
     FaultMarkerDir,
+    /// The path of the store is not UTF-8. raft-engine would keep the log under a different path.
+    #[error("the path of --store must be valid UTF-8")]
+    StorePath,
     /// The named option is zero.
     #[error("--{0} must be greater than zero")]
     Zero(&'static str),
@@ -457,6 +460,9 @@ impl NodeConfig {
         check_serving(self.max_offset, &self.txn, &self.admission)?;
         if self.gc.interval.is_zero() {
             return Err(ConfigError::Zero("gc-interval"));
+        }
+        if self.store.to_str().is_none() {
+            return Err(ConfigError::StorePath);
         }
         if self.fault.fault_marker_dir.as_ref().is_some_and(|dir| dir.starts_with(&self.store)) {
             return Err(ConfigError::FaultMarkerDir);

@@ -181,6 +181,8 @@ async fn a_job_can_be_paused_resumed_and_cancelled() {
     runner.step().await.unwrap();
 
     assert_eq!(flotilla(&server.node, "jobs pause 1").await, (0, "job 1 (count to 10): paused\n".to_owned()));
+    let (code, printed) = flotilla(&server.node, "jobs wait 1 --max-wait 100ms").await;
+    assert!(code == 2 && printed.contains("gave up after 100ms: job 1 has not finished"), "{printed}");
     assert_eq!(runner.step().await, Err(SystemError::JobInterrupted));
     runner.wait_until(id, "the release of the lease", |job| job.lease.is_none()).await;
     assert_eq!(control(id, Control::Resume).await.state, JobState::Pending);

@@ -1,8 +1,8 @@
 //! Reads and writes the PEM files of a certificate directory. All functions block on disk I/O.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustls::RootCertStore;
@@ -11,6 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::{CertificateInfo, TlsError, provider};
+use crate::atomic_file::AtomicFile;
 use crate::name::check_name;
 
 pub(crate) const NODE_CA: &str = "ca.crt";
@@ -107,18 +108,18 @@ impl PemFile {
     }
 }
 
-/// Replaces the file at `path` atomically and durably, so that a node that polls it never reads a part of it.
+/// Replaces the file at `path` atomically and durably, so that a node that polls it never reads a part of it. An
+/// existing file keeps its owner, group and mode, which may be what lets the node read it. A key never stays accessible
+/// to all users.
 pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<(), TlsError> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
     let replace = || {
-        // An interrupted earlier write may have left the file behind, with other permissions.
-        let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let replacement = AtomicFile::create(path, mode)?;
+        let mut file = replacement.file();
+        if mode == PRIVATE {
+            file.set_permissions(Permissions::from_mode(file.metadata()?.permissions().mode() & 0o770))?;
+        }
         file.write_all(contents)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(path.with_file_name("."))?.sync_all()
+        replacement.commit()
     };
     replace().map_err(TlsError::io("write", path))
 }

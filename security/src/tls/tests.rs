@@ -239,6 +239,19 @@ fn nothing_is_overwritten_unless_requested() {
 }
 
 #[test]
+fn unusable_certificate_is_not_kept() {
+    let cluster = Cluster::new();
+    let issue = || cluster.authority.issue_node(&cluster.path("node"), &[], Validity::from_now(DAY), Existing::Keep);
+    cluster.issue_node(expired());
+    assert!(issue().unwrap(), "the certificate has expired");
+    fs::remove_file(cluster.path("node/node.key")).unwrap();
+    assert!(issue().unwrap(), "the key is missing");
+    cluster.node();
+    let expired_ca = Authority::create(&cluster.path("expired"), Duration::ZERO).unwrap();
+    assert!(cluster.authority.check_not_expired().is_ok() && expired_ca.check_not_expired().is_err());
+}
+
+#[test]
 fn certificate_does_not_outlive_its_ca() {
     let cluster = Cluster::new();
     cluster.issue_node(Validity::from_now(Duration::MAX));

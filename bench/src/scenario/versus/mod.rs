@@ -60,7 +60,7 @@ fn print_plan(args: &Versus) {
     let measurements = args.rounds * u32::try_from(sides * args.clients.len()).unwrap_or(u32::MAX);
     let loading = Duration::from_secs_f64(args.keys as f64 / LOAD_RATE) * 3;
     let all = (args.timed.warm_up + args.timed.duration + OVERHEAD) * measurements + loading;
-    eprintln!(
+    note!(
         "plan: load {} keys into each of three clusters, then run {} rounds of {} cases ({measurements} measurements \
          of {:?}, each after {:?} of warm-up); about {} minutes in total",
         args.keys,
@@ -103,7 +103,7 @@ struct Clusters {
 impl Clusters {
     async fn start(args: &Versus, dir: &Path) -> Result<Self, BenchError> {
         let values = Arc::new(ValueGenerator::new(args.value_size, &mut StdRng::seed_from_u64(args.seed)));
-        eprintln!("starting and loading etcd, flotilla, and flotilla with --raft-log-priority raised");
+        note!("starting and loading etcd, flotilla, and flotilla with --raft-log-priority raised");
         let mut etcd = etcd::start(args, dir).await?;
         load_rows(&Etcd::open(&etcd.args()).await?, Arc::new(NumberedRows(Arc::clone(&values))), args.keys).await?;
         etcd::restart(&mut etcd).await?;
@@ -131,7 +131,7 @@ impl Clusters {
                     }
                     let run = self.measure(args, side, operation, clients, (round, seed)).await?;
                     let measurement = Measurement { round: round + 1, operation, clients, side, run };
-                    eprintln!("{measurement}");
+                    note!("{measurement}");
                     measurements.push(measurement);
                 }
             }

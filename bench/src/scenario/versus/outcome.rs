@@ -166,7 +166,7 @@ pub(crate) fn publish(
         .flat_map(|(side, operation)| args.clients.iter().map(move |clients| (side, operation, *clients)))
         .filter_map(|(side, operation, clients)| Cell::new(side, operation, clients, measurements))
         .collect();
-    let mut out = std::io::stdout().lock();
+    let mut out = crate::output::tables(args.timed.local.json.as_deref());
     for side in &sides {
         writeln!(out, "{side}")?;
     }

@@ -164,12 +164,12 @@ impl HistoryRecorder {
             }
             findings.anomalies += result.anomalies.len() as u64;
             for anomaly in result.anomalies.iter().take(PRINTED_ANOMALIES_MAX) {
-                eprintln!("{}", anomaly.describe(&entries));
+                note!("{}", anomaly.describe(&entries));
             }
             let path = std::env::temp_dir().join(format!("flotilla-history-{:x}-{number}.json", self.run_id));
             let saved = SavedRound { anomalies: &result.anomalies, transactions: &entries };
             serde_json::to_writer_pretty(File::create(&path)?, &saved).map_err(std::io::Error::from)?;
-            eprintln!("saved the history of round {number} to {}", path.display());
+            note!("saved the history of round {number} to {}", path.display());
             findings.histories.push(path);
         }
         Ok(findings)

@@ -4,16 +4,24 @@
 use std::env::{self, VarError};
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use flotilla_security::password::{PASSWORD_BYTES_MAX, Password};
+
+use crate::cli::output::print_stderr;
 
 /// Reads a file that contains a password, optionally followed by one line break. The error is a message for the user.
 pub(crate) fn from_file(path: &Path) -> Result<Password, String> {
     let failed = |error: &dyn std::error::Error| format!("cannot read a password from {}: {error}", path.display());
     // Enough for a line break and one byte more, so that a longer file is rejected and not truncated.
     let (mut text, limit) = (String::new(), PASSWORD_BYTES_MAX as u64 + 3);
-    File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text)).map_err(|error| failed(&error))?;
+    let file = File::open(path).map_err(|error| failed(&error))?;
+    // Only a warning, unlike for a private key, because Docker mounts secrets with the mode 0444.
+    if file.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o007 != 0) {
+        print_stderr(&format!("warning: {0} is accessible to all users; run `chmod o= {0}`", path.display()));
+    }
+    file.take(limit).read_to_string(&mut text).map_err(|error| failed(&error))?;
     let line = text.strip_suffix("\r\n").or_else(|| text.strip_suffix('\n')).unwrap_or(&text);
     Password::new(line).map_err(|error| failed(&error))
 }

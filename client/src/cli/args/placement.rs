@@ -41,6 +41,7 @@ pub enum PlacementCommand {
     /// Without --lose, predicts the normal state and the loss of each datacenter and region.
     Plan {
         /// A TOML file with the sites, round trips, workload and layouts, like deploy/topologies/five-replicas.toml.
+        /// `-` reads standard input.
         topology: PathBuf,
         #[command(flatten)]
         losses: Losses,

@@ -111,7 +111,7 @@ pub enum CertCommand {
         /// How long the CAs are valid.
         #[arg(long, default_value = "10y", value_name = "TIME", value_parser = lifetime)]
         lifetime: Duration,
-        /// Succeed without a change if the CAs exist.
+        /// Succeed without a change if the CAs exist and have not expired.
         #[arg(long)]
         if_missing: bool,
     },
@@ -188,7 +188,7 @@ pub struct Issue {
     /// Replace an existing certificate and key. A running node loads the new ones within seconds.
     #[arg(long, conflicts_with = "if_missing")]
     pub overwrite: bool,
-    /// Succeed without a change if the certificate exists.
+    /// Succeed without a change if the certificate and its key exist. An expired certificate is replaced.
     #[arg(long)]
     pub if_missing: bool,
 }

@@ -123,6 +123,9 @@ pub enum JobsCommand {
     Wait {
         /// The job id.
         job: u64,
+        /// Give up after this long, with status 2 (for example 30s, 1h). The job continues. Default: no limit.
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        max_wait: Option<Duration>,
     },
 }
 

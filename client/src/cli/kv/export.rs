@@ -1,20 +1,19 @@
 //! `flotilla kv export`: writes a consistent snapshot of a span.
-//!
-//! The rows go to a temporary `.part` file, which is renamed when it is complete. Its name is random, so that
-//! concurrent exports to the same path do not interleave.
 
-use std::fs::{self, File};
 use std::io::{BufWriter, Write};
-use std::path::Path;
 
 use serde_json::json;
 
+use super::destination::Destination;
 use super::rows::{self, RowWriter};
 use crate::cli::args::{Encoding, Export};
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::{Output, counted};
 use crate::cli::progress;
 use crate::{Client, ScanOptions};
+
+/// The capacity of a pipe.
+const BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) async fn run(
     client: &Client,
@@ -23,28 +22,14 @@ pub(crate) async fn run(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let span = encoding.span(&args.span)?;
-    if args.file == Path::new("-") {
+    let failed = |action: &str| Failure::file(format!("{action} {}", args.file.display()));
+    let Some(destination) = Destination::open(&args.file).map_err(failed("create"))? else {
         export(client, encoding, args, span, &mut *output.to, true).await?;
         return Ok(Outcome::Done);
-    }
-    let mut part = args.file.clone().into_os_string();
-    part.push(format!(".{:016x}.part", rand::random::<u64>()));
-    let failed = |action: &str| Failure::file(format!("{action} {}", args.file.display()));
-    let file = File::create_new(&part).map_err(failed("create"))?;
-    let written = async {
-        let mut file = BufWriter::with_capacity(1 << 20, file);
-        let rows = export(client, encoding, args, span, &mut file, output.json).await?;
-        file.into_inner().map_err(|error| failed("write")(error.into_error()))?.sync_all().map_err(failed("sync"))?;
-        fs::rename(&part, &args.file).map_err(failed("rename the temporary file to"))?;
-        // Sync the directory so that the rename survives a power failure. Not every file system supports this.
-        let folder = args.file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let _ = File::open(folder.unwrap_or(Path::new("."))).and_then(|folder| folder.sync_all());
-        Ok::<_, Failure>(rows)
     };
-    let rows = written.await.inspect_err(|_| {
-        // A partial export is useless and may be large.
-        let _ = fs::remove_file(&part);
-    })?;
+    let mut file = destination.file();
+    let rows = export(client, encoding, args, span, &mut file, output.json).await?;
+    destination.finish().map_err(failed("write"))?;
     output
         .result(&json!({ "rows": rows }), || format!("{} written to {}", counted(rows, "row"), args.file.display()))?;
     Ok(Outcome::Done)
@@ -60,6 +45,7 @@ async fn export(
     hide_progress: bool,
 ) -> Result<u64, Failure> {
     let failed = || Failure::file(format!("write {}", args.file.display()));
+    let to = BufWriter::with_capacity(BUFFER_BYTES, to);
     let mut writer = RowWriter::new(to, encoding, rows::format_of(args.format, &args.file)).map_err(failed())?;
     let bar = progress::bar(None, hide_progress);
     let mut scan = client.scan(span, ScanOptions { at: args.at, ..ScanOptions::default() });

@@ -7,7 +7,7 @@
 //! Writes to the same key are applied in file order. A failed import reports the line to resume from: all earlier lines
 //! have been written. Some later lines may have been written too, and rewriting them is harmless.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{Id, JoinSet, spawn_blocking};
 
 use super::rows::{self, Line};
 use crate::cli::args::{Encoding, Import};
@@ -44,7 +44,7 @@ pub(crate) async fn run(
     let reading =
         spawn_blocking(move || rows::read(reader, encoding, format, |line| sender.blocking_send(line).is_ok()));
     let bar = progress::bar(bytes, output.json);
-    let mut writes = Writes::new(client, usize::from(args.in_flight), bar.clone());
+    let mut writes = Writes::new(usize::from(args.in_flight), bar.clone());
     let mut bad = 0_u64;
     let mut stop = None;
     while let Some(line) = lines.recv().await {
@@ -54,7 +54,13 @@ pub(crate) async fn run(
         }
         bar.set_position(end);
         let stopped = match row {
-            Ok((key, value)) => writes.add(number, key, value).await.err(),
+            Ok((key, value)) => {
+                let (client, written_key) = (client.clone(), key.clone());
+                writes
+                    .add(number, key, value.len(), async move { client.put(written_key, value).await.map(drop) })
+                    .await
+                    .err()
+            }
             Err(message) => {
                 bad += 1;
                 bar.suspend(|| print_stderr(&format!("line {number}: {message}")));
@@ -76,7 +82,7 @@ pub(crate) async fn run(
         let line = writes.failed.first().copied().unwrap_or(line).min(line);
         return Err(Failure::Stopped(format!("{message}\n{written} written; resume with --from-line {line}")));
     }
-    let read = reading.await.map_err(|error| Failure::Data(error.to_string()))?;
+    let read = reading.await.map_err(|error| Failure::Stopped(error.to_string()))?;
     read.map_err(Failure::file(format!("read {}", args.file.display())))?;
     output.result(&json!({ "rows": rows, "bad_lines": bad }), || match bad {
         0 => format!("{written} written"),
@@ -85,25 +91,23 @@ pub(crate) async fn run(
     Ok(if bad == 0 { Outcome::Done } else { Outcome::Negative })
 }
 
-/// Opens the input. Also returns its size in bytes, or `None` for standard input.
+/// Opens the input. Also returns its size in bytes, if it is a regular file.
 fn open(file: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> {
     if file == Path::new("-") {
         return Ok((Box::new(BufReader::new(std::io::stdin())), None));
     }
     let failed = || Failure::file(format!("open {}", file.display()));
     let opened = File::open(file).map_err(failed())?;
-    let bytes = opened.metadata().map_err(failed())?.len();
-    Ok((Box::new(BufReader::with_capacity(1 << 20, opened)), Some(bytes)))
+    let metadata = opened.metadata().map_err(failed())?;
+    Ok((Box::new(BufReader::with_capacity(1 << 20, opened)), metadata.is_file().then_some(metadata.len())))
 }
 
-/// A finished write: its line number, key and result.
-type Finished = (u64, Bytes, Result<(), Error>);
-
 /// The writes in flight.
-struct Writes<'a> {
-    client: &'a Client,
+struct Writes {
     in_flight_max: usize,
-    tasks: JoinSet<Finished>,
+    tasks: JoinSet<Result<(), Error>>,
+    /// The line number and the key of each task.
+    lines: HashMap<Id, (u64, Bytes)>,
     /// The keys of the writes in flight.
     keys: HashSet<Bytes>,
     /// The lines whose writes failed or were ambiguous.
@@ -115,12 +119,12 @@ struct Writes<'a> {
     bar: ProgressBar,
 }
 
-impl<'a> Writes<'a> {
-    fn new(client: &'a Client, in_flight_max: usize, bar: ProgressBar) -> Self {
+impl Writes {
+    fn new(in_flight_max: usize, bar: ProgressBar) -> Self {
         Self {
-            client,
             in_flight_max,
             tasks: JoinSet::new(),
+            lines: HashMap::new(),
             keys: HashSet::new(),
             failed: BTreeSet::new(),
             error: None,
@@ -131,8 +135,14 @@ impl<'a> Writes<'a> {
 
     /// Starts a write once a slot is free and no write to the same key is in flight. If an earlier write has failed,
     /// returns `line` and that write's error message instead.
-    async fn add(&mut self, line: u64, key: Bytes, value: Bytes) -> Result<(), (u64, String)> {
-        let is_large = key.len() + value.len() > STREAM_OPERATION_BYTES_MAX;
+    async fn add(
+        &mut self,
+        line: u64,
+        key: Bytes,
+        value_bytes: usize,
+        write: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> Result<(), (u64, String)> {
+        let is_large = key.len() + value_bytes > STREAM_OPERATION_BYTES_MAX;
         let in_flight_max = if is_large { self.in_flight_max.min(LARGE_IN_FLIGHT_MAX) } else { self.in_flight_max };
         while self.tasks.len() >= in_flight_max || self.keys.contains(&key) {
             self.join_one().await;
@@ -141,11 +151,7 @@ impl<'a> Writes<'a> {
             return Err((line, message.clone()));
         }
         self.keys.insert(key.clone());
-        let client = self.client.clone();
-        self.tasks.spawn(async move {
-            let result = client.put(key.clone(), value).await.map(|_| ());
-            (line, key, result)
-        });
+        self.lines.insert(self.tasks.spawn(write).id(), (line, key));
         Ok(())
     }
 
@@ -158,7 +164,12 @@ impl<'a> Writes<'a> {
     }
 
     async fn join_one(&mut self) {
-        let Some(Ok((line, key, result))) = self.tasks.join_next().await else { return };
+        let (id, result) = match self.tasks.join_next_with_id().await {
+            Some(Ok((id, result))) => (id, result.map_err(|error| error.to_string())),
+            Some(Err(panic)) => (panic.id(), Err(panic.to_string())),
+            None => return,
+        };
+        let (line, key) = self.lines.remove(&id).expect("every task has a line");
         self.keys.remove(&key);
         match result {
             Ok(()) => {
@@ -170,5 +181,19 @@ impl<'a> Writes<'a> {
                 self.error.get_or_insert_with(|| format!("failed to write line {line}: {error}"));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn write_that_panics_fails_its_line() {
+        let mut writes = Writes::new(8, ProgressBar::hidden());
+        writes.add(1, "a".into(), 0, async { Ok(()) }).await.unwrap();
+        writes.add(2, "b".into(), 0, async { panic!("injected bug") }).await.unwrap();
+        let (line, message) = writes.finish().await.unwrap();
+        assert!(line == 2 && message.contains("injected bug") && writes.rows == 1, "line {line}: {message}");
     }
 }

@@ -1,5 +1,6 @@
 //! `flotilla kv`: get, put, delete, scan and compare-and-swap.
 
+mod destination;
 mod export;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -9,11 +10,12 @@ mod rows;
 use std::io::Read;
 
 use bytes::Bytes;
+use flotilla_types::Limits;
 use serde_json::json;
 
 use super::args::{Encoding, Kv, KvCommand};
 use super::failure::{Failure, Outcome, printed};
-use super::output::{Output, counted};
+use super::output::{Output, counted, size};
 use crate::{Client, ScanOptions, Span, Swap, Timestamp};
 
 /// Number of rows that a scan prints without `--limit`.
@@ -140,7 +142,14 @@ fn read_value(encoding: Encoding, argument: &str) -> Result<Bytes, Failure> {
     if argument != "-" {
         return encoding.argument("<VALUE>", argument);
     }
-    let mut value = Vec::new();
-    std::io::stdin().read_to_end(&mut value).map_err(Failure::file("read standard input"))?;
+    // No node accepts more, whatever its options, and the input may be endless.
+    let (mut value, bytes_max) = (Vec::new(), Limits::default().request_bytes as u64);
+    std::io::stdin().take(bytes_max + 1).read_to_end(&mut value).map_err(Failure::file("read standard input"))?;
+    if value.len() as u64 > bytes_max {
+        return Err(Failure::Usage(format!(
+            "standard input is larger than {}, the limit of a request",
+            size(bytes_max)
+        )));
+    }
     Ok(value.into())
 }

@@ -24,7 +24,11 @@ pub(crate) async fn run(client: &Client, command: JobsCommand, output: &mut Outp
         JobsCommand::Pause { job } => print_state(&client.control_job(job, JobControl::Pause).await?, output)?,
         JobsCommand::Resume { job } => print_state(&client.control_job(job, JobControl::Resume).await?, output)?,
         JobsCommand::Cancel { job } => print_state(&client.control_job(job, JobControl::Cancel).await?, output)?,
-        JobsCommand::Wait { job } => return wait(client, job, output).await,
+        JobsCommand::Wait { job, max_wait: None } => return wait(client, job, output).await,
+        JobsCommand::Wait { job, max_wait: Some(waited) } => {
+            let timed_out = |_| Failure::TimedOut { waited, reason: format!("job {job} has not finished") };
+            return tokio::time::timeout(waited, wait(client, job, output)).await.map_err(timed_out)?;
+        }
     }
     Ok(Outcome::Done)
 }

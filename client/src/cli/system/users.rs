@@ -42,10 +42,10 @@ pub(crate) async fn user(
             let roles = client.roles().await?;
             let user = roles.iter().find(|role| role.login && role.name == name);
             let user = user.ok_or_else(|| Failure::Usage(format!("user {name:?} does not exist")))?;
-            show(output, &USER_FIELDS, &object(&with_inherited(user, &roles)))?;
+            show(output, &USER_FIELDS, &effective_object(&with_inherited(user, &roles)))?;
         }
         UserCommand::SetPassword { name, remove } => set_password(client, name, remove, password_file, output).await?,
-        UserCommand::Whoami => show(output, &USER_FIELDS, &object(&client.whoami().await?))?,
+        UserCommand::Whoami => show(output, &USER_FIELDS, &effective_object(&client.whoami().await?))?,
     }
     Ok(Outcome::Done)
 }
@@ -64,7 +64,7 @@ async fn set_password(
         return report(output, changed, format!("removed the password of {name}"), format!("{name} has no password"));
     }
     let password = new_password(password_file, name)?;
-    if *name == own && !member_of.iter().any(|role| role == "admin") {
+    if *name == own && !is_admin(&member_of) {
         client.change_password(&password).await?;
     } else {
         client.set_password(name, Some(&password)).await?;
@@ -176,6 +176,20 @@ fn with_inherited(user: &v1::Role, roles: &[v1::Role]) -> v1::Role {
         }
     }
     v1::Role { member_of: found.into_iter().collect(), ..result }
+}
+
+fn is_admin(roles: &[String]) -> bool {
+    roles.iter().any(|role| role == "admin")
+}
+
+/// Describes a user whose roles and grants include the inherited ones. An administrator needs no grants.
+fn effective_object(user: &v1::Role) -> Value {
+    let mut object = object(user);
+    if is_admin(&user.member_of) {
+        let all = json!([keys::user_span().to_string()]);
+        (object["read"], object["write"]) = (all.clone(), all);
+    }
+    object
 }
 
 fn object(role: &v1::Role) -> Value {

@@ -25,7 +25,7 @@ use flotilla_storage::log::{LogFatal, LogStore, MetaKey};
 use flotilla_types::{ClusterVersion, VersionRange};
 use thiserror::Error;
 
-use super::files::{failed, lock, names, reject_network_fs, remove_file, write_synced};
+use super::files::{create_private_dir, failed, lock, names, reject_network_fs, remove_file, write_synced};
 use super::fresh::FreshDir;
 use super::identity::Identity;
 
@@ -158,7 +158,7 @@ impl StoreDir {
     /// # Errors
     /// See [`DirError`]. No existing data is modified.
     pub fn open(path: &Path) -> Result<Opened, DirError> {
-        fs::create_dir_all(path).map_err(failed("create the directory", path))?;
+        create_private_dir(path)?;
         reject_network_fs(path)?;
         let found = names(path)?;
         let contains = |part: &str| found.iter().any(|name| name == part);

@@ -1,7 +1,8 @@
 //! File system helpers for the store directory: locking, atomic writes, and detection of network file systems.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock, statfs};
@@ -24,6 +25,17 @@ const NETWORK_FILE_SYSTEMS: [(u64, &str); 7] = [
 pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirError {
     let path = path.to_owned();
     move |source| DirError::Io { action, path, source }
+}
+
+/// Durably creates a directory that only this user can enter, and its parents. Does nothing if it exists.
+pub(crate) fn create_private_dir(dir: &Path) -> Result<(), DirError> {
+    let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).count();
+    let created = dir.parent().map_or(Ok(()), fs::create_dir_all);
+    created
+        .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(dir))
+        .map_err(failed("create the directory", dir))?;
+    // Otherwise a power failure could remove the directory with everything that was synced inside it.
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| sync_dir(&Path::new(".").join(parent)))
 }
 
 /// Locks the directory for this process. The lock is released when the returned file is closed or the process dies.

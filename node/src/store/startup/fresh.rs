@@ -14,7 +14,7 @@ use flotilla_storage::{keys, mvcc};
 use flotilla_types::{ClusterId, ClusterVersion, IdError, Key, StoreId, StoreUuid, Timestamp};
 
 use super::dir::{DirError, IDENT_COPY, LockedDir, StoreDir, save_version};
-use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
+use super::files::{create_private_dir, failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
 /// Minimal RocksDB settings, sufficient for writing the five empty initial ranges.
@@ -101,7 +101,8 @@ impl FreshDir {
             // Remove the remains of an earlier attempt. This is safe, because a store acknowledges nothing before
             // `IDENT` exists.
             remove_dir(part)?;
-            fs::create_dir(part).map_err(failed("create the directory", part))?;
+            // This protects the data even if the store directory was created by someone else, for all users to read.
+            create_private_dir(part)?;
         }
         batch.put(keys::store_local(IDENT_COPY), identity.encode());
         let engine = RocksEngine::open(&kv, BOOTSTRAP_OPTIONS)?;

@@ -46,7 +46,9 @@ pub(crate) fn plan(
     losses: &[String],
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let topology = std::fs::read_to_string(file).map_err(Failure::file(format!("read {}", file.display())))?;
+    let read =
+        if file == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(file) };
+    let topology = read.map_err(Failure::file(format!("read {}", file.display())))?;
     let layouts = planner(&topology, losses);
     let layouts = layouts.map_err(|reason| Failure::Usage(format!("cannot plan {}: {reason}", file.display())))?;
     for (position, layout) in layouts.iter().enumerate() {
