@@ -36,7 +36,7 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
-                     SCENARIO=versus-etcd|txn-cost|tls-cost|breakdown|scaling|idle|failover|geo|soak|overload
+                     SCENARIO=versus-etcd|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 

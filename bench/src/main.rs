@@ -56,7 +56,7 @@ use args::{Cli, Command, Options};
 use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
-use scenario::{breakdown, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus};
+use scenario::{breakdown, contention, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus};
 use workload::{bank, consistency, counter, kv, txn, ycsb};
 
 /// CPU time that the load generator uses is lost to servers on the same machine. With the system allocator, half of its
@@ -113,6 +113,7 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::TlsCost(args) => tls_cost::run(&args).await,
         Command::TxnCost(args) => txn_cost::run(&args).await,
         Command::Breakdown(args) => breakdown::run(&args).await,
+        Command::Contention(args) => contention::run(&args).await,
         Command::Scaling(args) => scaling::run(&args).await,
         Command::Overload(args) => overload::run(&args).await,
         Command::Idle(args) => idle::run(&args).await,

@@ -40,7 +40,7 @@ fn versus_compares_both_systems_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let stores = dir.path().join("stores");
     std::fs::create_dir(&stores).unwrap();
-    let quick = ["--rounds", "2", "--clients", "1,8", "--duration", "400ms", "--warm-up", "100ms"];
+    let quick = ["--rounds", "1", "--clients", "4", "--duration", "300ms", "--warm-up", "100ms"];
     let small = ["--keys", "2000", "--ranges", "3", "--stores", stores.to_str().unwrap()];
     let options = [&["versus", "etcd"][..], &quick, &small].concat();
     let (output, report) = bench(&options, &dir.path().join("report.json"));
@@ -48,29 +48,29 @@ fn versus_compares_both_systems_and_cleans_up() {
     assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
 
     let lines: Vec<&str> = text.lines().filter(|line| line.starts_with("ratio ")).collect();
-    let cells = ["get", "stream-get", "put", "stream-put"]
-        .iter()
-        .flat_map(|cell| [1, 8].map(|n| format!("{cell} clients={n}")));
-    let cells: Vec<String> = cells.collect();
+    let cells = ["get", "stream-get", "scan", "put", "stream-put", "zipf", "stream-zipf", "hot-key", "stream-hot-key"];
     assert_eq!(lines.len(), cells.len(), "{text}");
     for (line, cell) in lines.iter().zip(cells) {
-        assert!(line.starts_with(&format!("ratio workload={cell} throughput=")), "{line}");
+        assert!(line.starts_with(&format!("ratio workload={cell} clients=4 throughput=")), "{line}");
         let fields = line.split(' ').skip(3).map(|pair| pair.split_once('=').unwrap().1.parse::<f64>().unwrap());
         assert!(fields.inspect(|field| assert!(*field > 0.0, "{line}")).count() == 4, "{line}");
     }
     assert_eq!(text.lines().last(), lines.last().copied());
-    assert_eq!(text.lines().filter(|line| line.starts_with("raised workload=")).count(), 4, "{text}");
+    assert_eq!(text.lines().filter(|line| line.starts_with("raised workload=")).count(), 2, "{text}");
 
     let measurements = report["measurements"].as_array().unwrap();
-    assert_eq!(
-        measurements.len(),
-        2 * 2 * (3 + 2 + 2 + 1),
-        "2 rounds, 2 client counts, and the sides of each operation"
-    );
-    let cell = |run: &Value| format!("{} {}", run["operation"].as_str().unwrap(), run["clients"]);
-    let mut order: Vec<String> = measurements.iter().map(cell).collect();
-    order.dedup();
-    assert_eq!(order[..4], ["get 1", "stream-get 1", "get 8", "stream-get 8"], "streams must follow unary RPCs");
+    assert_eq!(measurements.len(), 9 + 5 + 2, "every operation on Flotilla, the unary ones on etcd, and raised puts");
+    for measurement in measurements {
+        let kinds = measurement["run"]["kinds"].as_array().unwrap().iter().map(|kind| kind["kind"].as_str().unwrap());
+        let expected: &[&str] = match measurement["operation"].as_str().unwrap().trim_start_matches("stream-") {
+            "get" => &["get"],
+            "scan" => &["scan"],
+            "zipf" => &["get", "put"],
+            _ => &["put"],
+        };
+        // On a stalled machine, a mix may have completed only one operation.
+        assert!(kinds.clone().count() > 0 && kinds.clone().all(|kind| expected.contains(&kind)), "{measurement}");
+    }
     assert!(report["sides"].as_array().unwrap().iter().all(|side| side["syncs"] == true), "{}", report["sides"]);
     assert_eq!(processes_in(&stores), 0);
     assert_eq!(std::fs::read_dir(&stores).unwrap().count(), 0);
@@ -141,6 +141,24 @@ fn breakdown_reports_write_steps_and_components() {
     let components = report["components"].as_array().unwrap();
     assert_eq!(components.len(), 2 * 3, "2 batch sizes for the disk, the log and the engine: {components:?}");
     assert!(components.iter().all(|part| part["writes"].as_u64() > Some(0)), "{components:?}");
+}
+
+#[test]
+fn contention_compares_each_case_with_its_baseline() {
+    let quick = ["--rounds", "1", "--duration", "100ms", "--warm-up", "0s"];
+    let small = ["--keys", "200", "--ranges", "1", "--accounts", "200"];
+    let (lines, _) = run_scenario("contention", &[&quick[..], &small].concat());
+    assert_eq!(lines.len(), 9 + 3 + 2, "the cases of the counter, the bank, and gets and puts: {lines:#?}");
+    let line = |case: &str| lines.iter().find(|line| line.starts_with(&format!("ok=true case={case} "))).unwrap();
+    for (case, baseline) in
+        [("counter-run-8", "counter-run-1"), ("bank-large", "bank"), ("point-during-export", "point")]
+    {
+        assert!(line(case).contains(&format!(" baseline={baseline} ")), "{lines:#?}");
+        // The rates are rounded to integers, and the ratio to hundredths.
+        let [rate, base] = [case, baseline].map(|case| field(line(case), "operations_per_second"));
+        let possible = (rate - 0.5) / (base + 0.5) - 0.01..=(rate + 0.5) / (base - 0.5).max(0.0) + 0.01;
+        assert!(possible.contains(&field(line(case), "ratio")), "{lines:#?}");
+    }
 }
 
 #[test]

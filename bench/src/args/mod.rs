@@ -11,7 +11,8 @@ use clap_complete::Shell;
 
 pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use scenario::{
-    Breakdown, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost, Versus,
+    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
+    Versus, VersusWorkload,
 };
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
@@ -54,6 +55,8 @@ pub(crate) enum Command {
     TlsCost(TlsCost),
     /// Break down the latency and CPU time of puts, transactions and gets (starts a local cluster).
     Breakdown(Breakdown),
+    /// Measure hot keys, and transactions and point operations beside scans (starts local clusters).
+    Contention(Contention),
     /// Measure put throughput as the number of ranges grows (starts local clusters).
     Scaling(Scaling),
     /// Measure the CPU, memory and network cost of idle ranges (starts a local cluster).

@@ -52,7 +52,11 @@ pub(crate) struct Versus {
     /// System to compare Flotilla with.
     #[arg(value_enum)]
     pub(crate) baseline: Baseline,
-    /// Number of rounds. Each round measures gets and puts at every client count.
+    /// Workloads to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = VersusWorkload::value_variants().to_vec())]
+    #[serde(skip)]
+    pub(crate) workloads: Vec<VersusWorkload>,
+    /// Number of rounds. Each round measures every workload at every client count.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[serde(skip)]
     pub(crate) rounds: u32,
@@ -78,6 +82,42 @@ pub(crate) struct Versus {
     #[arg(long, value_name = "FILE", default_value = "etcd")]
     #[serde(skip)]
     pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// The workloads of `flotilla-bench versus`, in the order of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum VersusWorkload {
+    /// Linearizable gets of uniformly distributed keys.
+    Get,
+    /// Linearizable scans of 100 consecutive keys, from uniformly distributed start keys.
+    Scan,
+    /// Puts of uniformly distributed keys.
+    Put,
+    /// 50% gets and 50% puts of keys with a Zipfian distribution, as in YCSB workload A.
+    Zipf,
+    /// Puts of one key.
+    HotKey,
+}
+
+/// Options of `flotilla-bench contention`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Contention {
+    /// Number of rounds. Each round measures all cases on a new cluster.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Number of keys to load, and then to access and export.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Number of ranges into which these keys are split. The counter and the accounts are in the first one.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub(crate) ranges: u64,
+    /// Number of accounts of the large bank.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    pub(crate) accounts: u64,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) timed: TimedArgs,

@@ -66,7 +66,7 @@ pub(crate) struct Kv {
     /// Fraction of the operations other than gets that are scans, from 0 to 1. The rest are puts.
     #[arg(long, default_value_t = 0.0, value_parser = fraction)]
     pub(crate) scan_share: f64,
-    /// Number of rows per scan.
+    /// Number of consecutive keys that each scan reads.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) scan_rows: u32,
     /// Distribution from which keys are drawn.

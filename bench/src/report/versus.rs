@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::run::Run;
+use crate::args::VersusWorkload;
 
 /// An operation and transport that `versus` measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -13,11 +14,25 @@ pub(crate) enum Operation {
     StreamPut,
     Get,
     StreamGet,
+    /// Scans have no second variant, because `Kv.Stream` does not carry them.
+    Scan,
+    Zipf,
+    StreamZipf,
+    HotKey,
+    StreamHotKey,
 }
 
 impl Operation {
-    /// All operations in the order of a round: each unary operation is followed by its streaming variant.
-    pub(crate) const ALL: [Self; 4] = [Self::Get, Self::StreamGet, Self::Put, Self::StreamPut];
+    /// Returns the operations of a workload: the unary one, followed by its streaming variant.
+    pub(crate) const fn of(workload: VersusWorkload) -> &'static [Self] {
+        match workload {
+            VersusWorkload::Get => &[Self::Get, Self::StreamGet],
+            VersusWorkload::Scan => &[Self::Scan],
+            VersusWorkload::Put => &[Self::Put, Self::StreamPut],
+            VersusWorkload::Zipf => &[Self::Zipf, Self::StreamZipf],
+            VersusWorkload::HotKey => &[Self::HotKey, Self::StreamHotKey],
+        }
+    }
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -25,15 +40,31 @@ impl Operation {
             Self::StreamPut => "stream-put",
             Self::Get => "get",
             Self::StreamGet => "stream-get",
+            Self::Scan => "scan",
+            Self::Zipf => "zipf",
+            Self::StreamZipf => "stream-zipf",
+            Self::HotKey => "hot-key",
+            Self::StreamHotKey => "stream-hot-key",
+        }
+    }
+
+    pub(crate) const fn workload(self) -> VersusWorkload {
+        match self {
+            Self::Get | Self::StreamGet => VersusWorkload::Get,
+            Self::Scan => VersusWorkload::Scan,
+            Self::Put | Self::StreamPut => VersusWorkload::Put,
+            Self::Zipf | Self::StreamZipf => VersusWorkload::Zipf,
+            Self::HotKey | Self::StreamHotKey => VersusWorkload::HotKey,
         }
     }
 
     /// Returns the unary variant, which is the etcd operation that this operation is compared with.
     pub(crate) const fn unary(self) -> Self {
-        match self {
-            Self::Put | Self::StreamPut => Self::Put,
-            Self::Get | Self::StreamGet => Self::Get,
-        }
+        Self::of(self.workload())[0]
+    }
+
+    pub(crate) const fn writes(self) -> bool {
+        !matches!(self.workload(), VersusWorkload::Get | VersusWorkload::Scan)
     }
 }
 
@@ -52,13 +83,13 @@ pub(crate) enum Side {
 impl Side {
     pub(crate) const ALL: [Self; 3] = [Self::Etcd, Self::Flotilla, Self::Raised];
 
-    /// Returns the sides that run `operation`. `Raised` runs no gets, because they do not involve the log writer.
+    /// Returns the sides that run `operation`. `Raised` runs only uniform puts, which suffice to show its effect.
     pub(crate) const fn of(operation: Operation) -> &'static [Self] {
         match operation {
             Operation::Put => &Self::ALL,
             Operation::StreamPut => &[Self::Flotilla, Self::Raised],
-            Operation::Get => &[Self::Etcd, Self::Flotilla],
-            Operation::StreamGet => &[Self::Flotilla],
+            Operation::Get | Operation::Scan | Operation::Zipf | Operation::HotKey => &[Self::Etcd, Self::Flotilla],
+            Operation::StreamGet | Operation::StreamZipf | Operation::StreamHotKey => &[Self::Flotilla],
         }
     }
 

@@ -4,6 +4,7 @@
 //! and data are removed when the function returns.
 
 pub(crate) mod breakdown;
+pub(crate) mod contention;
 pub(crate) mod failover;
 pub(crate) mod geo;
 pub(crate) mod idle;

@@ -30,6 +30,11 @@ impl KeyChooser {
         Self { keys, distribution, zipf, next: Arc::new(AtomicU64::new(0)) }
     }
 
+    /// Returns the number of keys.
+    pub(crate) const fn keys(&self) -> u64 {
+        self.keys
+    }
+
     /// Draws a key number in `0..keys`.
     pub(crate) fn choose(&self, random: &mut StdRng) -> u64 {
         match (self.distribution, &self.zipf) {
@@ -53,9 +58,8 @@ pub(crate) const fn hash(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32).wrapping_mul(0xff51_afd7_ed55_8ccd)
 }
 
-const PREFIX: &str = "bench/";
-/// Exclusive upper bound of all keys that [`key`] returns.
-pub(crate) const END: &str = "bench0";
+/// The prefix of all keys that [`key`] returns.
+pub(crate) const PREFIX: &str = "bench/";
 
 /// Returns the key for `number`. Keys of up to 12 digits sort in numeric order.
 pub(crate) fn key(number: u64) -> Bytes {

@@ -6,7 +6,7 @@ use flotilla_client::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::keys::{END, KeyChooser, ValueGenerator, key};
+use super::keys::{KeyChooser, ValueGenerator, key};
 use super::load::{NumberedRows, load_rows};
 use super::sweep::each_load;
 use crate::args::{Distribution, Kv, RunArgs, TargetArg};
@@ -84,23 +84,35 @@ pub(crate) struct SingleKeys {
 impl SingleKeys {
     /// Creates a mix of gets and puts, uniformly distributed over `keys` keys that are already loaded.
     pub(crate) fn uniform(keys: u64, values: &Arc<ValueGenerator>, read_share: f64) -> Self {
-        let chooser = KeyChooser::new(Distribution::Uniform, keys);
+        Self::new(KeyChooser::new(Distribution::Uniform, keys), values, read_share)
+    }
+
+    /// Creates a mix of gets and puts of keys that are already loaded.
+    pub(crate) fn new(chooser: KeyChooser, values: &Arc<ValueGenerator>, read_share: f64) -> Self {
         Self { chooser, values: Arc::clone(values), read_share, scans: (0.0, 0), loaded: true }
+    }
+
+    /// Creates scans of `rows` rows, uniformly distributed over `keys` keys that are already loaded.
+    pub(crate) fn scans(keys: u64, values: &Arc<ValueGenerator>, rows: u32) -> Self {
+        Self { scans: (1.0, rows), ..Self::uniform(keys, values, 0.0) }
     }
 }
 
 impl<T: Target> Workload<T> for SingleKeys {
     async fn operate(&self, client: &T, context: OpContext<'_>) -> OpResult {
-        let key = key(self.chooser.choose(context.random));
+        let number = self.chooser.choose(context.random);
         let (draw, (scan_share, rows)) = (context.random.random::<f64>(), self.scans);
         if draw >= self.read_share && draw < self.read_share + scan_share {
-            let found = client.scan(key, END.into(), rows).await;
-            OpResult::plain(OpKind::Scan, require_found(found.map(|found| found > 0 || !self.loaded)))
+            // End the span after the last row. etcd counts all keys of the span, even those beyond the limit.
+            let end = number.saturating_add(rows.into()).min(self.chooser.keys());
+            let found = client.scan(key(number), key(end), rows).await;
+            let complete = found.map(|found| found as u64 == end - number || !self.loaded);
+            OpResult::plain(OpKind::Scan, require_found(complete))
         } else if draw < self.read_share {
-            let found = client.read(key).await;
+            let found = client.read(key(number)).await;
             OpResult::plain(OpKind::Get, require_found(found.map(|found| found || !self.loaded)))
         } else {
-            OpResult::plain(OpKind::Put, client.write(key, self.values.next(context.random)).await)
+            OpResult::plain(OpKind::Put, client.write(key(number), self.values.next(context.random)).await)
         }
     }
 }

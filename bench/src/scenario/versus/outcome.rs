@@ -4,9 +4,10 @@
 use std::fmt;
 use std::io::Write;
 
+use clap::ValueEnum as _;
 use serde::Serialize;
 
-use crate::args::Versus;
+use crate::args::{Versus, VersusWorkload};
 use crate::report::Run;
 use crate::report::rounds::{Ratio, median};
 use crate::report::saved::save;
@@ -26,7 +27,8 @@ struct Cell {
     cpu: Ratio,
 }
 
-/// The compared values of one run. Latencies and the CPU time of all nodes per operation are in microseconds.
+/// The compared values of one run. Latencies and the CPU time of all nodes per operation are in microseconds. In a
+/// mix of gets and puts, the latencies are those of the slower kind.
 struct Metrics {
     per_second: f64,
     p50: f64,
@@ -37,11 +39,10 @@ struct Metrics {
 impl Metrics {
     /// Extracts the values. Returns `None` if no operation succeeded or the CPU time is unknown.
     fn of(run: &Run) -> Option<Self> {
-        let latency = run.kinds.first()?;
         Some(Self {
             per_second: run.operations_per_second,
-            p50: latency.p50_us as f64,
-            p99: latency.p99_us as f64,
+            p50: run.kinds.iter().map(|latency| latency.p50_us).max()? as f64,
+            p99: run.kinds.iter().map(|latency| latency.p99_us).max()? as f64,
             cpu: run.server_cpu_us_per_operation?,
         })
     }
@@ -94,32 +95,34 @@ struct Settings<'a> {
     side: Side,
     version: &'a str,
     settings: &'static str,
-    /// Median rate of log fsyncs during unary puts, summed over all nodes.
-    fsyncs_per_second: f64,
-    /// Whether any log fsyncs were observed during puts.
-    syncs: bool,
+    /// Median rate of log fsyncs during unary puts, summed over all nodes. `None` if no workload writes.
+    fsyncs_per_second: Option<f64>,
+    /// Whether any log fsyncs were observed during puts. `None` if no workload writes.
+    syncs: Option<bool>,
 }
 
 impl<'a> Settings<'a> {
     fn new(side: Side, [etcd, flotilla]: &'a [String; 2], measurements: &[Measurement]) -> Self {
-        let puts = measurements.iter().filter(|m| m.side == side && m.operation == Operation::Put);
-        let fsyncs_per_second = median(puts.filter_map(|m| m.run.fsyncs_per_second).collect()).unwrap_or_default();
+        let is_unary_write = |operation: Operation| operation.writes() && operation == operation.unary();
+        let puts = measurements.iter().filter(|m| m.side == side && is_unary_write(m.operation));
+        let fsyncs_per_second = median(puts.map(|m| m.run.fsyncs_per_second.unwrap_or_default()).collect());
         let (version, settings) = match side {
             Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
             Side::Flotilla => (flotilla, "defaults, with automatic splits off and --disk-reserve 256MiB"),
             Side::Raised => (flotilla, "the same as flotilla, with --raft-log-priority raised"),
         };
-        Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second > 0.0 }
+        Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second.map(|rate| rate > 0.0) }
     }
 }
 
 impl fmt::Display for Settings<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { side, version, settings, fsyncs_per_second, syncs } = self;
-        write!(f, "{}: {version}; {settings}; ", side.name())?;
-        match syncs {
-            true => write!(f, "{fsyncs_per_second:.0} log fsyncs/s during puts"),
-            false => write!(f, "NO LOG FSYNCS OBSERVED: a power failure may lose acknowledged writes"),
+        write!(f, "{}: {version}; {settings}", side.name())?;
+        match fsyncs_per_second.zip(*syncs) {
+            None => Ok(()),
+            Some((rate, true)) => write!(f, "; {rate:.0} log fsyncs/s during puts"),
+            Some((_, false)) => write!(f, "; NO LOG FSYNCS OBSERVED: a power failure may lose acknowledged writes"),
         }
     }
 }
@@ -158,11 +161,13 @@ pub(crate) fn publish(
     versions: &[String; 2],
     measurements: &[Measurement],
 ) -> std::io::Result<bool> {
-    let sides = Side::ALL.map(|side| Settings::new(side, versions, measurements));
+    let measured = Side::ALL.into_iter().filter(|side| measurements.iter().any(|m| m.side == *side));
+    let sides: Vec<Settings<'_>> = measured.map(|side| Settings::new(side, versions, measurements)).collect();
+    let operations = || VersusWorkload::value_variants().iter().flat_map(|workload| Operation::of(*workload));
     // Print the comparison at equal scheduling priority last, because it is the main result.
     let cells: Vec<Cell> = [Side::Raised, Side::Flotilla]
         .into_iter()
-        .flat_map(|side| Operation::ALL.map(|operation| (side, operation)))
+        .flat_map(|side| operations().map(move |operation| (side, *operation)))
         .flat_map(|(side, operation)| args.clients.iter().map(move |clients| (side, operation, *clients)))
         .filter_map(|(side, operation, clients)| Cell::new(side, operation, clients, measurements))
         .collect();
