@@ -20,6 +20,7 @@ use tokio::process::Command;
 use crate::args::{Bank, ClusterArgs, Contention as Args, Counter, IsolationArg, RunArgs, TxnArgs};
 use crate::cluster::{self, Servers};
 use crate::error::{BenchError, ServerError};
+use crate::output;
 use crate::report::Run;
 use crate::report::rounds::{Ratio, median};
 use crate::report::saved::{Report, Series, save};
@@ -63,7 +64,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         })
         .await?;
     }
-    print(&cases, &mut std::io::stdout().lock())?;
+    print(&cases, &mut output::tables(args.timed.local.json.as_deref()))?;
     let series = cases.into_iter().map(|case| case.series).collect();
     let report = Report { workload: "contention", environment, series };
     save(args.timed.local.json.as_deref(), &report)?;
