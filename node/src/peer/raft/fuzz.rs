@@ -8,6 +8,7 @@ use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_proto::internal as wire;
+use flotilla_proto::internal::forwarded_reply::Result as ForwardedResult;
 use flotilla_types::{Command, RangeError, RangeId, RangeRequest, Read, ReadAt, StoreId, VersionRange, keys};
 use prost::Message;
 use tokio_util::codec::{Decoder as _, Encoder as _};
@@ -121,8 +122,11 @@ fn check_response(response: wire::RaftFrameResponse) -> bool {
     if let Some(rejection) = response.rejection {
         check_rejection(&rejection_from_wire(rejection));
     }
-    let mut results = response.replies.into_iter().map(|reply| result_from_wire(reply.result));
-    results.all(|result| !matches!(result, Err(flotilla_kv::SendError::Lost(_))))
+    // A malformed reply counts as lost, but a relay may also report a lost response.
+    response.replies.into_iter().all(|reply| {
+        matches!(reply.result, Some(ForwardedResult::Lost(_)))
+            || !matches!(result_from_wire(reply.result), Err(flotilla_kv::SendError::Lost(_)))
+    })
 }
 
 fn check_heartbeats(frame: wire::HeartbeatFrame) -> bool {
@@ -158,14 +162,19 @@ pub fn seeds() -> Vec<Vec<u8>> {
         envelopes: vec![wire::Envelope { range_id: 7, message: "message".into(), ..wire::Envelope::default() }],
         releases: vec![wire::Release::default()],
         removed: vec![wire::Removed::default()],
-        requests: vec![request],
+        requests: vec![request.clone(), wire::ForwardedRequest { relay_to: 3, ..request }],
         ..wire::RaftFrame::default()
     };
-    let error = wire::forwarded_reply::Result::Error(RangeError::Diverged { range: RangeId(7) }.into());
-    let replies = vec![wire::ForwardedReply { id: 1, result: Some(error) }];
+    let results = [
+        ForwardedResult::Error(RangeError::Diverged { range: RangeId(7) }.into()),
+        ForwardedResult::NotSent("reason".to_owned()),
+        ForwardedResult::Lost("reason".to_owned()),
+    ];
+    let replies = results.map(|result| wire::ForwardedReply { id: 1, result: Some(result) }).to_vec();
     let rejection = Some(rejection_to_wire(&Status::unavailable("reason")));
     let responses = [
         wire::RaftFrameResponse { now, acknowledged: 1, replies, ..wire::RaftFrameResponse::default() },
+        wire::RaftFrameResponse { receiving: true, ..wire::RaftFrameResponse::default() },
         wire::RaftFrameResponse { rejection, ..wire::RaftFrameResponse::default() },
     ];
     let support_hints = vec![wire::SupportHint::default()];
