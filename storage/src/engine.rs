@@ -130,8 +130,8 @@ pub trait Cursor {
     fn key(&self) -> &[u8];
     /// Returns the value at the current position.
     fn value(&self) -> &[u8];
-    /// Returns how many deleted keys the engine has stepped over since the cursor was created. RocksDB keeps a tombstone
-    /// of each until it is compacted. The count may include the steps of other cursors on the same thread.
+    /// Returns how many deleted keys the engine has stepped over since the cursor was created. RocksDB keeps a
+    /// tombstone of each until it is compacted. The count may include the steps of other cursors on the same thread.
     ///
     /// A cursor that wraps another cursor must forward this call.
     fn deleted_skipped(&self) -> u64 {

@@ -16,7 +16,8 @@ use serde_json::{Map, Value};
 
 use crate::cli::args::{Encoding, Format};
 
-/// Maximum length of a JSON line or a CSV row. It fits the largest row in JSON, where an escaped byte takes up to six bytes.
+/// Maximum length of a JSON line or a CSV row. It fits the largest row in JSON, where an escaped byte takes up to six
+/// bytes.
 const LINE_BYTES_MAX: u64 = 128 << 20;
 
 /// A parsed input line.
