@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Command, KeySpan, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, RangeError, RecordOp, Reply, Timestamp,
-    TxnMeta, TxnOp, TxnRejection,
+    BatchOp, Command, KeySpan, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, RangeError, RecordOp, Reply,
+    Timestamp, TxnMeta, TxnOp, TxnRejection, Write,
 };
 
 use crate::world::txns::{exec, lock_timestamp, meta, now, push, stage, try_exec, txn, write};
@@ -95,4 +95,22 @@ fn delayed_commit_is_rejected_once_the_coordinator_has_moved_on() {
         );
         assert!(matches!(rejection(&mut world, commit(&own, read, Some(&[]))), TxnRejection::StaleWrite { .. }));
     }
+}
+
+#[test]
+fn refresh_of_a_long_scan_is_left_to_the_coordinator() {
+    let mut world = started();
+    let row = |n| BatchOp::Put { key: user(&format!("c{n:03}")), value: Bytes::from_static(b"old") };
+    world.write(2, Write::Batch { ops: (0..200).map(row).collect() }).unwrap();
+    world.run_busy_for(Duration::from_millis(100));
+    let (own, read) = (meta(&world, 3, "a"), now(&world));
+    world.run_busy_for(Duration::from_millis(100));
+    // This read pushes the commit above its read timestamp.
+    assert_eq!(world.get("a"), None);
+    let after_scan_to = |end: &str| {
+        let (writes, reads) = (vec![(user("a"), None)], Some(vec![KeySpan { start: user("c"), end: user(end) }]));
+        txn(&own, read, 1, TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads })))
+    };
+    assert!(matches!(rejection(&mut world, after_scan_to("d")), TxnRejection::Pushed { .. }));
+    assert!(committed_at(&exec(&mut world, after_scan_to("c005"))) > read);
 }

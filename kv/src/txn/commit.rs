@@ -31,8 +31,8 @@ use crate::{KvError, RetryReason, Router};
 const COMMIT_ATTEMPTS_MAX: u32 = 10;
 /// Maximum number of locks that a local commit resolves.
 const LOCAL_MAX: usize = 256;
-/// Maximum number of scanned spans that a one-phase commit refreshes. Each can take thousands of steps on the raftstore
-/// thread.
+/// Maximum number of scanned spans that a one-phase commit refreshes. Each can take as long as a short read on the
+/// raftstore thread.
 const ONE_PHASE_SCANS_MAX: usize = 4;
 
 /// Time limit for asking the record why the transaction was aborted. After it, the error is returned without details.

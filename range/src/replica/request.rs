@@ -28,7 +28,6 @@ pub(super) fn read_class(command: &Command) -> ReadClass {
         | Command::Write { write: Write::DeleteRange { .. }, .. }
         | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::DeleteRange { .. }, .. } => true,
         Command::Txn { op: TxnOp::Refresh { span, .. }, .. } => !span.is_point(),
-        Command::Txn { op: TxnOp::Commit(commit), .. } => commit.read_spans().iter().any(|span| !span.is_point()),
         Command::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Span(_)),
         _ => false,
     };

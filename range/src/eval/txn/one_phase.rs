@@ -26,6 +26,7 @@ use super::record::{OnePhaseState, RecordContext};
 use super::resolve;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
+use crate::eval::reads::if_short;
 
 /// Evaluates a one-phase commit. `floor` is the minimum write timestamp of the written keys.
 ///
@@ -90,8 +91,20 @@ pub(crate) fn evaluate(
     Ok(Evaluated::edit(edits, reply(outcome)))
 }
 
-/// Checks that the transaction's read of `span` is still valid at `to`.
+/// Checks that the transaction's read of `span` is still valid at `to`. A scan that is long or misses the caches is
+/// left to the coordinator, whose refresh runs in the read pool and holds no latches.
 fn refresh(locks: LockView<'_>, header: &TxnHeader, span: &KeySpan, to: Timestamp) -> Result<(), EvalError> {
+    if span.is_point() {
+        return check_unchanged(locks, header, span, to);
+    }
+    let short = if_short(locks.reader);
+    match check_unchanged(LockView { reader: &short, ..locks }, header, span, to) {
+        Err(EvalError::WouldBlock) => Err(pushed(to)),
+        result => result,
+    }
+}
+
+fn check_unchanged(locks: LockView<'_>, header: &TxnHeader, span: &KeySpan, to: Timestamp) -> Result<(), EvalError> {
     let mut checked = match mvcc::changed_in(locks.reader, span, header.read, to)? {
         Changed::First(key, version) => {
             return Err(RangeError::Txn(TxnRejection::RefreshFailed { key, other: writer(&version) }).into());
