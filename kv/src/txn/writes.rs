@@ -22,6 +22,10 @@ use super::parallel::Writes;
 use super::{Call, Txn, metrics};
 use crate::KvError;
 
+/// The check for keys that must be absent stops once it has found rows of this size, in bytes. One row would be enough,
+/// but a range also returns the rows that the buffer has deleted, and each response would then end at one of those.
+const EXISTING_BYTES_MAX: u64 = 1 << 20;
+
 /// One write of [`Txn::write_many`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyWrite {
@@ -73,8 +77,8 @@ impl Txn {
                 _ => {}
             }
         }
-        // With a size limit of zero, the read stops at the first keys that exist.
-        let mut existing = self.read_keys(absent, Some(Strength::Exclusive), 0, without_skip(wait), deadline).await?;
+        let mut existing =
+            self.read_keys(absent, Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline).await?;
         if let Some((key, _)) = existing.pop_first() {
             return Err(KvError::KeyExists { key });
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, TxnConfig, TxnOptions};
+use flotilla_sim::Cluster;
 use flotilla_types::{BatchOp, Isolation, Strength, Wait, Write};
 
 use super::{LONG, key, run, stored, two_ranges, value};
@@ -122,4 +123,26 @@ fn batch_that_is_blocked_in_one_range_writes_nothing_in_another() {
         txn.commit(deadline).await
     });
     assert_eq!(NAMES.map(|name| stored(&mut cluster, name)), [Some("first".to_owned()), None, None, None]);
+}
+
+#[test]
+fn inserts_of_keys_with_buffered_deletions_share_a_request() {
+    let mut cluster = Cluster::over_datacenters(1, 3, Duration::from_millis(20));
+    assert_eq!(cluster.put(1, &key("a"), "old", LONG).unwrap().result, Ok(()));
+    let gateway = cluster.leader(&key("a")).unwrap() % 3 + 1;
+    let replace = |router: Router, deadline: Duration| async move {
+        let keys: Vec<_> = (0..100).map(|n| key(&format!("b{n}"))).collect();
+        let ops = keys.iter().map(|key| BatchOp::Put { key: key.clone(), value: "old".into() }).collect();
+        router.write(router.request_id()?, Write::Batch { ops }, deadline).await?;
+        let deletes = keys.iter().map(|key| KeyWrite { key: key.clone(), value: None, must_be_absent: false });
+        let inserts = keys.iter().map(|key| KeyWrite { key: key.clone(), value: value("new"), must_be_absent: true });
+        let writes: [Vec<KeyWrite>; 2] = [deletes.collect(), inserts.collect()];
+        let (mut txn, began) = (router.begin(TxnOptions::default())?, router.clock().mono());
+        for batch in writes {
+            txn.write_many(batch, Wait::Block, deadline).await?;
+        }
+        Ok::<_, KvError>(router.clock().mono().saturating_sub(began))
+    };
+    let took = cluster.call(gateway, LONG, replace).unwrap().result.unwrap();
+    assert!(took < Duration::from_millis(500), "100 inserts took {took:?}, at 40 ms per round trip");
 }
