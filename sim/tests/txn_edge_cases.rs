@@ -328,22 +328,25 @@ fn skipped_key_is_not_refreshed() {
 
 #[test]
 fn failed_compare_with_skip_locked_counts_as_read() {
-    let mut cluster = cluster(3);
-    // Write skew: each transaction writes its own key because the other's key is absent.
-    let one = |mine: &'static str, others: &'static str| {
-        move |router: Router, deadline: Duration| async move {
-            let mut txn = router.begin(TxnOptions::default())?;
-            let (one, two) = (Some(Bytes::from_static(b"1")), Some(Bytes::from_static(b"2")));
-            let (swapped, _) = txn.compare_and_set(key(others), one.clone(), two, Wait::Skip, deadline).await?;
-            assert!(!swapped);
-            router.clock().sleep(Duration::from_millis(100)).await;
-            txn.write(key(mine), one, Wait::Block, deadline).await?;
-            txn.commit(deadline).await.map(drop)
-        }
-    };
-    let pending = [("a", "b"), ("b", "a")].map(|(mine, others)| cluster.start(1, LONG, one(mine, others)).unwrap());
-    let done = pending.map(|pending| wait(&mut cluster, &pending).unwrap());
-    assert_eq!(done.iter().filter(|done| done.is_ok()).count(), 1, "{done:?}");
+    // Only an unbuffered transaction sends the operation to the range. A buffered one locks the key and reads it.
+    for unbuffered in [true, false] {
+        let mut cluster = cluster(3);
+        // Write skew: each transaction writes its own key because the other's key is absent.
+        let one = |mine: &'static str, others: &'static str| {
+            move |router: Router, deadline: Duration| async move {
+                let mut txn = router.begin(TxnOptions { unbuffered, ..TxnOptions::default() })?;
+                let (one, two) = (Some(Bytes::from_static(b"1")), Some(Bytes::from_static(b"2")));
+                let (swapped, _) = txn.compare_and_set(key(others), one.clone(), two, Wait::Skip, deadline).await?;
+                assert!(!swapped);
+                router.clock().sleep(Duration::from_millis(100)).await;
+                txn.write(key(mine), one, Wait::Block, deadline).await?;
+                txn.commit(deadline).await.map(drop)
+            }
+        };
+        let pending = [("a", "b"), ("b", "a")].map(|(mine, others)| cluster.start(1, LONG, one(mine, others)).unwrap());
+        let done = pending.map(|pending| wait(&mut cluster, &pending).unwrap());
+        assert_eq!(done.iter().filter(|done| done.is_ok()).count(), 1, "{done:?}");
+    }
 }
 
 #[test]
@@ -396,25 +399,28 @@ fn retried_empty_range_delete_deletes_nothing() {
 
 #[test]
 fn failed_increment_counts_as_read() {
-    let mut cluster = cluster(3);
-    for name in ["a", "b"] {
-        assert_eq!(cluster.put(1, &key(name), "off", LONG).unwrap().result, Ok(()));
-    }
-    // Write skew: each transaction turns its own key into a counter because the other's key is not one.
-    let one = |mine: &'static str, others: &'static str| {
-        move |router: Router, deadline: Duration| async move {
-            let mut txn = router.begin(TxnOptions::default())?;
-            let rejected = txn.increment(key(others), 1, Wait::Block, deadline).await;
-            assert!(matches!(rejected, Err(KvError::Invalid { .. })), "{rejected:?}");
-            router.clock().sleep(Duration::from_millis(100)).await;
-            let zero = Some(Bytes::copy_from_slice(&0i64.to_be_bytes()));
-            txn.write(key(mine), zero, Wait::Block, deadline).await?;
-            txn.commit(deadline).await.map(drop)
+    // Only an unbuffered transaction sends the operation to the range. A buffered one locks the key and reads it.
+    for unbuffered in [true, false] {
+        let mut cluster = cluster(3);
+        for name in ["a", "b"] {
+            assert_eq!(cluster.put(1, &key(name), "off", LONG).unwrap().result, Ok(()));
         }
-    };
-    let pending = [("a", "b"), ("b", "a")].map(|(mine, others)| cluster.start(1, LONG, one(mine, others)).unwrap());
-    let done = pending.map(|pending| wait(&mut cluster, &pending).unwrap());
-    assert_eq!(done.iter().filter(|done| done.is_ok()).count(), 1, "{done:?}");
+        // Write skew: each transaction turns its own key into a counter because the other's key is not one.
+        let one = |mine: &'static str, others: &'static str| {
+            move |router: Router, deadline: Duration| async move {
+                let mut txn = router.begin(TxnOptions { unbuffered, ..TxnOptions::default() })?;
+                let rejected = txn.increment(key(others), 1, Wait::Block, deadline).await;
+                assert!(matches!(rejected, Err(KvError::Invalid { .. })), "{rejected:?}");
+                router.clock().sleep(Duration::from_millis(100)).await;
+                let zero = Some(Bytes::copy_from_slice(&0i64.to_be_bytes()));
+                txn.write(key(mine), zero, Wait::Block, deadline).await?;
+                txn.commit(deadline).await.map(drop)
+            }
+        };
+        let pending = [("a", "b"), ("b", "a")].map(|(mine, others)| cluster.start(1, LONG, one(mine, others)).unwrap());
+        let done = pending.map(|pending| wait(&mut cluster, &pending).unwrap());
+        assert_eq!(done.iter().filter(|done| done.is_ok()).count(), 1, "{done:?}");
+    }
 }
 
 #[test]

@@ -524,14 +524,17 @@ async fn steps_after_failed_begin_are_not_executed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_pipelined_steps_do_not_close_shared_connection() {
     let server = cluster().await;
-    let mut holder = server.txn(begin()).await;
+    let mut holder = server.txn(unbuffered()).await;
     assert!(matches!(holder.put("a", "1").await, Reply::Done(_)));
+    // The first put of each other transaction must block, so that its later steps pile up.
+    let first = v1::TxnRequest { step: Some(Step::Begin(unbuffered())), ..Default::default() };
     let put = Step::Put(v1::BatchPut { key: name("a"), value: text("2") });
     let put = v1::TxnRequest { step: Some(put), ..Default::default() };
     let mut others = Vec::new();
     for _ in 0..60 {
         let (sending, mut sent) = mpsc::channel::<()>(1);
-        let steps = futures::stream::iter(std::iter::repeat_n((put.clone(), sending), 1_000));
+        let steps = std::iter::once((first.clone(), sending.clone()));
+        let steps = futures::stream::iter(steps.chain(std::iter::repeat_n((put.clone(), sending), 1_000)));
         // Yield between steps, so that each is sent in its own HTTP/2 frame.
         let steps = steps.then(|(step, _)| async move {
             tokio::task::yield_now().await;
