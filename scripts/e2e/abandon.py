@@ -34,8 +34,8 @@ UNCOMMITTED, WRITTEN = b"-" * 100, b"+"
 # plus one second) is only reported.
 MAX_WAIT_SECONDS, TARGET_WAIT_SECONDS = 15, 6
 TXN_TIMEOUT_SECONDS = 1200
-# Maximum number of puts in flight.
-PIPELINE_DEPTH = 1000
+# Number of keys that one step writes. Each step of an unbuffered transaction waits for a round of consensus.
+BATCH_KEYS = 1000
 
 
 def name(prefix, number):
@@ -46,13 +46,9 @@ def hold_locks(address, prefix, count):
     """Runs in the client process: writes `count` keys in one transaction, reports that, and waits to be killed."""
     node, began = flotilla_grpc.connect([address])[0], time.monotonic()
     with Txn(node, seconds=TXN_TIMEOUT_SECONDS, step_ms=60_000, unbuffered=True) as txn:
-        for number in range(int(count)):
-            txn.send(put={"key": name(prefix.encode(), number), "value": UNCOMMITTED})
-            # Limit the pipeline: the node's HTTP/2 server closes a connection that has too many small unread messages.
-            if number >= PIPELINE_DEPTH:
-                txn.receive()
-        for _ in range(min(PIPELINE_DEPTH, int(count))):
-            txn.receive()
+        for first in range(0, int(count), BATCH_KEYS):
+            numbers = range(first, min(first + BATCH_KEYS, int(count)))
+            txn.step(write_many={"writes": [{"key": name(prefix.encode(), n), "value": UNCOMMITTED} for n in numbers]})
         print(f"{time.monotonic() - began:.1f} {txn.handle.hex()}", flush=True)
         sys.stdin.read()
 
