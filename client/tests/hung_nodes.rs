@@ -125,6 +125,26 @@ async fn overdue_attempt_can_still_succeed() {
 }
 
 #[tokio::test]
+async fn failed_comparison_of_an_overdue_attempt_is_ambiguous_while_the_next_is_in_flight() {
+    let cluster = Cluster::start(2).await;
+    let client = connect(&cluster.addresses).await;
+    cluster.world().leader = Some(0);
+    request(&client, "get").await;
+    request(&client, "get").await;
+    let stopped = cluster.stop(0);
+    cluster.inject([Fault::Hang]);
+    let resume = async {
+        while cluster.world().count("cas") == 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        drop(stopped);
+    };
+    let (swap, ()) = tokio::join!(client.compare_and_swap("a", Some(Bytes::from_static(b"x")), None), resume);
+    assert!(swap.unwrap_err().is_ambiguous());
+    assert_eq!(cluster.world().count("cas"), 2);
+}
+
+#[tokio::test]
 async fn rejection_is_reported_if_the_deadline_cuts_off_the_last_attempt() {
     let cluster = Cluster::start(1).await;
     let client = connect(&cluster.addresses).await;

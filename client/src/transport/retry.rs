@@ -163,13 +163,23 @@ where
     let writes = policy.safety != RetrySafety::Idempotent;
     let mut attempts = Attempts::new(writes, policy.ambiguous, state.deadline - ATTEMPT_MIN);
     let hard_deadline = policy.hard_timeout.then_some(state.deadline);
-    let attempt = |node: Arc<Node>, timeout| end_at(hard_deadline, Arc::clone(&node), timeout, attempt(node, timeout));
+    // Whether the current attempt was sent. `attempts` knows only the earlier ones.
+    let is_sent = AtomicBool::new(false);
+    let attempt = |node: Arc<Node>, timeout| {
+        is_sent.store(true, Ordering::Relaxed);
+        end_at(hard_deadline, Arc::clone(&node), timeout, attempt(node, timeout))
+    };
     let error = loop {
         let (began, node) = (Instant::now(), pool.pick(&state.tried, key));
         let timeout = state.attempt_timeout.min(state.deadline.saturating_duration_since(began));
+        is_sent.store(false, Ordering::Relaxed);
         let outcome = attempts.beside(pin!(state.run(&node, timeout, &attempt))).await;
         let (token, failure, overdue) = match outcome {
-            ControlFlow::Break(completed) => return Ok(completed),
+            ControlFlow::Break(mut completed) => {
+                // An earlier attempt has succeeded. The current one is abandoned, but may still be applied.
+                completed.ambiguous |= writes && is_sent.load(Ordering::Relaxed);
+                return Ok(completed);
+            }
             ControlFlow::Continue(Outcome::Succeeded(sent, response)) => return Ok(attempts.complete(sent, response)),
             ControlFlow::Continue(Outcome::Failed(token, failure)) => (token, failure, false),
             ControlFlow::Continue(Outcome::Overdue(sent, failure)) => {
