@@ -8,8 +8,9 @@ use flotilla_range::gc::GcConfig;
 use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
-    Admin, BatchOp, Command, EndKind, Increment, KeySpan, Outcome, RangeError, RangeId, RangeReply, RangeRequest, Read,
-    ReadAt, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write, WriteResult,
+    Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Outcome, RangeError, RangeId, RangeReply,
+    RangeRequest, Read, ReadAt, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write,
+    WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
@@ -139,6 +140,18 @@ fn requests_for_cold_keys_wait_alone_and_finish_even_if_nothing_is_ever_cached()
     let replies = callers.map(|caller| response(&mut world, caller).unwrap().reply);
     assert_eq!(replies[1], Reply::Write(WriteResult::Number(1)));
     assert_eq!(response(&mut world, second).unwrap().reply, Reply::Write(WriteResult::Number(2)));
+}
+
+#[test]
+fn cold_commit_of_a_transaction_that_has_scanned_does_not_wait_for_scans() {
+    let (mut world, leader) = stalled(ReadClass::Scan);
+    world.pool(leader).cold = Some("cold");
+    let (writes, reads) = (vec![(user("cold"), Some("v".into()))], Some(vec![rows()]));
+    let commit = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads }));
+    let commit = txn(&meta(&world, 2, "cold"), now(&world).plus(Duration::from_millis(1)), 1, commit);
+    let prefetches = count(&world, "flotilla_prefetches_total");
+    assert!(matches!(exec(&mut world, commit), Reply::Ended(Outcome::Committed { .. })));
+    assert!(count(&world, "flotilla_prefetches_total") > prefetches);
 }
 
 #[test]

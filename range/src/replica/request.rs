@@ -22,6 +22,9 @@ pub(super) fn overloaded(queue: &'static str) -> RangeError {
 }
 
 /// Returns the class of the read pool that reads for `command`.
+///
+/// A one-phase commit is a point read even if it refreshes spans. Those were just read, so it misses the caches on its
+/// record or its written keys. It holds latches on those keys, and behind scans it would delay every request for them.
 pub(super) fn read_class(command: &Command) -> ReadClass {
     let reads_span = match command {
         Command::Read { read: Read::Scan { .. }, .. }
