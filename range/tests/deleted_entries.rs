@@ -11,8 +11,8 @@ use flotilla_storage::keys as physical;
 use flotilla_storage::mvcc::SCAN_BUDGET_DELETED;
 use flotilla_storage::rocks::Skipped;
 use flotilla_types::{
-    BatchOp, Command, EndKind, EndTxn, Increment, Key, KeySpan, Outcome, PushKind, Read, ReadAt, RecordOp, Reply,
-    RequestId, Resolve, ResolveTarget, StoreId, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, Write,
+    BatchOp, Command, EndKind, EndTxn, Increment, Key, KeySpan, OnePhaseCommit, Outcome, PushKind, Read, ReadAt,
+    RecordOp, Reply, RequestId, Resolve, ResolveTarget, StoreId, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, Write,
 };
 
 use crate::world::txns::{
@@ -104,12 +104,22 @@ fn work_by_request(world: &mut World) -> Vec<(&'static str, Skipped)> {
     run(world, "resolve a key", resolve(&one_shot, Outcome::Committed { at: locked }, "hot", &[]));
     run(world, "collect", record(RecordOp::Collect { meta: one_shot }));
 
-    let meta = meta(world, 5, "hot");
+    let aborted = meta(world, 5, "hot");
     let delete = TxnOp::DeleteRange { span: KeySpan { start: user("a"), end: user("i") }, keys_max: 10 };
-    run(world, "delete range", txn(&meta, now(world), 1, delete));
-    run(world, "abort", end(&meta, EndKind::Abort, &["hot"]));
-    let span = Resolve { meta, outcome: Outcome::Aborted, ignored: Vec::new(), target: ResolveTarget::Span(span) };
+    run(world, "delete range", txn(&aborted, now(world), 1, delete));
+    run(world, "abort", end(&aborted, EndKind::Abort, &["hot"]));
+    let span =
+        Resolve { meta: aborted, outcome: Outcome::Aborted, ignored: Vec::new(), target: ResolveTarget::Span(span) };
     run(world, "resolve a span", Command::Resolve(Box::new(span)));
+
+    let (meta, at) = (meta(world, 6, "hot"), now(world).plus(Duration::from_millis(1)));
+    let batch = TxnOp::GetMany { keys: vec![hot.clone()], lock: Some(Strength::Exclusive), bytes_max: 1 << 20 };
+    run(world, "batched get for update", txn(&meta, at, 1, batch));
+    // The write timestamp is above the read timestamp, so the commit refreshes the span.
+    let pushed = Box::new(TxnHeader { write: at.plus(Duration::from_millis(1)), ..header(&meta, at, 2) });
+    let (writes, reads) = (vec![(user("hot"), Some("12345678".into()))], Some(vec![all_keys()]));
+    let op = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads }));
+    run(world, "one-phase commit", Command::Txn { header: pushed, op });
     run(world, "put", plain(world, put("hot", "12345678")));
     work
 }
