@@ -56,7 +56,7 @@ fn write_background_load(cluster: &mut Cluster, time: Duration) {
 fn begin(cluster: &mut Cluster, read: &str) -> Txn {
     let read = key(read);
     let begun = call(cluster, 2, |router, deadline| async move {
-        let mut txn = router.begin(TxnOptions::default())?;
+        let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
         txn.get(read, Wait::Block, deadline).await.map(|_| txn)
     });
     begun.0.unwrap()

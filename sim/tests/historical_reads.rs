@@ -48,7 +48,7 @@ fn now(router: &Router) -> Timestamp {
 
 /// Begins a transaction that reads another key, so that it must refresh if it is pushed, and leaves intents on `keys`.
 async fn open_writer(router: &Router, options: TxnOptions, keys: Vec<Key>, deadline: Duration) -> Result<Txn, KvError> {
-    let mut txn = router.begin(options)?;
+    let mut txn = router.begin(TxnOptions { unbuffered: true, ..options })?;
     txn.get(key("0"), Wait::Block, deadline).await?;
     for key in keys {
         txn.write(key, Some(Bytes::from_static(b"new")), Wait::Block, deadline).await?;
