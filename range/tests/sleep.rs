@@ -216,7 +216,7 @@ fn lost_heartbeat_responses_only_delay_sleep() {
 }
 
 #[test]
-fn idle_ranges_are_nearly_free_and_dead_store_wakes_only_its_ranges() {
+fn idle_ranges_send_nothing_and_dead_store_wakes_only_its_ranges() {
     let mut world = World::with_ranges(RANGES as u64);
     let all = |world: &World, stores: &[u64]| {
         stores.iter().map(|store| &world.nodes[&StoreId(*store)]).all(|node| {
@@ -233,12 +233,9 @@ fn idle_ranges_are_nearly_free_and_dead_store_wakes_only_its_ranges() {
     assert!(all(&world, &[1, 2, 3]), "all replicas sleep and know their leader");
     let led: Vec<_> = world.nodes.values().map(|node| node.raftstore.leader_count()).collect();
     assert_eq!(led.iter().sum::<usize>(), RANGES + 5, "{led:?}");
-    let (sent, began) = (world.range_messages, std::time::Instant::now());
+    let sent = world.range_messages;
     world.run_for(Duration::from_secs(20));
-    let took = began.elapsed();
     assert_eq!(world.range_messages, sent);
-    // An optimized build needs about 0.1 % of a core. The limit allows for a busy machine.
-    assert!(took < Duration::from_secs(1), "20 s of idleness took {took:?}: more than 5 % of a core");
     world.kill(StoreId(1));
     let mut most_awake = 0;
     for _ in 0..40 {

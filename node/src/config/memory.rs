@@ -294,8 +294,8 @@ mod tests {
 
     #[test]
     fn explicit_sizes_override_shares_within_the_budget() {
-        let fits = budget(512, [None, Some(100), Some(40)]).unwrap();
-        assert_eq!((fits.block_cache, fits.requests), (100 * MIB, 40 * MIB));
+        let fits = budget(512, [None, Some(90), Some(40)]).unwrap();
+        assert_eq!((fits.block_cache, fits.requests), (90 * MIB, 40 * MIB));
         assert!(budget(65_536, [None, Some(60_000), None]).is_ok());
         assert!(matches!(budget(512, [None, Some(256), None]), Err(MemoryError::Exceeded { .. })));
         assert!(matches!(budget(512, [None, None, Some(1 << 30)]), Err(MemoryError::Exceeded { .. })));
