@@ -48,7 +48,7 @@ async fn bank_detects_lost_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bank_fails_if_no_transfer_succeeds() {
     let cluster = Cluster::start(1).await;
-    cluster.inject_at(std::iter::repeat_n(("txn put", Fault::Reject(Reason::Invalid)), 100_000));
+    cluster.inject_at(std::iter::repeat_n(("txn write_many", Fault::Reject(Reason::Invalid)), 100_000));
     let (output, report) = bench(&cluster, "bank", &["--clients", "4"]).await;
     let run = &report["runs"][0];
     assert!(run["checks_wrong"] == 0 && operations(&report, "transfer") == 0.0, "{run}");

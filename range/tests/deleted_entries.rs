@@ -188,6 +188,8 @@ fn collect_tombstones(world: &mut World) {
 fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
     const DELETED: u32 = 15_000;
     let mut world = World::build_with(&[1], 1, GC).on_disk();
+    // Let the new leader's scan for garbage finish while the range is empty, because it holds back the GC threshold.
+    world.run_busy_for(4 * GC.interval);
     // The queue has two live items, with deleted ones before and after them.
     let (first, last, end) = (DELETED, DELETED + 1, 2 * DELETED + 2);
     let value = Bytes::from_static(b"job");
