@@ -74,11 +74,15 @@ fn failure(result: &Reply) -> (Reason, bool) {
 
 /// Begins a transaction that holds a lock on `key` until the returned stream is dropped.
 async fn lock(server: &mut TestNode, key: &str) -> (mpsc::Sender<v1::TxnRequest>, Streaming<v1::TxnResponse>) {
-    let (sender, steps) = mpsc::channel(1);
-    let step = Step::Put(v1::BatchPut { key: text(key), value: text("locked") });
-    sender.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
+    let (sender, steps) = mpsc::channel(2);
+    let begin = Step::Begin(v1::TxnBegin { unbuffered: true, ..Default::default() });
+    for step in [begin, Step::Put(v1::BatchPut { key: text(key), value: text("locked") })] {
+        sender.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
+    }
     let mut responses = server.kv.txn(ReceiverStream::new(steps)).await.unwrap().into_inner();
-    responses.message().await.unwrap().unwrap();
+    for _ in 0..2 {
+        responses.message().await.unwrap().unwrap();
+    }
     (sender, responses)
 }
 

@@ -38,27 +38,28 @@ async fn init_waits_for_the_nodes_and_creates_one_cluster() {
     assert!(on_first.contains("gave up after 2s") && on_first.contains(&peers[1].to_string()), "{on_first}");
     assert!(on_second.contains("gave up after 2s") && on_second.contains(&clients[1].to_string()), "{on_second}");
 
-    let inits = [0, 0, 1, 1].map(|n| tokio::spawn(flotilla(clients[n], "init")));
+    let inits = [0, 0, 1, 1].map(|n| (n, tokio::spawn(flotilla(clients[n], "init"))));
     let second = start(1, dirs[1].path()).await;
-    let mut created = 0;
-    for init in inits {
+    let mut creators = Vec::new();
+    for (n, init) in inits {
         let (code, text) = init.await.unwrap();
         assert_eq!(code, 0, "{text}");
-        created += usize::from(text.contains("initialized cluster"));
+        creators.extend(text.contains("initialized cluster").then_some(n));
     }
-    assert_eq!(created, 1);
+    assert_eq!(creators.len(), 1);
     wait_for_membership(&first).await;
     wait_for_membership(&second).await;
     let cluster = first.progress().borrow().clone();
     assert_eq!(*second.progress().borrow(), cluster);
 
-    // The second node loses its volume.
-    second.stop().await.unwrap();
-    let second = start(1, dirs[2].path()).await;
-    let (code, text) = flotilla(clients[1], "init").await;
+    // The node that joined loses its volume. The other one holds the only replicas.
+    let (creator, joined, n) = if creators == [0] { (first, second, 1) } else { (second, first, 0) };
+    joined.stop().await.unwrap();
+    let joined = start(n, dirs[2].path()).await;
+    let (code, text) = flotilla(clients[n], "init").await;
     assert!(code == 0 && text.contains("already initialized"), "{text}");
-    wait_for_membership(&second).await;
-    assert_eq!(*second.progress().borrow(), cluster);
-    second.stop().await.unwrap();
-    first.stop().await.unwrap();
+    wait_for_membership(&joined).await;
+    assert_eq!(*joined.progress().borrow(), cluster);
+    joined.stop().await.unwrap();
+    creator.stop().await.unwrap();
 }
