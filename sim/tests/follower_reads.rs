@@ -120,10 +120,13 @@ fn rolling_back_ambiguous_write_keeps_earlier_write() {
         assert_eq!(added, Ok(1));
         let savepoint = txn.savepoint().unwrap();
         write_background_load(&mut cluster, Duration::from_secs(6));
+        // Store 3 must not relay the response either.
         cluster.cut(1, 2);
+        cluster.cut(3, 2);
         let (mut txn, added) = add(&mut cluster, txn, "z", 10);
         assert!(matches!(added, Err(KvError::RetryTxn { .. })), "seed {seed}: {added:?}");
         cluster.reconnect(1, 2);
+        cluster.reconnect(3, 2);
         cluster.run_for(Duration::from_secs(1));
         let (done, _) = call(&mut cluster, 2, |_, deadline| async move {
             txn.rollback_to(savepoint)?;

@@ -31,6 +31,8 @@ fn start_readers(cluster: &mut Cluster) {
 fn buffered_write_blocks_nobody_and_its_rollback_writes_nothing() {
     let mut cluster = two_ranges(TxnConfig::default());
     assert_eq!(stored(&mut cluster, "a"), None);
+    // The split is followed by proposals of its own.
+    cluster.run_for(Duration::from_secs(2));
     let before = cluster.count(PROPOSALS);
     run(&mut cluster, |router, deadline| async move {
         let mut txn = router.begin(TxnOptions::default())?;
