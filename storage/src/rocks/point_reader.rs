@@ -165,7 +165,8 @@ mod tests {
     fn uncached_data_would_block_until_another_reader_has_read_it() {
         let key = Key::new("k");
         let physical = crate::keys::version(&key, Timestamp::from_wall(1));
-        let reads: [&dyn Fn(&dyn Reader) -> Result<bool, EngineError>; 3] = [
+        type Read<'a> = &'a dyn Fn(&dyn Reader) -> Result<bool, EngineError>;
+        let reads: [Read<'_>; 3] = [
             &|reader| Ok(reader.get(&physical)?.is_some()),
             &|reader| reader.cursor(&physical, &[0xff]).seek(&physical),
             &|reader| Ok(mvcc::newest(reader, &key)?.is_some()),
