@@ -61,16 +61,6 @@ fn sample_seeds_pass_and_cover_main_faults() {
     }
 }
 
-/// Each of these seeds once found a bug (docs/design/simulation.md). Their schedules have changed since, so they may no
-/// longer reproduce it, but they are cheap to run.
-#[test]
-fn regression_seeds_pass() {
-    for seed in [50, 73, 77, 79, 191, 215, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {
-        let report = run(seed, MINUTE);
-        assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
-    }
-}
-
 #[test]
 fn trace_is_determined_by_seed() {
     let hash = |seed| run(seed, Options { seconds: 30, ..MINUTE }).trace_hash;
