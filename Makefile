@@ -55,17 +55,20 @@ demo: build
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
 CRATES := $(filter-out fuzz,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml)))
-IO_CRATES := node client bench proto
-# Expands to the options that set the optimisation level $(1) for the crates $(2).
-opt-level = $(2:%=--config profile.release.package.flotilla-%.opt-level=$(1))
-TEST_PROFILE := --release $(call opt-level,0,$(IO_CRATES)) $(call opt-level,1,$(filter-out $(IO_CRATES),$(CRATES)))
+IO_CRATES := node client bench proto security xtask
+OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
+# Expands to the options that apply the profile setting $(1) to the crates $(2).
+set = $(2:%=--config profile.release.package.flotilla-%.$(1))
+# With a single codegen unit, LLVM optimises each function once instead of twice.
+TEST_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) \
+	$(call set,opt-level=1,$(OPTIMISED_CRATES)) $(call set,codegen-units=1,$(OPTIMISED_CRATES))
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
 test: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
 # `cargo test` also builds the binaries. Depending on `build` would compile many crates twice, with different features.
 test: packages
-	cargo test $(TEST_PROFILE) --workspace
+	scripts/run-tests $(TEST_PROFILE) --workspace
 	@$(call link,release)
 	@scripts/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
