@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_client::TxnOptions;
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_proto::v1::admin_client::AdminClient;
@@ -15,7 +16,8 @@ use flotilla_types::keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::test_node::stall_tolerant_config;
+use crate::lifecycle::flotilla;
+use crate::test_node::{cluster, single_node_client, stall_tolerant_config};
 
 struct TestNode {
     node: Node,
@@ -107,5 +109,27 @@ async fn protected_versions_survive_gc() {
     assert!(server.admin.unprotect(release).await.unwrap().into_inner().released);
     assert_eq!(server.admin.renew_protection(renew).await.unwrap_err().code(), Code::NotFound);
     server.wait_for_gc("kept", first).await;
+    server.node.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn export_behind_an_open_writer_returns_the_old_value_and_the_writer_commits() {
+    let server = cluster(|_| {}).await;
+    let (client, host) = (single_node_client(&server.node).await, server.node.client_address());
+    client.put("a", "old").await.unwrap();
+    // A buffered write would leave no intent for the export to meet.
+    let writer = client.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
+    writer.put("a", "new").await.unwrap();
+
+    let (code, added) = flotilla(host, "protection add --for 1h --json").await;
+    assert_eq!(code, 0, "{added}");
+    let added: serde_json::Value = serde_json::from_str(&added).unwrap();
+    let export = format!("kv export --format csv --at {}", added["timestamp"].as_str().unwrap());
+    let old_rows = (0, "key,value\na,old\n".to_owned());
+    assert_eq!(flotilla(host, &export).await, old_rows);
+
+    writer.commit().await.unwrap();
+    assert_eq!(client.get("a").await.unwrap().unwrap().value, "new");
+    assert_eq!(flotilla(host, &export).await, old_rows, "the commit is above the protected timestamp");
     server.node.stop().await.unwrap();
 }
