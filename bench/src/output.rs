@@ -1,5 +1,5 @@
-//! Standard output, standard error and report files. A reader that has gone away must not cost the results of a long
-//! measurement, so a closed pipe is never an error.
+//! Standard output, standard error and report files. A closed pipe is never an error, so that the results of a long
+//! measurement are not lost if the reader exits.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};

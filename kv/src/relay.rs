@@ -9,7 +9,7 @@
 //!      └─► relay ──┘        forwards the request once, to the store that the gateway named
 //! ```
 //!
-//! - No request takes a path that has not answered a probe. A store that is really down therefore causes no relayed
+//! - No request takes a path on which no probe has succeeded. A store that is really down therefore causes no relayed
 //!   request, and so no additional delay or ambiguity.
 //! - A relay does not use its own router. It neither retries nor relays again, so a request takes at most one extra hop
 //!   and cannot loop.

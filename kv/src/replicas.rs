@@ -133,7 +133,7 @@ impl Replicas {
         }
     }
 
-    /// Forgets all failures of `store`, to which a new path has been found.
+    /// Clears all failures of `store`, to which a new path has been found.
     pub(crate) fn reset(&self, store: StoreId) {
         self.unresponsive.remove(&store);
         self.any_unresponsive.store(!self.unresponsive.is_empty(), Ordering::Relaxed);

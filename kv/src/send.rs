@@ -487,7 +487,7 @@ impl Router {
     }
 
     /// Records that the path of an attempt to `store` has failed, and searches for another. Returns false if the
-    /// attempt went directly and a route has been found since, so that the failure says nothing about later attempts.
+    /// attempt went directly and a route has been found since, so that the failure does not apply to later attempts.
     fn record_path_failure(&self, store: StoreId, sent: Sent) -> bool {
         if sent.relayed {
             self.shared.routes.remove(store);

@@ -285,7 +285,7 @@ fn exit_when_stdin_closes() -> std::io::Result<()> {
     std::thread::Builder::new().name("stdin".to_owned()).spawn(watch).map(drop)
 }
 
-/// Builds the tokio runtime. Unless `--runtime-threads` says otherwise, it gets half of the CPUs, which leaves the rest
+/// Builds the tokio runtime. Unless `--runtime-threads` is set, it gets half of the CPUs, which leaves the rest
 /// to the store's threads. A gateway has no store, and uses all CPUs. With a single thread, the current-thread
 /// scheduler is used: it runs tasks in FIFO order, so responses that become ready together are sent together.
 fn runtime(command: &Command) -> std::io::Result<Runtime> {

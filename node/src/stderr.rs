@@ -1,7 +1,7 @@
 //! Standard error of a process that serves requests. No caller ever waits for it to accept a line.
 //!
-//! A write to a pipe or a terminal blocks for as long as its reader wants, and a thread that blocks there stops Raft or
-//! the runtime. Lines therefore go into a queue, from which one thread writes them in order.
+//! A write to a pipe or a terminal blocks for as long as the other end does not read, and a thread that blocks there
+//! stops Raft or the runtime. Lines therefore go into a queue, from which one thread writes them in order.
 //!
 //! - Each [`Class`] of line may queue [`CLASS_BYTES_MAX`] bytes, so that a flood of one class displaces no other.
 //! - A line that does not fit, or whose write fails, is dropped and counted. The loss is reported after the next write
@@ -34,7 +34,7 @@ pub(crate) enum Class {
     Audit,
     /// A panic, or the reason why the process exits.
     Failure,
-    /// The line that says how many were dropped.
+    /// The line that reports the number of dropped lines.
     LossReport,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn start(report: fn(Lost)) -> io::Result<()> {
     if QUEUE.get().is_none() {
         let queue = Arc::new(Queue::default());
         let shared = Arc::clone(&queue);
-        // The thread is never joined, because it may be blocked for good.
+        // The thread is never joined, because it may be blocked forever.
         std::thread::Builder::new().name("stderr".to_owned()).spawn(move || {
             loop {
                 shared.write_next(&mut io::stderr(), report);
@@ -74,7 +74,7 @@ pub(crate) fn write(class: Class, line: &[u8]) {
     }
 }
 
-/// Prints the reason why the process is about to exit, whatever the log filter says.
+/// Prints the reason why the process is about to exit, regardless of the log filter.
 pub fn print_error(message: &str) {
     write(Class::Failure, format!("error: {message}\n").as_bytes());
 }

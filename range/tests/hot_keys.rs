@@ -249,7 +249,7 @@ fn writes_do_not_starve_a_split() {
 }
 
 #[test]
-fn writes_leave_a_lock_wait_queue_together_and_for_good() {
+fn writes_leave_a_lock_wait_queue_together_and_do_not_queue_again() {
     let mut hot = HotKey::new();
     let (holder, at) = (meta(&hot.world, 1 << 20, "k"), now(&hot.world));
     exec(&mut hot.world, txn(&holder, at, 1, txns::write("k", "never")));

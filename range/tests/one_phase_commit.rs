@@ -71,7 +71,7 @@ fn commit_lands_above_a_push_and_its_refreshed_reads_push_later_writes() {
 }
 
 #[test]
-fn only_a_committed_version_fails_the_refresh_for_good() {
+fn only_a_committed_version_fails_the_refresh_permanently() {
     let mut world = started();
     let (own, other, read) = (meta(&world, 2, "a"), meta(&world, 3, "b"), now(&world));
     world.run_busy_for(Duration::from_millis(100));

@@ -47,7 +47,7 @@ impl AtomicFile {
         let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
         let temporary =
             directory_of(&target).join(format!(".flotilla-{:016x}.tmp", u64::from_ne_bytes(random.expose())));
-        // Until it has the permissions of the existing file, nobody else may open the new one.
+        // Until it has the permissions of the existing file, no other user may open the new one.
         let mode = if existing.is_some() { 0o600 } else { mode };
         let (file, is_linked) = match create_unnamed(directory_of(&target), mode) {
             Some(file) => (file, false),

@@ -124,7 +124,7 @@ fn heartbeats_and_pushes_are_relayed() {
 }
 
 #[test]
-fn no_request_is_relayed_to_a_store_that_nobody_reaches() {
+fn no_request_is_relayed_to_a_store_that_no_node_reaches() {
     let mut cluster = Cluster::new(4, 5);
     lead(&mut cluster, &key("a"), 1);
     assert_eq!(cluster.put(4, &key("a"), "old", TIMEOUT).unwrap().result, Ok(()));

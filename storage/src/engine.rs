@@ -42,7 +42,7 @@ pub enum EngineError {
     /// The disk is full.
     #[error("the disk is full")]
     DiskFull,
-    /// A reader that must not block gave up, because the data is not in memory or is too much work to read. Nothing is
+    /// A read on a non-blocking reader failed, because the data is not in memory or takes too long to read. Nothing is
     /// wrong with the engine, and the read succeeds on an ordinary reader.
     #[error("the read cannot be completed without blocking")]
     WouldBlock,

@@ -1,4 +1,4 @@
-//! A reader that gives up on the reads that its owner does not want to wait for.
+//! A reader that fails selected reads with `WouldBlock` instead of performing them.
 //!
 //! The raftstore uses it to bound the work of a read. Tests and the simulator use it to model a block cache.
 

@@ -472,7 +472,7 @@ impl SstBuilder for RocksSst {
             .writer
             .with_dependent_mut(|_, writer| pairs.iter().try_for_each(|(key, value)| writer.put(key, value)));
         added.map_err(|error| match error.kind() {
-            // The keys are out of order, which is not the disk's fault.
+            // The keys are out of order, which is not a disk failure.
             rocksdb::ErrorKind::InvalidArgument => EngineError::Corrupt { action: "write an SST", cause: error.into() },
             _ => engine_error("write an SST", &error),
         })

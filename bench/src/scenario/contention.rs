@@ -7,8 +7,8 @@
 //! - `bank` with many accounts, and so a long scan for each check of the total, against `bank` with few accounts.
 //! - Gets and puts during `flotilla kv export`, against the same load alone.
 //!
-//! Every round starts a new cluster. Otherwise its baselines would pay for the old versions that the previous round
-//! left behind, and the ratios would look better than they are.
+//! Every round starts a new cluster. Otherwise its baselines would be slowed down by the old versions that the previous
+//! round left behind, and the ratios would understate the contention.
 
 use std::io::Write;
 use std::path::Path;

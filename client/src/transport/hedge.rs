@@ -1,9 +1,9 @@
 //! The attempts of one request that the retry loop no longer waits for, and the record of how its attempts failed.
 //!
 //! When an attempt is overdue, the loop starts the next one but does not cancel it (a *hedged request*; Dean and
-//! Barroso, "The Tail at Scale", 2013). The first success counts. Moving on too early therefore costs a duplicate, and
-//! never the request. The number of overdue attempts is small: each has a timeout, and the wait before the next
-//! doubles.
+//! Barroso, "The Tail at Scale", 2013). The first success counts. Starting the next attempt too early therefore sends a
+//! duplicate, but never fails the request. The number of overdue attempts is small: each has a timeout, and the wait
+//! before the next doubles.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -72,8 +72,8 @@ impl<T, F: Future<Output = Result<T, Failure>>> Attempts<F> {
         }
     }
 
-    /// Returns the error that best explains why the request failed. A node's rejection says more than a missing
-    /// response from another node, or from an attempt that the deadline cut off.
+    /// Returns the error that best explains why the request failed. A node's rejection is more informative than a
+    /// missing response from another node, or from an attempt that the deadline cut off.
     pub(super) fn best_error(&mut self, last: Error) -> Error {
         match (last, self.rejection.take()) {
             (Error::Unreachable { .. }, Some((_, rejection))) => rejection,

@@ -1,9 +1,9 @@
 //! Distinguishes a node that hangs from a request that is merely slow.
 //!
-//! A stopped process still accepts connections and data, because its kernel does that. To the client it looks like a
+//! A stopped process still accepts connections and data, because its kernel does that. To the client it resembles a
 //! node on which the request waits for a lock. The difference is that the second node responds to *other* requests.
 //! While a request waits, the client therefore checks whether any bytes arrive from the node, and sends a health check
-//! if none do. A node that leaves the check unanswered too is *silent*.
+//! if none do. A node that does not respond to the check either is *silent*.
 //!
 //! ```text
 //!  request sent        health check sent          silent
@@ -29,7 +29,8 @@ use super::progress::Progress;
 /// delays. The upper one applies if connecting was slow for another reason, such as name resolution.
 const CHECK_TIME_MIN: Duration = Duration::from_millis(20);
 const CHECK_TIME_MAX: Duration = Duration::from_millis(500);
-/// The transit allowance of an upload is at most this many times the limit on silence. A hung node earns it too.
+/// The transit allowance of an upload is at most this many times the silence timeout. The cap is needed because a hung
+/// node's kernel accepts an upload too.
 const ALLOWANCE_FACTOR: u32 = 4;
 
 /// What the client has observed on the current connections to one node.
@@ -63,12 +64,12 @@ impl Liveness {
     }
 
     fn heard_after(&self, since: Instant) -> Option<Instant> {
-        self.last_heard().filter(|heard| *heard > since)
+        self.last_heard().filter(|received_at| *received_at > since)
     }
 
     /// Sends a health check on `channel`, unless the node has sent something after `since`.
     pub(super) async fn check(&self, channel: Channel, since: Instant) -> Result<(), Status> {
-        let _turn = self.checking.lock().await;
+        let _guard = self.checking.lock().await;
         if self.heard_after(since).is_some() {
             return Ok(());
         }
@@ -87,7 +88,7 @@ impl Liveness {
             if progress_after(since).is_none() {
                 // Boxed, so that the rare check does not enlarge the future of every request.
                 let check = Box::pin(self.check(channel.clone(), since));
-                // A failed check is not silence. A node that shuts down refuses new RPCs, but finishes the open ones.
+                // A failed check is not silence. A node that shuts down rejects new RPCs, but finishes the open ones.
                 if timeout(self.check_time(limit), check).await.is_err() && progress_after(since).is_none() {
                     return;
                 }

@@ -149,8 +149,8 @@ impl Session {
         time_left(&self.client, self.deadline)
     }
 
-    /// Returns for how long the gateway may be silent during a step. Giving up on it aborts the transaction, so this is
-    /// more patient than for a request that can be hedged. It leaves `Client::run` time to start again elsewhere.
+    /// Returns for how long the gateway may be silent during a step. Exceeding this limit aborts the transaction, so it
+    /// is longer than for a request that can be hedged. It leaves `Client::run` time to start again elsewhere.
     fn silence_limit(&self) -> Duration {
         let limit = self.client.shared.options.silence_timeout.min(self.client.timeout()) * 2;
         if self.deadline.is_some() { limit.min(self.client.timeout() / 3) } else { limit }

@@ -281,9 +281,9 @@ impl Txn {
                 }
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
                 Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
-                    // A stream of historical reads keeps raising the minimum. They push only at timestamps that are a
-                    // second old, so the current time overtakes them. It is not tried first, because a refresh over a
-                    // longer interval fails more often.
+                    // A stream of historical reads keeps raising the minimum commit timestamp. They push only at
+                    // timestamps that are a second old, so a commit at the current time is above them. The first retry
+                    // does not use the current time, because a refresh over a longer interval fails more often.
                     let ahead = self.router.clock().now().ok().filter(|_| attempt > 0).unwrap_or_default();
                     if let Some(timestamps) = &mut self.timestamps {
                         timestamps.write = timestamps.write.max(above.next()).max(ahead);

@@ -141,7 +141,8 @@ impl Txn {
             if read > header.read {
                 attempt += 1;
                 if attempt == OP_ATTEMPTS_MAX && batch.lock.is_none() {
-                    // Writers keep getting ahead. Nothing is uncertain at the limit, so the last attempt succeeds.
+                    // Every attempt has found newer versions. A read at the uncertainty limit cannot be uncertain, so
+                    // the last attempt succeeds.
                     self.router.wait_for(header.limit, batch.deadline).await?;
                     read = read.max(header.limit);
                 }

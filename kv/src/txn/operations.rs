@@ -585,8 +585,8 @@ const fn is_ambiguous(failed: &Failed) -> bool {
     matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_))
 }
 
-/// Converts the failure of a request whose first key is `key`. A lost response is no reason to doubt the transaction's
-/// outcome, only to restart it.
+/// Converts the failure of a request whose first key is `key`. A lost response restarts the transaction, but does not
+/// make its outcome ambiguous.
 pub(super) fn step_error(failed: Failed, key: &Key) -> KvError {
     match failed {
         Failed::Kv(KvError::Ambiguous { message }) => {

@@ -209,7 +209,8 @@ impl Txn {
                     rejected.extend(writes);
                 }
                 Err(Err(error)) => {
-                    // If the range has split, an unanswered request for a larger group may have included these keys.
+                    // If the range has split, a request for a larger group may have included these keys and lost its
+                    // response.
                     self.has_ambiguous_op |= self.has_intent(first) && !matches!(error, KvError::Invalid { .. });
                     failure = Some(more_severe(failure, error));
                 }

@@ -1,11 +1,12 @@
 //! The write steps of a transaction, and the flush of its write buffer (docs/design/transactions.md, "Buffered
-//! writes").
+//! writes"). A *step* is one operation that the client sends in the transaction, such as a put.
 //!
-//! A write is buffered if delaying its lock changes no guarantee:
+//! A write is buffered if delaying its lock changes no guarantee, which is so in two cases:
 //!
-//! - The transaction holds an exclusive lock on the key anyway.
-//! - Or it is SERIALIZABLE, so that the refresh before its commit validates all that it has read, and the step may wait
-//!   for locks. The weaker levels rely on their locks, and a step that must not wait has to find out at once.
+//! - The transaction already holds an exclusive lock on the key.
+//! - The transaction is SERIALIZABLE and the step's wait policy is `Block`. The refresh before the commit then
+//!   validates all reads. The weaker isolation levels have no refresh and rely on their locks, and the other wait
+//!   policies must report a conflicting lock immediately.
 //!
 //! Any other write is sent at once. The buffer is flushed first if it holds a write of the same key, so the writes of
 //! one key always reach its range in order.
@@ -22,8 +23,8 @@ use super::parallel::Writes;
 use super::{Call, Txn, metrics};
 use crate::KvError;
 
-/// The check for keys that must be absent stops once it has found rows of this size, in bytes. One row would be enough,
-/// but a range also returns the rows that the buffer has deleted, and each response would then end at one of those.
+/// Size limit of the read that checks `must_be_absent` keys, in bytes. One row proves a violation. But a range also
+/// returns rows whose deletion is still buffered, and with a limit of one row, each of those would cost a round trip.
 const EXISTING_BYTES_MAX: u64 = 1 << 20;
 
 /// One write of [`Txn::write_many`].
@@ -128,8 +129,9 @@ impl Txn {
         self.write(key, Some(Bytes::copy_from_slice(&sum.to_be_bytes())), wait, deadline).await.map(|()| sum)
     }
 
-    /// Returns whether a read-modify-write of `key` is computed here and buffered, instead of being sent to the range.
-    /// It is unless that would take a new replicated lock, which costs as much as the write itself.
+    /// Returns whether a read-modify-write of `key` is computed at the gateway and buffered, instead of being sent to
+    /// the range. Returns false if its locking read would need a new replicated lock, which costs a round of consensus
+    /// like the write itself, or if buffering is disabled.
     fn modifies_at_gateway(&self, key: &Key) -> bool {
         let locks_in_memory = self.is_serializable() && !self.options.durable_locks;
         self.buffers_writes() && (locks_in_memory || self.buffer.contains(key) || self.holds_exclusively(key))
@@ -162,7 +164,7 @@ impl Txn {
         let Some((first, _)) = writes.first() else { return Ok(()) };
         let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
         if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
-            // The client needs the transaction's handle before it commits, to be able to query the outcome.
+            // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
             self.require_record(first)?;
             let mut inserted = self.insert_into_buffer(&writes);
             if let Err(full) = inserted {
@@ -178,7 +180,8 @@ impl Txn {
             self.flush("overlap", wait, deadline).await?;
         }
         if let [(key, value)] = &writes[..] {
-            // No other transaction can have written a key that this one has locked.
+            // `was_read` makes the range reject the write if the key has changed since the read. A key that this
+            // transaction has locked needs no such check.
             let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
             let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
             return self.point(op, Call::new(wait, deadline)).await.map(drop);
@@ -192,8 +195,8 @@ impl Txn {
         self.buffer.insert(self.seq, writes, self.savepoints.last().copied())
     }
 
-    /// Turns all buffered writes into intents. `reason` is the label in the metrics. After an error, the buffer still
-    /// holds every write that is not known to be an intent.
+    /// Writes all buffered writes as intents, one layer (the writes between two savepoints) at a time. `reason` is the
+    /// label in the metrics. After an error, the buffer still holds every write that is not known to be an intent.
     pub(super) async fn flush(&mut self, reason: &'static str, wait: Wait, deadline: Duration) -> Result<(), KvError> {
         if !self.buffer.is_empty() {
             metrics::count_flush(reason);

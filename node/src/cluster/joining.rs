@@ -153,10 +153,10 @@ async fn join_cluster(
         contact: Some(local.into()),
         max_offset_ns: nanoseconds(peers.max_offset()),
     };
-    let turn = Semaphore::new(1);
+    let join_slot = Semaphore::new(1);
     let others = join.iter().filter(|address| **address != local.peer_address);
     let mut attempts: FuturesUnordered<_> =
-        others.map(|address| join_through(address, &request, &turn, peers)).collect();
+        others.map(|address| join_through(address, &request, &join_slot, peers)).collect();
     let Some(result) = attempts.next().await else { return std::future::pending().await };
     result.inspect(|_| handler.set_joining())
 }
@@ -164,14 +164,14 @@ async fn join_cluster(
 async fn join_through(
     address: &str,
     request: &wire::JoinRequest,
-    turn: &Semaphore,
+    join_slot: &Semaphore,
     peers: &Peers,
 ) -> Result<Membership, String> {
     let (mut backoff, mut last_reason) = (BACKOFF_MIN, None);
     loop {
         let attempt = async {
             request_root(&peers.dialer, address).await?;
-            let _turn = turn.acquire().await;
+            let _permit = join_slot.acquire().await;
             accept_join_response(request_join(&peers.dialer, address, request.clone()).await?, peers)
         };
         let reason = match attempt.await {

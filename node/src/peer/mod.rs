@@ -391,7 +391,7 @@ impl Peers {
     }
 
     /// Panics when a task of [`Peers::spawn`] has panicked, so that the owner of this future stops the process. A peer
-    /// whose link has ended would otherwise stay unreachable for good.
+    /// whose link has ended would otherwise stay unreachable permanently.
     pub(crate) async fn propagate_panic(self: Arc<Self>) {
         self.panicked.cancelled().await;
         resume_unwind(Box::new("a task of the peer layer panicked"));

@@ -21,7 +21,8 @@ use crate::ports::{SnapshotSink, TransferError};
 const BUFFERED_FRAMES: usize = 2;
 /// Time for which a transfer may make no progress while a frame waits to be sent.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for the response after the last frame. The receiver must first finish its last SST, which may be large.
+/// Time for which a transfer may make no progress after its last frame. The receiver must first finish its last SST,
+/// which may be large.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects the blocking thread that reads a snapshot to the task that streams it over gRPC.

@@ -1,4 +1,4 @@
-//! A real process whose standard error is a pipe that nobody reads.
+//! A real process whose standard error is a pipe that is never read.
 
 use std::io::{BufRead as _, BufReader, PipeReader, Write as _};
 use std::net::{SocketAddr, TcpListener};

@@ -76,7 +76,7 @@ pub(super) fn lookup(
         found
     };
     let Some(at) = written_at else { return Ok(Lookup::Newest(newest)) };
-    // The index does not notice garbage collection.
+    // The index may list a version that has been garbage-collected.
     let version = mvcc::newest_at(reader, key, at)?.filter(|version| version.timestamp == at);
     version.map(Lookup::Applied).ok_or(EvalError::TooOld(oldest))
 }

@@ -61,7 +61,7 @@ pub(crate) enum EvalError {
     /// The request is past its retry window, and searching for an earlier attempt would take too long. Holds the oldest
     /// issue time that is within the window.
     TooOld(Timestamp),
-    /// The reader gave up instead of blocking. The request has had no effect, and needs the read pool.
+    /// A read failed because it would have blocked. The request has had no effect, and needs the read pool.
     WouldBlock,
     /// The engine failed or returned a corrupt record. The replica must be quarantined.
     Engine(String),

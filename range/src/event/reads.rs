@@ -8,7 +8,7 @@
 //!
 //! A task owns all its inputs and changes no state of the raftstore. Its result goes only to its handle, which is kept
 //! by the request or the leader that needs it. A result therefore cannot reach a later term or another replica, and
-//! dropping the handle cancels the task. The event only says which handle to check, so a stale event is harmless.
+//! dropping the handle cancels the task. The event only identifies the handle to check, so a stale event is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,16 +44,16 @@ pub enum ReadClass {
     Background,
 }
 
-/// Says where the handle of a task is kept.
+/// Identifies the owner of a task's handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// With a read at the leaseholder.
+    /// A read at the leaseholder.
     Read(CallerId),
-    /// With a follower read.
+    /// A follower read.
     FollowerRead(CallerId),
-    /// With the request that holds this latch.
+    /// The request that holds this latch.
     Prefetch(LatchId),
-    /// With the background work of the range or the store.
+    /// The background work of the range or the store.
     Background,
 }
 

@@ -74,7 +74,8 @@ impl Changes {
 struct Position {
     /// The key at which the next page starts, or `None` at the start of the range.
     key: Option<Vec<u8>>,
-    /// The deleted entries before `key`, whether or not this scan deleted them: all, and those since the last live one.
+    /// The number of deleted entries before `key`, whether or not this scan deleted them. `run` counts only those since
+    /// the last live entry.
     deleted: u64,
     run: u64,
 }

@@ -225,7 +225,7 @@ impl ReplicaCore {
         if !self.locks.known_empty && ctx.mono >= self.locks.next_probe {
             self.locks.next_probe = ctx.mono + LOCK_PROBE_INTERVAL;
             self.locks.known_empty = match locks::any(engine, self.span()) {
-                // The leader's scan for abandoned locks finds out, in the read pool.
+                // Assume that there are locks, until the leader's scan for abandoned locks finds none.
                 Err(EngineError::WouldBlock) => false,
                 found => !found?,
             };

@@ -28,7 +28,7 @@ fn start_readers(cluster: &mut Cluster) {
 }
 
 #[test]
-fn buffered_write_blocks_nobody_and_its_rollback_writes_nothing() {
+fn buffered_write_blocks_no_request_and_its_rollback_writes_nothing() {
     let mut cluster = two_ranges(TxnConfig::default());
     assert_eq!(stored(&mut cluster, "a"), None);
     // The split is followed by proposals of its own.

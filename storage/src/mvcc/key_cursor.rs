@@ -26,7 +26,7 @@ pub(super) struct KeyCursor<'a> {
     prefix: Vec<u8>,
     /// `STEPS_MAX`, or zero after a large version.
     steps_max: usize,
-    /// The keys that the caller had no use for, and the bytes of the versions that were not returned.
+    /// The keys that the caller skipped, and the bytes of the versions that were not returned.
     skipped_keys: usize,
     skipped_bytes: usize,
 }

@@ -9,7 +9,7 @@
 //! Invariant: every live lock key is in the index or in an *unindexed span*. Reads that overlap an unindexed span use a
 //! RocksDB iterator. A span is unindexed while it is being loaded, and if its keys did not fit into the index.
 //!
-//! The index is a persistent tree, so an engine snapshot copies it in constant time.
+//! The index is a copy-on-write tree, so an engine snapshot copies it in constant time. It is never stored on disk.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
@@ -27,7 +27,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 112;
 
 type KeySet = RedBlackTreeSetSync<Box<[u8]>>;
 
-/// The lock keys of one state of the engine.
+/// The lock keys of the live engine or of one engine snapshot.
 #[derive(Clone, Default)]
 pub(super) struct LockKeys {
     keys: KeySet,
@@ -41,8 +41,8 @@ pub(super) struct LockKeys {
 }
 
 impl LockKeys {
-    /// Returns a cursor over [lower, upper) that reads its values from `reader`, or `None` unless that span holds only
-    /// locks and is indexed.
+    /// Returns a cursor over [lower, upper) that reads its values from `reader`, or `None` if that span extends beyond
+    /// the lock keyspace or overlaps an unindexed span.
     pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
         let overlaps = |(start, end): &PhysicalSpan| start[..] < *upper && *lower < end[..];
         let is_indexed =
@@ -105,7 +105,8 @@ pub(super) struct LockIndex {
 }
 
 impl LockIndex {
-    /// Indexes the locks in `db`, using about `bytes_max` of memory at most. Steps over all their tombstones once.
+    /// Indexes the locks in `db`, using about `bytes_max` of memory at most. This iterates once over the tombstones of
+    /// all released locks.
     pub(super) fn open(db: &DB, bytes_max: usize) -> Self {
         let live = LockKeys { bytes_max, loading: vec![keys::all_locks()], ..LockKeys::default() };
         let index = Self { live: Mutex::new(live), files: Mutex::default() };
@@ -146,7 +147,7 @@ impl LockIndex {
         lock(&self.files).insert(name, span);
     }
 
-    /// Forgets the SSTs whose name starts with `prefix`.
+    /// Removes the recorded spans of the SSTs whose name starts with `prefix`.
     pub(super) fn discard_files(&self, prefix: &str) {
         lock(&self.files).retain(|name, _| !name.starts_with(prefix));
     }
@@ -155,7 +156,7 @@ impl LockIndex {
     pub(super) fn ingest<T>(&self, db: &DB, names: &[String], ingest: impl FnOnce() -> T) -> T {
         let locks_in = |name: &String| {
             let (first, last) = keys::all_locks();
-            // A file that an earlier process wrote may hold any keys.
+            // A file from before a restart has no recorded span, and may hold any keys.
             let (start, end) = lock(&self.files).remove(name).unwrap_or_else(keys::all_locks);
             Some((start.max(first), end.min(last))).filter(|(start, end)| start < end)
         };
@@ -192,7 +193,8 @@ impl LockIndex {
     }
 
     /// Adds the live keys of a span. If the index is full or a read fails, returns the key from which the span is
-    /// incomplete. A read error is thus left to the readers of those keys, which know the replica that it affects.
+    /// incomplete. A read error is not reported here. The rest of the span stays unindexed, so a later read of it gets
+    /// the same error, and can quarantine the affected replica.
     fn insert_from(&self, db: &DB, (start, end): &PhysicalSpan) -> Result<(), Vec<u8>> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end.clone());
@@ -205,7 +207,8 @@ impl LockIndex {
             if !lock(&self.live).try_insert(key) {
                 return Err(position);
             }
-            // A write may have deleted the key after the iterator was created. Only the second check blocks writes.
+            // A write may have deleted the key after the iterator was created. Check without the mutex first, so that
+            // live keys do not block writes. Check again under the mutex, because the key may have been rewritten.
             if is_deleted(key) {
                 let mut live = lock(&self.live);
                 if is_deleted(key) {
@@ -276,7 +279,7 @@ fn first_live<'k>(
     Ok(None)
 }
 
-/// Returns the keys in [start, end), which may be empty or reversed.
+/// Returns the keys in [start, end), or none if `start >= end`.
 fn between<'k>(keys: &'k KeySet, start: &'k [u8], end: &'k [u8]) -> impl DoubleEndedIterator<Item = &'k [u8]> {
     let found = (start < end).then(|| keys.range::<[u8], _>((Included(start), Excluded(end))));
     found.into_iter().flatten().map(|key| &**key)

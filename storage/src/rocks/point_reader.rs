@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn cursor_gives_up_behind_many_deleted_entries() {
+    fn cursor_would_block_behind_many_deleted_entries() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Arc::new(RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap());
         let mut batch = WriteBatch::default();

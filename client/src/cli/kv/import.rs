@@ -28,8 +28,8 @@ use crate::{Client, Error};
 
 /// Number of parsed lines to buffer: enough to keep the writes busy, but few enough that large rows fit in memory.
 const LINES_AHEAD: usize = 64;
-/// Maximum number of writes in flight when a large row is added. Each such row is an RPC of its own, and these take
-/// turns on the connection. On a slow link, too many would all time out while waiting for their turn.
+/// Maximum number of writes in flight when a large row is added. Each such row is an RPC of its own, and these share
+/// the connection's bandwidth. On a slow link, too many would all time out.
 const LARGE_IN_FLIGHT_MAX: usize = 8;
 
 pub(crate) async fn run(

@@ -13,7 +13,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::{ALLOWANCE_BYTES_MIN, PIECE_BYTES, Progress};
 
-/// A piece that is queued for this long had to wait for the network or for the other end.
+/// A [`Piece`] that is queued for this long counts as blocked by the network or by flow control.
 const WAIT_MIN: Duration = Duration::from_millis(100);
 
 /// A tonic channel that records the bytes of its RPCs in one [`Progress`]. Create one for each RPC.

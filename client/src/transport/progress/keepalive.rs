@@ -15,7 +15,8 @@ use tokio::time::{Sleep, sleep};
 
 use super::Progress;
 
-/// The ping timeout to give to hyper on a connection that has a [`Keepalive`]. hyper cannot ping without one.
+/// hyper's ping timeout on a connection that has a [`Keepalive`]. hyper requires a timeout, so this one is too long to
+/// expire.
 pub const PING_TIMEOUT_DISABLED: Duration = Duration::from_secs(365 * 86_400);
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 

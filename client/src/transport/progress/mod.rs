@@ -4,12 +4,12 @@
 //! a connection or of an RPC. The transfer makes progress:
 //!
 //! - when bytes arrive;
-//! - when bytes that had to wait are sent, because the other end has then made space for them;
+//! - when a write that was blocked by full buffers completes, because the other end must have read some data;
 //! - while bytes that were sent may still be in transit. Kernels and proxies accept data long before it arrives, and
-//!   neither a response nor the acknowledgement of a ping can overtake it. The *transit allowance* is one second for
-//!   every 32 KiB sent since the other end last sent anything, and at most 30 s.
+//!   neither a response nor the acknowledgement of a ping can overtake it. This grace period, the *transit allowance*,
+//!   is one second for every 32 KiB sent since the other end last sent anything, and at most 30 s.
 //!
-//! Small messages earn no allowance, so a peer that hangs during ordinary traffic is detected within the plain timeout.
+//! Small messages get no allowance, so a peer that hangs during ordinary traffic is detected within the plain timeout.
 //!
 //! [`Keepalive`] applies this definition to a connection, and [`Channel`] to an RPC. Nodes use them too.
 
@@ -27,7 +27,8 @@ pub use self::keepalive::{Keepalive, PING_TIMEOUT_DISABLED, limit_unsent_bytes};
 
 /// The unit in which large messages are sent, so that their progress is visible. It is HTTP/2's default frame size.
 pub const PIECE_BYTES: usize = 16 << 10;
-/// Fewer unanswered bytes than this earn no transit allowance. Otherwise pings would keep a dead connection open.
+/// Minimum number of bytes sent without a response that get a transit allowance. Otherwise pings would keep a dead
+/// connection open.
 const ALLOWANCE_BYTES_MIN: usize = 4 << 10;
 const ALLOWANCE_BYTES_PER_SECOND: f64 = 32_768.0;
 const ALLOWANCE_MAX: Duration = Duration::from_secs(30);
@@ -38,9 +39,10 @@ pub struct Progress(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    /// The latest time that counts as progress. It lies in the future during a transit allowance.
+    /// The time from which the timeout is measured: the latest progress, or the end of the transit allowance, which may
+    /// be in the future.
     until: Instant,
-    /// The same without any allowance.
+    /// The time of the latest progress, without the transit allowance.
     moved_at: Instant,
     received_at: Option<Instant>,
     /// The number of bytes sent since `received_at`.
@@ -86,7 +88,7 @@ impl Progress {
         self.state().received(Instant::now());
     }
 
-    /// Records that `bytes` were handed to the kernel. `had_to_wait` says whether it rejected them at first.
+    /// Records that `bytes` were handed to the kernel. `had_to_wait` is true if full buffers blocked the write first.
     pub fn sent(&self, bytes: usize, had_to_wait: bool) {
         self.state().sent(bytes, had_to_wait, Instant::now());
     }
@@ -97,7 +99,7 @@ impl Progress {
         self.state().received_at
     }
 
-    /// Returns the latest time that counts as progress if the transit allowance is at most `allowance_max`.
+    /// Returns the time from which a timeout is measured, with the transit allowance capped at `allowance_max`.
     pub(super) fn until(&self, allowance_max: Duration) -> Instant {
         let state = self.state();
         state.until.min(state.moved_at + allowance_max)
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn allowance_follows_the_unanswered_bytes_and_survives_a_response() {
+    fn allowance_grows_with_the_bytes_sent_and_survives_a_response() {
         let at = clock();
         let mut state = State::new(at(0));
         state.sent(64 << 10, false, at(10));

@@ -1,22 +1,23 @@
-//! The memory of the messages that clients are sending or have not read yet: the share `network_buffers` of the memory
-//! budget (docs/design/adr/0032-progress-and-stalls.md).
+//! Limits the memory of requests that are still arriving and of responses that clients have not read yet. This pool is
+//! the share `network_buffers` of the memory budget (docs/design/adr/0032-progress-and-stalls.md).
 //!
-//! A large request is counted from its length prefix until it is decoded (receive.rs). A response is counted from its
-//! read until its last byte is in the kernel (send.rs). Each use may fill the pool to a different level, so that bulk
-//! transfers cannot exclude other requests:
+//! A large request (above 64 KiB) is counted from the arrival of its gRPC length prefix until it is decoded
+//! (receive.rs). A response is counted from when its data is read until its last byte is written to the socket
+//! (send.rs). Each kind of reservation has its own threshold, or *level*, so that bulk transfers cannot starve other
+//! requests:
 //!
-//! | use | granted below | otherwise |
+//! | reservation for | granted while the pool's usage is below | otherwise |
 //! |---|---|---|
 //! | a scan chunk, before it is read | 1/2 | the scan reads a small chunk |
 //! | a large result that can be read again | 3/4 | it is dropped, and read again when there is memory |
 //! | a large request, or any other result | the limit | the request fails |
 //! | a result of up to 1 KiB | always | |
 //!
-//! A reservation is granted if the pool is below its level, whatever its size. Small reservations therefore cannot
+//! A reservation of any size is granted if the pool's usage is below its level. Small reservations therefore cannot
 //! starve a large one, and each level is exceeded by at most one message.
 //!
-//! A stream that moves no data for the stall timeout is ended with `STALLED`. While the pool is short of memory, a
-//! fraction of that time suffices.
+//! A stream that moves no data for the stall timeout is ended with `STALLED`. While the pool is short of memory, the
+//! timeout is divided by `SHORTAGE_DIVISOR`.
 
 mod receive;
 mod send;
@@ -50,7 +51,7 @@ const ROW_BYTES_ESTIMATE: u64 = 4 << 10;
 const SHORTAGE_DIVISOR: u32 = 30;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The part of the pool that a use may fill, in quarters.
+/// The usage below which a kind of reservation is granted, in quarters of the pool's limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Level {
     ScanChunks = 2,
@@ -103,7 +104,8 @@ impl Buffers {
     /// Returns the stall timeout that applies now to a stream that holds memory.
     fn stall_timeout(&self) -> Duration {
         let short = self.0.stall_timeout / SHORTAGE_DIVISOR;
-        // A denial counts for long enough that the streams that caused it reach the short timeout and are checked.
+        // The short timeout applies for twice its length after a denial, so that the stalled streams that hold the
+        // memory exceed it and are checked in that time.
         let was_denied = lock(&self.0.denied_at).is_some_and(|at| at.elapsed() < short * 2);
         if was_denied || self.0.waiting.load(Ordering::Relaxed) > 0 { short } else { self.0.stall_timeout }
     }
@@ -140,7 +142,7 @@ impl Reservation {
         }
     }
 
-    /// Grows to at least `bytes` if the other reservations are below `level`.
+    /// Grows to at least `bytes` if the total of all other reservations is below `level`. Returns false otherwise.
     fn grow_below(&mut self, bytes: usize, level: Level) -> bool {
         let (pool, own) = (&*self.buffers.0, self.bytes);
         let grow = |used: usize| (used - own < pool.limit / 4 * level as usize).then_some(used - own + bytes);
@@ -154,7 +156,8 @@ impl Reservation {
         true
     }
 
-    /// Like [`Self::grow_below`], but does not overtake waiting reads at their own level, and records a denial.
+    /// Like [`Self::grow_below`], but records a denial. Except at `Level::Full`, it also fails while reads are queued
+    /// for memory, so that it cannot overtake them.
     fn try_grow(&mut self, bytes: usize, level: Level) -> bool {
         let must_queue =
             bytes > self.bytes && level != Level::Full && self.buffers.0.waiting.load(Ordering::Relaxed) > 0;
@@ -223,7 +226,7 @@ impl Reservation {
         }
     }
 
-    /// Keeps this reservation until `value` is dropped, which for a value in a response is when tonic encodes it.
+    /// Keeps this reservation until `value` is dropped. tonic drops a value in a response once it has encoded it.
     pub(super) fn attach_to(self, value: Option<&mut Bytes>) {
         if let Some(value) = value.filter(|_| self.bytes > 0) {
             *value = Bytes::from_owner(ReservedValue { value: std::mem::take(value), _memory: self });

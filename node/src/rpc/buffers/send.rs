@@ -33,8 +33,8 @@ use crate::lock::lock;
 /// The memory that a queued piece needs besides its data, including its share of the stream's state.
 const PIECE_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// An extension of a response, which says what its handler has reserved. Without one, a large message is dropped if the
-/// pool is full.
+/// An HTTP extension of a response that describes the memory which its handler has reserved. Without one, a large
+/// message is dropped if the pool is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reserved {
     /// The handler reserves memory for each message until it is encoded.
@@ -173,8 +173,8 @@ struct Source {
     /// Covers tonic's encoding buffer, which stays as large as the largest message.
     memory: Reservation,
     reserved: Option<Reserved>,
-    /// Whether the stream may be idle for any time. It then counts only `rest`, or it could exhaust the pool without
-    /// ever stalling.
+    /// Whether the stream may be idle for any time. If so, only `rest` is reserved. Idle streams never stall, so they
+    /// could otherwise exhaust the pool.
     may_idle: bool,
 }
 
@@ -222,7 +222,7 @@ impl hyper::body::Body for ResponseBody {
         };
         Poll::Ready(frame.map(|frame| match frame {
             Ok(frame) => Ok(frame.map_data(|bytes| Bytes::from_owner(Piece::new(bytes, Arc::clone(&self.0))))),
-            // An error would make hyper reset the stream, which tells the client no reason.
+            // An error would make hyper reset the stream, and the client would receive no reason.
             Err(status) => {
                 let mut trailers = hyper::HeaderMap::new();
                 status.add_header(&mut trailers)?;

@@ -153,7 +153,7 @@ pub(super) async fn serve(
     sender: mpsc::Sender<Result<StreamResponse, Status>>,
 ) {
     let mut poll_response = responses(admission, principal, requests);
-    // Holds at most the results of the operations that were in flight when it stopped being empty.
+    // No operation starts while this queue is non-empty, so the in-flight limit bounds its length.
     let mut unsent = VecDeque::new();
     let mut has_ended = false;
     while !has_ended || !unsent.is_empty() {

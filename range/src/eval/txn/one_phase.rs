@@ -8,7 +8,8 @@
 //! 2. No other transaction may hold a lock on a written key.
 //! 3. The commit timestamp is the lowest one at which all writes, and the commit itself, are allowed.
 //! 4. If that is above the read timestamp of a SERIALIZABLE transaction, its reads are refreshed here, under the same
-//!    latches. Readers therefore cannot keep pushing the commit away, as they could if the coordinator had to retry.
+//!    latches. Readers therefore cannot keep pushing the commit timestamp, as they could if the coordinator had to
+//!    retry.
 //!
 //! The weaker isolation levels buffer a write only if they hold a replicated exclusive lock on its key, so their writes
 //! need no check for newer versions.

@@ -110,7 +110,7 @@ impl AbandonedLocks {
         if self.resume_key.is_none() {
             self.last_pass = self.current_pass;
         }
-        // Requests would overlook a lock that the snapshot lacks.
+        // If a lock was written after the engine snapshot, marking the range would make requests miss that lock.
         if is_first_page && page.stats.count == 0 && !self.lock_written {
             core.mark_no_replicated_locks();
         }

@@ -151,7 +151,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the timestamp at which to repeat a read that found the version `uncertain` in the read pool. Writes have
-    /// continued since then, and would be uncertain in turn, so the read moves up to the present.
+    /// continued since then, and would be uncertain too, so the read moves up to the current time.
     fn above_uncertain(&self, uncertain: Timestamp, limit: Timestamp) -> Timestamp {
         uncertain.max(self.ctx.now.min(limit))
     }
@@ -252,7 +252,8 @@ impl Evaluator<'_> {
             _ if !needs_dedup_record && recent.is_first_attempt(id, since) => WriteHint::FirstAttempt,
             _ => WriteHint::Unknown,
         };
-        // A sample that misses the caches must stay one, or the estimate would ignore the garbage that is on disk.
+        // A sampled write must stay sampled when it is evaluated again after a cache miss. Otherwise the estimate would
+        // ignore the garbage that is on disk.
         if let WriteHint::Sampled(writes) = hint {
             *sample = Some(writes);
         }

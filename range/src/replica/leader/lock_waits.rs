@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, a
-//! run of shared ones, or a run of non-transactional writes, which leave no lock behind. Everyone else, including new
-//! arrivals, waits until those have released their latches. This keeps locking fair, and a contended key costs one
+//! run of shared ones, or a run of non-transactional writes, which leave no lock behind. All other requests, including
+//! new arrivals, wait until those have released their latches. This keeps locking fair, and a contended key costs one
 //! evaluation per iteration instead of one per waiter.
 //!
 //! A waiter pushes the transactions that block it, with growing pauses. A push finds out whether the holder has ended

@@ -259,8 +259,8 @@ impl Leader {
             let Some((latch, requests)) = self.sequencer.pop_granted() else { continue };
             let engine = match self.sequencer.take_prefetch(latch) {
                 None => &cached,
-                // The data has just been read, so it is in the block cache or at least in the page cache. Insisting on
-                // the block cache could repeat the prefetch without end.
+                // The data has just been read, so it is in the block cache or at least in the page cache. Requiring a
+                // block cache hit could repeat the prefetch without end.
                 Some(Ok(())) => &blocking,
                 Some(Err(full)) => {
                     out.effects.extend(requests.into_iter().map(|pending| pending.reject(full.into())));
@@ -354,7 +354,8 @@ impl Leader {
         None
     }
 
-    /// Has the read pool load the data of the requests that hold `latch`. They all have the same keys.
+    /// Starts a task in the read pool that loads the data of the requests that hold `latch`. They all have the same
+    /// keys.
     fn prefetch(
         &mut self,
         core: &ReplicaCore,

@@ -136,8 +136,9 @@ pub(super) fn retry_above(command: &RangeCommand, failure: &EvalError) -> Option
     }
 }
 
-/// Returns whether a lock that a read found in its engine snapshot may still be in the way. Waiting for one that has
-/// been released since would last until the first push. That is also the price of a lock that cannot be read now.
+/// Returns whether a lock that a read found in its engine snapshot may still block it. A wait for a lock that has been
+/// released since would last until the first push. A lock that cannot be read now is assumed to be held, and may cause
+/// such a wait.
 pub(super) fn still_blocks(core: &ReplicaCore, locks: LockView<'_>, blocker: &Blocker) -> bool {
     let is_held =
         || locks.on_key(&blocker.key).map_or(true, |found| found.iter().any(|lock| lock.txn.id == blocker.txn.id));

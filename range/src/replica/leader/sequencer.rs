@@ -6,8 +6,8 @@
 //!
 //! A non-transactional write shares the latch of the last write of its keys, if that one needs the same latches and has
 //! not been evaluated yet. They form a *write group* (see `write_group`). The new write may thereby overtake reads and
-//! other waiters, which is linearizable because none of them has been answered. It cannot starve them: they would wait
-//! for that latch anyway, and a group accepts no further writes once its evaluation has begun.
+//! other waiters, which is linearizable because none of them has received a response. It cannot starve them: they would
+//! wait for that latch anyway, and a group accepts no further writes once its evaluation has begun.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -2,17 +2,20 @@
 //! (docs/design/life-of-a-request.md, "Writes of one key").
 //!
 //! Each write is evaluated against the engine plus the versions of the writes before it, and all their commands go into
-//! one Raft entry. An entry takes effect as a whole or not at all, so no write can outlive one that it depends on.
+//! one Raft entry. An entry takes effect as a whole or not at all, so a write is never applied without the earlier
+//! writes that it has read.
 //!
-//! Nothing that was computed from an unapplied version leaves the leader before that version is applied:
+//! These versions are *unapplied* until the entry is applied. No reply may reveal one before then:
 //!
 //! - A write that changes nothing, such as a failed compare-and-swap, proposes an empty command. Its reply is sent when
-//!   the entry is applied, and fails with the entry.
-//! - A write that is rejected is *deferred*: it keeps the latch, and is evaluated again after the entry is applied. So
-//!   is a write that does not fit into the entry, a duplicate of a write in the entry, and a write that the lease does
-//!   not cover. The first request of a group is never deferred, so each request is decided eventually.
+//!   the entry is applied, and the write fails if the entry is lost.
+//! - A write that is rejected after an earlier one has written is *deferred*: it keeps the latch, and is evaluated
+//!   again after the entry is applied. A write is also deferred if it does not fit into the entry, has the request id
+//!   of a write in the entry, or needs a ReadIndex round. None of this applies to the first request of a group, so
+//!   every request eventually gets a result.
 //!
-//! Any other request has a latch of its own, and passes through here as a group of one.
+//! Only non-transactional writes of the same keys share a latch (see `sequencer`). Any other request is evaluated as a
+//! group of one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
@@ -28,7 +31,8 @@ use crate::codec::command::Command;
 use crate::eval::{EvalError, Evaluated};
 use crate::replica::request::PendingRequest;
 
-/// The requests that hold one latch, while they are evaluated. As a [`Reader`], it is their view of the range.
+/// The requests that hold one latch, while they are evaluated. The group implements [`Reader`], through which they read
+/// the engine and the unapplied versions.
 pub(super) struct WriteGroup<'a> {
     engine: &'a dyn Reader,
     unevaluated: <Requests as IntoIterator>::IntoIter,
@@ -37,9 +41,9 @@ pub(super) struct WriteGroup<'a> {
     would_block: bool,
     /// The number of commands that the group has added to the entry.
     commands: u64,
-    /// The request ids of those commands.
+    /// The request ids of the group's commands.
     ids: BTreeSet<RequestId>,
-    /// The versions that those commands write, by engine key.
+    /// The versions that the group's commands write, by engine key.
     unapplied: BTreeMap<Vec<u8>, Bytes>,
 }
 
@@ -74,8 +78,9 @@ impl<'a> WriteGroup<'a> {
         None
     }
 
-    /// Makes the result of an evaluation depend on the group's entry, if it may have been computed from an unapplied
-    /// version. Returns `None` if that is impossible, and the request must be deferred.
+    /// Keeps `result` from revealing an unapplied version. If the group has any, an immediate reply becomes an empty
+    /// command, whose reply waits for the entry. Returns `None` if the request must be deferred instead, because it was
+    /// rejected or needs a ReadIndex round.
     pub(super) fn bind(&self, result: Result<Evaluated, EvalError>) -> Option<Result<Evaluated, EvalError>> {
         match result {
             result if self.unapplied.is_empty() => Some(result),
@@ -100,7 +105,8 @@ impl<'a> WriteGroup<'a> {
         self.would_block
     }
 
-    /// Records that request `id` has added `command` to the entry, and shows its versions to the following requests.
+    /// Records that request `id` has added `command` to the entry, and makes its versions visible to the following
+    /// requests.
     pub(super) fn record(&mut self, id: RequestId, command: &Command) {
         self.commands += 1;
         if self.unevaluated.as_slice().is_empty() {
@@ -125,8 +131,9 @@ impl<'a> WriteGroup<'a> {
     }
 }
 
-/// Only point lookups of versions see the unapplied ones. The writes that share a latch use the other methods just to
-/// find locks, which they do not change, and their own earlier attempts, which are never among the unapplied writes.
+/// Only `first_in_prefix`, which reads a key's newest version, returns unapplied versions. Grouped writes use `get` and
+/// `cursor` only to find locks and their own earlier attempts. Neither can be unapplied: the group changes no locks,
+/// and defers duplicates.
 impl Reader for WriteGroup<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.engine.get(key)
