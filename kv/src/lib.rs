@@ -52,7 +52,7 @@ mod write;
 pub use admin::Halves;
 pub use backoff::Backoff;
 pub use error::{KvError, RetryReason};
-pub use ports::{Clock, SendError, Tasks, Transport};
+pub use ports::{AttemptProgress, Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use relay::relay;

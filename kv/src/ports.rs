@@ -1,10 +1,13 @@
 //! The router's interfaces to its environment: network, background tasks and time. The node and the simulator each
 //! implement them.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_types::{
     ClockError, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId, Timestamp,
+    nanoseconds,
 };
 use futures::future::BoxFuture;
 use thiserror::Error;
@@ -13,8 +16,14 @@ use thiserror::Error;
 pub trait Transport: Send + Sync + 'static {
     /// Sends a request to a store, which may be the local one, and waits for the response.
     ///
-    /// The router drops the future when the attempt times out. The request may still be executed after that.
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>>;
+    /// The router drops the future when the attempt times out. The request may still be executed after that. A
+    /// transport postpones that timeout by reporting a slow transfer to `progress`.
+    fn send(
+        &self,
+        to: StoreId,
+        request: RangeRequest,
+        progress: AttemptProgress,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>>;
 
     /// Sends a request like [`Self::send`], but to the node `via`, which passes it to [`relay`](crate::relay()) for the
     /// store `to`. Both hops carry clock readings. Fails with `NotSent` if `via` is too old to relay.
@@ -23,6 +32,7 @@ pub trait Transport: Send + Sync + 'static {
         via: StoreId,
         to: StoreId,
         request: RangeRequest,
+        progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>>;
 
     /// Returns the state of the connection to every other store, ordered by store id.
@@ -37,6 +47,26 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the newest known descriptor of the first range, which holds meta1. If `stale` is set, the router
     /// suspects that generation of being outdated, and the transport asks its peers for a newer one.
     fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>>;
+}
+
+/// The time until which a transfer delays the response to one attempt. The transport writes it, and the router restarts
+/// the attempt's timeout from it. Clones share the value.
+#[derive(Debug, Clone, Default)]
+pub struct AttemptProgress(Arc<AtomicU64>);
+
+impl AttemptProgress {
+    /// Records that the request, or a message that it or its response may be queued behind, counts as moving until
+    /// `until` on [`Clock::mono`]. Other traffic must not be recorded, because it would hide a store that hangs.
+    pub fn record(&self, until: Duration) {
+        self.0.fetch_max(nanoseconds(until), Ordering::Relaxed);
+    }
+
+    /// Returns the latest recorded time, or `None` if no transfer was recorded.
+    #[must_use]
+    pub fn until(&self) -> Option<Duration> {
+        let nanos = self.0.load(Ordering::Relaxed);
+        (nanos != 0).then(|| Duration::from_nanos(nanos))
+    }
 }
 
 /// The reason one attempt to send a request produced no reply.

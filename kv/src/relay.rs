@@ -24,7 +24,7 @@ use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Rea
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
 
-use crate::{Clock, Router, SendError, Transport};
+use crate::{AttemptProgress, Clock, Router, SendError, Transport};
 
 /// A probe is a read from this range, which does not exist. A working store rejects it at once.
 const PROBE_RANGE: RangeId = RangeId(0);
@@ -52,7 +52,7 @@ pub async fn relay(
 ) -> Result<RangeReply, SendError> {
     metrics::counter!("flotilla_relay_forwarded_total").increment(1);
     let timer = clock.sleep(request.timeout.saturating_add(RELAY_SLACK));
-    match select(transport.send(to, request), timer).await {
+    match select(transport.send(to, request, AttemptProgress::default()), timer).await {
         Either::Left((response, _)) => response,
         Either::Right(_) => Err(SendError::Lost(format!("{to} did not respond to the relay"))),
     }
@@ -126,11 +126,12 @@ impl Router {
         store: StoreId,
         route: Option<Route>,
         request: RangeRequest,
+        progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
-        let Some(Route { via, .. }) = route else { return self.shared.transport.send(store, request) };
+        let Some(Route { via, .. }) = route else { return self.shared.transport.send(store, request, progress) };
         self.search_route(store);
         metrics::counter!("flotilla_relayed_requests_total", "peer" => store.0.to_string()).increment(1);
-        self.shared.transport.relay(via, store, request)
+        self.shared.transport.relay(via, store, request, progress)
     }
 
     /// Starts a search for the best path to `store` in the background, unless one has begun recently.
@@ -183,8 +184,8 @@ impl Router {
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
         let (request, sent_at) = (RangeRequest { range: PROBE_RANGE, timeout: PROBE_TIMEOUT, command }, clock.mono());
         let response = match via {
-            Some(via) => transport.relay(via, store, request).await,
-            None => transport.send(store, request).await,
+            Some(via) => transport.relay(via, store, request, AttemptProgress::default()).await,
+            None => transport.send(store, request, AttemptProgress::default()).await,
         };
         // Any other error may have come from a node on the way.
         match response {

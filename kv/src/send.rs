@@ -18,6 +18,9 @@
 //! No replica can use up a short deadline by not responding: it gets at most half of the remaining time. A replica
 //! that then reports a timeout is alive, and gets the rest, so a request that waits for a lock can use all of its time.
 //!
+//! On a slow link, a retry would only queue behind the attempt that it replaces. An attempt's timeout therefore
+//! restarts whenever the transport reports [`AttemptProgress`], up to the deadline.
+//!
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result.
 
 use std::sync::Arc;
@@ -34,7 +37,7 @@ use crate::backoff::Backoff;
 use crate::relay::Route;
 use crate::router::Shared;
 use crate::trace::{self, Attempt};
-use crate::{KvError, RetryReason, Router, SendError};
+use crate::{AttemptProgress, KvError, RetryReason, Router, SendError};
 
 /// Network time allowed for a response, on top of the timeout that the replica is given for execution.
 const RESPONSE_SLACK: Duration = Duration::from_millis(250);
@@ -442,12 +445,25 @@ impl Router {
         let (limit, timeout, wait) =
             self.time_limits(store, route, command, deadline.saturating_sub(started), attempts);
         attempts.sent = Sent { limit, conclusive: wait - timeout >= CONCLUSIVE_SLACK, relayed: route.is_some() };
-        let sent =
-            self.dispatch(store, route, RangeRequest { range: descriptor.range, timeout, command: command.clone() });
-        let timer = shared.clock.sleep(wait);
-        let response = match select(sent, timer).await {
-            Either::Left((response, _)) => response,
-            Either::Right(_) => Err(SendError::Lost(format!("{store} did not respond within {:?}", rounded(wait)))),
+        let request = RangeRequest { range: descriptor.range, timeout, command: command.clone() };
+        let progress = AttemptProgress::default();
+        let mut sent = self.dispatch(store, route, request, progress.clone());
+        let mut time_left = wait;
+        let response = loop {
+            if let Either::Left((response, _)) = select(&mut sent, shared.clock.sleep(time_left)).await {
+                break response;
+            }
+            // The replica's timeout begins when the request arrives, so the whole wait follows the transfer.
+            let mono = shared.clock.mono();
+            let Some(expires) = progress.until().map(|until| until + wait).filter(|expires| *expires > mono) else {
+                break Err(SendError::Lost(format!("{store} did not respond within {:?}", rounded(wait))));
+            };
+            if mono >= deadline {
+                // The link is slow, which must not shorten the timeouts of other requests to the store.
+                attempts.sent.conclusive = false;
+                break Err(SendError::Lost(format!("a slow transfer to or from {store} outlasted the timeout")));
+            }
+            time_left = expires.min(deadline) - mono;
         };
         attempts.responded = matches!(response, Err(SendError::Range(_))).then_some(store);
         let duration = shared.clock.mono().saturating_sub(started);

@@ -521,6 +521,49 @@ fn hung_store_does_not_use_up_a_short_deadline() {
     }
 }
 
+/// Returns a router that has cached the range and the leader of the key `a`, and makes all later requests slow.
+fn slow_router(world: &World, transfer_seconds: u64) -> flotilla_kv::Router {
+    let router = world.router();
+    world.run(router.get(key("a"), world.deadline(10))).unwrap();
+    world.state().transfer_seconds = transfer_seconds;
+    world.state().contacted.clear();
+    router
+}
+
+#[test]
+fn slow_transfer_is_sent_once() {
+    let world = World::new(1);
+    let router = slow_router(&world, 17);
+    world.run(router.write(router.request_id().unwrap(), put("a", "1"), world.deadline(30))).unwrap();
+    assert_eq!(world.state().contacted, [STORES[0]]);
+}
+
+#[test]
+fn slow_transfer_ends_at_the_deadline_and_does_not_count_against_the_store() {
+    let world = World::new(1);
+    let router = slow_router(&world, 17);
+    let deadline = world.deadline(10);
+    let error = world.run(router.write(router.request_id().unwrap(), put("a", "1"), deadline)).unwrap_err();
+    assert!(matches!(error, KvError::Ambiguous { .. }), "{error:?}");
+    assert_eq!(world.deadline(0), deadline);
+    world.state().transfer_seconds = 0;
+    world.run(router.get(key("a"), world.deadline(10))).unwrap();
+    assert_eq!(world.state().contacted, [STORES[0]; 2]);
+}
+
+#[test]
+fn store_that_hangs_after_a_slow_transfer_costs_one_timeout() {
+    let world = World::new(1);
+    let router = slow_router(&world, 5);
+    world.state().hung = vec![STORES[0]];
+    world.state().move_leader(&key("a"), Some(STORES[1]));
+    let before = world.deadline(0);
+    world.run(router.write(router.request_id().unwrap(), put("a", "1"), world.deadline(60))).unwrap();
+    assert_eq!(world.state().contacted, [STORES[0], STORES[1]]);
+    let took = world.deadline(0) - before;
+    assert!(took < Duration::from_secs(5 + 2 + 5), "{took:?}");
+}
+
 #[test]
 fn blocked_request_uses_its_whole_deadline() {
     let world = World::new(1);

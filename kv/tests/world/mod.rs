@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{Clock, Router, RouterConfig, SendError, Tasks, Transport};
+use flotilla_kv::{AttemptProgress, Clock, Router, RouterConfig, SendError, Tasks, Transport};
 use flotilla_types::{
     Admin, BatchOp, ClockError, Command, Generation, Key, KeySpan, PeerStatus, RangeDescriptor, RangeError, RangeId,
     RangeReply, RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row,
@@ -63,6 +63,8 @@ pub struct State {
     pub down: Vec<StoreId>,
     /// Stores that accept requests but never respond.
     pub hung: Vec<StoreId>,
+    /// The time that each request takes to reach its store. Its progress is reported once a second.
+    pub transfer_seconds: u64,
     /// Requests for these keys block until they time out, as if waiting for a lock.
     pub locked: Vec<Key>,
     pub faults: Faults,
@@ -197,7 +199,12 @@ impl Tasks for World {
 }
 
 impl Transport for World {
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+    fn send(
+        &self,
+        to: StoreId,
+        request: RangeRequest,
+        progress: AttemptProgress,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         let world = self.clone();
         async move {
             let (faults, roll) = {
@@ -209,6 +216,11 @@ impl Transport for World {
                 }
                 (state.faults, state.roll(1000))
             };
+            let transfer_seconds = world.state().transfer_seconds;
+            for _ in 0..transfer_seconds {
+                world.sleep(Duration::from_secs(1)).await;
+                progress.record(world.mono());
+            }
             if world.state().hung.contains(&to) {
                 return futures::future::pending().await;
             }
@@ -251,7 +263,13 @@ impl Transport for World {
         .boxed()
     }
 
-    fn relay(&self, _: StoreId, _: StoreId, _: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+    fn relay(
+        &self,
+        _: StoreId,
+        _: StoreId,
+        _: RangeRequest,
+        _: AttemptProgress,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         panic!("relays are tested in the simulator")
     }
 

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_kv::SendError;
+use flotilla_kv::{AttemptProgress, SendError};
 use flotilla_proto::internal::ForwardedRequest;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
@@ -35,6 +35,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// counting as stuck after this long without a sent frame, because a link that is really stuck reconnects and sends
 /// again within seconds.
 const STUCK_EXPIRY: Duration = Duration::from_secs(60);
+/// Interval at which each end of a Raft connection checks whether more of an incomplete message has arrived.
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest size limit of scan responses on a slow link, and the interval at which such a limit doubles.
 const SCAN_BYTES_MIN: u64 = 16 << 10;
 const SCAN_LIMIT_DOUBLING: Duration = Duration::from_secs(5);
@@ -74,7 +76,13 @@ impl ByteSize for HeartbeatItem {
     }
 }
 
-type ResponseSender = oneshot::Sender<Result<RangeReply, SendError>>;
+/// A forwarded request that awaits its response.
+struct Waiting {
+    response: oneshot::Sender<Result<RangeReply, SendError>>,
+    progress: AttemptProgress,
+    /// The number of the frame that carries the request, or `None` while the request is queued.
+    frame: Option<u64>,
+}
 
 /// The numbers and send times of the frames that the peer has not acknowledged.
 #[derive(Default)]
@@ -122,8 +130,8 @@ pub(super) struct Link {
     /// On a gateway, the connection that carries its pings, while it is up. All other RPCs use it too.
     pub(super) shared_channel: Mutex<Option<Channel>>,
     next_request: AtomicU64,
-    /// Response channels of the forwarded requests that are queued or sent, by request id.
-    waiting: Mutex<HashMap<u64, ResponseSender>>,
+    /// The forwarded requests that are queued or sent, by request id.
+    waiting: Mutex<HashMap<u64, Waiting>>,
     unacknowledged: Mutex<Unacknowledged>,
     /// Monotonic time at which the peer was last reported as unreachable.
     reported_at: Mutex<Option<Duration>>,
@@ -187,10 +195,11 @@ impl Link {
         &self,
         request: RangeRequest,
         relay_to: Option<StoreId>,
+        progress: AttemptProgress,
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (response, outcome) = oneshot::channel();
-        lock(&self.waiting).insert(id, response);
+        lock(&self.waiting).insert(id, Waiting { response, progress, frame: None });
         let request =
             ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
         if self.raft.queued().1 > self.requests_bytes_max {
@@ -204,8 +213,8 @@ impl Link {
         (Pending { link: self, id }, outcome)
     }
 
-    /// Records that the link is so slow that a response should have at most `bytes`. The router would give up on a
-    /// larger one and request it again, which only lengthens the queue.
+    /// Records that the link is so slow that a response should have at most `bytes`. A larger one could outlast the
+    /// deadline of its request, and would delay all responses behind it.
     pub(super) fn limit_scans(&self, bytes: u64, mono: Duration) {
         *lock(&self.scan_limit) = Some((bytes.max(SCAN_BYTES_MIN), mono));
     }
@@ -227,7 +236,7 @@ impl Link {
         let waiting = lock(&self.waiting).remove(&id);
         if let Some(waiting) = waiting {
             // The send fails if the caller has stopped waiting.
-            let _ = waiting.send(result);
+            let _ = waiting.response.send(result);
         }
     }
 
@@ -250,7 +259,7 @@ impl Link {
     pub(super) fn fail_pending(&self, reason: &str) {
         let lost: Vec<_> = std::mem::take(&mut *lock(&self.waiting)).into_values().collect();
         for waiting in lost {
-            let _ = waiting.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
+            let _ = waiting.response.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
         }
     }
 
@@ -271,6 +280,16 @@ impl Link {
         }
     }
 
+    /// Records that frame `number` carries `requests`.
+    pub(super) fn sent_requests(&self, number: u64, requests: &[ForwardedRequest]) {
+        let mut waiting = lock(&self.waiting);
+        for request in requests {
+            if let Some(waiting) = waiting.get_mut(&request.id) {
+                waiting.frame = Some(number);
+            }
+        }
+    }
+
     /// Records the peer's acknowledgement of all frames up to and including `number`.
     pub(super) fn acknowledged(&self, number: u64) {
         let mut unacknowledged = lock(&self.unacknowledged);
@@ -281,9 +300,15 @@ impl Link {
         }
     }
 
-    /// Records that part of a large message has crossed the connection, in either direction.
-    pub(super) fn made_progress(&self, mono: Duration) {
+    /// Records that part of a large message has crossed the connection, in either direction. The message delays
+    /// the requests that are queued or were sent after frame `after_frame`. They count as moving until the next check.
+    pub(super) fn made_progress(&self, mono: Duration, after_frame: u64) {
         lock(&self.unacknowledged).progress_at = mono;
+        for waiting in lock(&self.waiting).values() {
+            if waiting.frame.is_none_or(|frame| frame > after_frame) {
+                waiting.progress.record(mono + PROGRESS_INTERVAL);
+            }
+        }
     }
 
     /// Returns the monotonic time since which an acknowledgement has been outstanding without progress, if one is.
@@ -335,13 +360,13 @@ mod tests {
     #[tokio::test]
     async fn unsent_and_ambiguous_requests_fail_differently() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
-        let (_pending, outcome) = link.forward(request(), None);
+        let (_pending, outcome) = link.forward(request(), None, AttemptProgress::default());
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
         let incarnation = link.open_raft();
-        let (_first, sent) = link.forward(request(), None);
+        let (_first, sent) = link.forward(request(), None, AttemptProgress::default());
         let taken = link.raft.take(incarnation, 1).await.unwrap();
         assert_eq!(taken.len(), 1);
-        let (_second, queued) = link.forward(request(), None);
+        let (_second, queued) = link.forward(request(), None, AttemptProgress::default());
         link.on_raft_failure("reset");
         assert!(matches!(sent.await.unwrap(), Err(SendError::Lost(_))));
         assert!(matches!(queued.await.unwrap(), Err(SendError::NotSent(_))));
@@ -351,12 +376,12 @@ mod tests {
     async fn response_completes_its_request_and_late_response_is_ignored() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
-        let (pending, outcome) = link.forward(request(), None);
+        let (pending, outcome) = link.forward(request(), None, AttemptProgress::default());
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
         link.complete(1, Err(error.clone().into()));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Range(error)));
         drop(pending);
-        let (pending, _outcome) = link.forward(request(), None);
+        let (pending, _outcome) = link.forward(request(), None, AttemptProgress::default());
         drop(pending);
         assert!(lock(&link.waiting).is_empty());
         link.complete(2, Err(SendError::Lost(String::new())));
@@ -366,10 +391,10 @@ mod tests {
     async fn failing_pending_requests_keeps_the_connection_open() {
         let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
-        let (_first, outcome) = link.forward(request(), None);
+        let (_first, outcome) = link.forward(request(), None, AttemptProgress::default());
         link.fail_pending("silent");
         assert!(matches!(outcome.await.unwrap(), Err(SendError::Lost(_))));
-        let (_second, outcome) = link.forward(request(), None);
+        let (_second, outcome) = link.forward(request(), None, AttemptProgress::default());
         link.complete(2, Err(SendError::Lost("response".to_owned())));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("response".to_owned())));
     }
@@ -382,10 +407,26 @@ mod tests {
         (1..=3).for_each(|n| link.sent(incarnation, n, at(n * 10)));
         link.acknowledged(1);
         assert_eq!(link.unacknowledged_since(), Some(at(20)));
-        link.made_progress(at(900));
+        link.made_progress(at(900), 1);
         assert_eq!(link.unacknowledged_since(), Some(at(900)), "a slow connection is not stuck");
         link.acknowledged(3);
         assert_eq!(link.unacknowledged_since(), None);
+    }
+
+    #[test]
+    fn upload_is_progress_only_for_requests_that_have_not_arrived() {
+        let (link, at) = (Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO), Duration::from_secs);
+        link.open_raft();
+        // The first request has arrived, the second is in transit, and the third is queued.
+        let progress = [(); 3].map(|()| AttemptProgress::default());
+        let _pending = progress.clone().map(|progress| link.forward(request(), None, progress));
+        for id in [1, 2] {
+            link.sent_requests(id, &[ForwardedRequest { id, ..ForwardedRequest::default() }]);
+        }
+        link.made_progress(at(10), 1);
+        assert_eq!(progress.each_ref().map(AttemptProgress::until), [None, Some(at(11)), Some(at(11))]);
+        link.made_progress(at(20), 0);
+        assert_eq!(progress.each_ref().map(AttemptProgress::until), [Some(at(21)); 3], "a response delays all");
     }
 
     #[test]
@@ -455,7 +496,7 @@ mod tests {
             let command = Command::Write { id: RequestId::new(1, 1, 1), write };
             RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), command }
         };
-        let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20), None)).collect();
+        let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20), None, AttemptProgress::default())).collect();
         assert_eq!(link.raft.take(incarnation, 1 << 20).await.unwrap().len(), 1, "one item always fits");
         assert_eq!(link.raft.take(incarnation, 3 << 20).await.unwrap().len(), 2);
     }

@@ -40,7 +40,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_kv::{Clock as _, SendError};
+use flotilla_kv::{AttemptProgress, Clock as _, SendError};
 use flotilla_proto::internal as wire;
 use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
@@ -506,6 +506,7 @@ impl Peers {
         peer: StoreId,
         mut request: RangeRequest,
         relay_to: Option<StoreId>,
+        progress: AttemptProgress,
     ) -> Result<RangeReply, SendError> {
         // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
         self.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
@@ -514,7 +515,7 @@ impl Peers {
             return Err(SendError::NotSent(format!("{peer}: not connected")));
         }
         link.fit_scan(&mut request.command, || self.clock.mono());
-        let (_pending, outcome) = link.forward(request, relay_to);
+        let (_pending, outcome) = link.forward(request, relay_to, progress);
         outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
     }
 
@@ -671,13 +672,18 @@ impl PeerNetwork {
 }
 
 impl flotilla_kv::Transport for PeerNetwork {
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+    fn send(
+        &self,
+        to: StoreId,
+        request: RangeRequest,
+        progress: AttemptProgress,
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             if let Some(store) = peers.store().filter(|store| store.store() == to) {
                 return store.request(request).await.map_err(SendError::Range);
             }
-            peers.forward(to, request, None).await
+            peers.forward(to, request, None, progress).await
         })
     }
 
@@ -686,13 +692,14 @@ impl flotilla_kv::Transport for PeerNetwork {
         via: StoreId,
         to: StoreId,
         request: RangeRequest,
+        progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             if peers.protocol_version(via).is_none_or(|version| version < ClusterVersion::RELAYS) {
                 return Err(SendError::NotSent(format!("{via} runs a version that cannot relay requests")));
             }
-            peers.forward(via, request, Some(to)).await
+            peers.forward(via, request, Some(to), progress).await
         })
     }
 
@@ -738,7 +745,8 @@ mod tests {
             peers.links.insert(StoreId(2), link);
             let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
             let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, command };
-            let result = futures::FutureExt::now_or_never(PeerNetwork(peers).relay(StoreId(2), StoreId(3), request));
+            let relayed = PeerNetwork(peers).relay(StoreId(2), StoreId(3), request, AttemptProgress::default());
+            let result = futures::FutureExt::now_or_never(relayed);
             assert!(matches!(&result, Some(Err(SendError::NotSent(text))) if text.contains(reason)), "{result:?}");
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flotilla_kv::{SendError, Tasks, Transport};
+use flotilla_kv::{AttemptProgress, SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
     ClusterVersion, Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply,
@@ -179,11 +179,17 @@ impl SimTransport {
 }
 
 impl Transport for SimTransport {
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+    fn send(&self, to: StoreId, request: RangeRequest, _: AttemptProgress) -> BoxFuture<'static, RpcResult> {
         self.call(None, to, request)
     }
 
-    fn relay(&self, via: StoreId, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+    fn relay(
+        &self,
+        via: StoreId,
+        to: StoreId,
+        request: RangeRequest,
+        _: AttemptProgress,
+    ) -> BoxFuture<'static, RpcResult> {
         self.call(Some(via), to, request)
     }
 

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
-use super::{PREFACE, PROGRESS_INTERVAL, ProtoCodec, is_read_only};
+use super::{PREFACE, ProtoCodec, is_read_only};
 use crate::listener::Stream;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
-use crate::peer::link::{Link, RaftItem};
+use crate::peer::link::{Link, PROGRESS_INTERVAL, RaftItem};
 use crate::peer::{Peers, clock_offset_error, convert, handshake};
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
@@ -62,6 +62,7 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<Stream
         }
         if frame.number > 0 {
             link.sent(incarnation, frame.number, peers.clock.mono());
+            link.sent_requests(frame.number, &frame.requests);
         }
         peers.metrics(link.peer).raft_frame_sent(&frame);
         // `send` also flushes, so no part of the frame stays in the TLS buffer.
@@ -96,7 +97,8 @@ async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
             Err(_) if responses.read_buffer().len() > buffered => {
                 let (mono, before) = (peers.clock.mono(), buffered);
                 (silence, buffered) = (Duration::ZERO, responses.read_buffer().len());
-                link.made_progress(mono);
+                // The incomplete response may be for any request, or ahead of its response.
+                link.made_progress(mono, 0);
                 // In the first interval, the response may only just have begun.
                 if before > 0 {
                     link.limit_scans(((buffered - before) / 2) as u64, mono);
@@ -141,7 +143,8 @@ fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse
     }
     link.acknowledged(response.acknowledged);
     if response.receiving {
-        link.made_progress(peers.clock.mono());
+        // The incomplete frame does not delay the requests that have already arrived.
+        link.made_progress(peers.clock.mono(), response.acknowledged);
     }
     for reply in response.replies {
         let result = result_from_wire(reply.result);

@@ -10,7 +10,8 @@
 //! results of forwarded requests.
 //!
 //! On a slow link, one large message may take longer than any timeout. Each end therefore counts the arrival of any
-//! part of a message as progress, and the server reports such progress to the client.
+//! part of a message as progress, and the server reports such progress to the client. The client passes it on to the
+//! forwarded requests that the message delays, so that the router keeps waiting for them.
 
 pub(super) mod client;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -19,7 +20,6 @@ pub(super) mod server;
 
 use std::io;
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_types::{RangeReply, Reply, TxnOpResult};
@@ -30,9 +30,6 @@ use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 /// distinguishes the protocols. The number identifies the framing and must not change: the handshake negotiates the
 /// version of what follows.
 const PREFACE: &[u8; 8] = b"\x00raft/4\n";
-
-/// Interval at which each end checks whether more of an incomplete message has arrived.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
 struct ProtoCodec<M> {

@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
-use super::{PREFACE, PROGRESS_INTERVAL, ProtoCodec, is_read_only};
+use super::{PREFACE, ProtoCodec, is_read_only};
 use crate::listener::{self, Stream};
 use crate::peer::connection::FRAME_BYTES;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
-use crate::peer::link::RETRY_AFTER;
+use crate::peer::link::{PROGRESS_INTERVAL, RETRY_AFTER};
 use crate::peer::metrics::{ConnectionClass, PeerMetrics};
 use crate::peer::outbox::{ByteSize, Outbox};
 use crate::peer::{PeerNetwork, Peers, clock_offset_error, convert};
