@@ -102,17 +102,17 @@ async fn client_transfers_last_as_long_as_they_make_progress() {
 }
 
 /// Runs `transfer` through a gateway whose link to the node is slow, and asserts that the Raft connection holds.
-async fn completes_through_gateway(transfer: impl AsyncFnOnce(&Client)) {
+async fn completes_through_gateway(options: Options, transfer: impl AsyncFnOnce(&Client, &SlowLink)) {
     let link = SlowLink::listen().await;
     let server = cluster(|config| config.peer_advertise = Some(link.address.to_string())).await;
     link.set_target(server.node.peer_address());
     load(&server).await;
     let gateway = Gateway::start(GatewayConfig::local(vec![link.address.to_string()]), None).await.unwrap();
     eventually("the gateway", || async { gateway.not_ready().is_none().then_some(()) }).await;
-    let client = Client::connect([gateway.client_address().to_string()], Options::insecure()).await.unwrap();
+    let client = Client::connect([gateway.client_address().to_string()], options).await.unwrap();
     client.put("small", "1").await.unwrap();
     let connections = link.raft_connections();
-    transfer(&client).await;
+    transfer(&client, &link).await;
     assert_eq!(link.raft_connections(), connections);
     gateway.stop().await.unwrap();
     server.node.stop().await.unwrap();
@@ -120,11 +120,28 @@ async fn completes_through_gateway(transfer: impl AsyncFnOnce(&Client)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_messages_do_not_break_a_slow_raft_connection() {
-    let scan = completes_through_gateway(async |client| {
+    let scan = completes_through_gateway(Options::insecure(), async |client, _| {
         assert_eq!(client.scan(Span::prefix("row/"), ScanOptions::default()).collect().await.unwrap().len(), ROWS);
     });
-    let put = completes_through_gateway(async |client| {
+    let put = completes_through_gateway(Options::insecure(), async |client, _| {
         client.put("put", large_value()).await.unwrap();
     });
     tokio::join!(Box::pin(scan), Box::pin(put));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_value_crosses_a_slow_link_once() {
+    // This takes 2.5 s in each direction, which is longer than the router's attempt timeout.
+    const BYTES: usize = 250_000;
+    let mut options = Options::insecure();
+    options.attempt_timeout = options.timeout;
+    let transfers = completes_through_gateway(options, async |client, link| {
+        let before = link.bytes();
+        client.put("value", vec![7; BYTES]).await.unwrap();
+        let after_put = link.bytes();
+        assert_eq!((after_put - before) / BYTES, 1, "copies of the request");
+        assert_eq!(client.get("value").await.unwrap().unwrap().value.len(), BYTES);
+        assert_eq!((link.bytes() - after_put) / BYTES, 1, "copies of the response");
+    });
+    Box::pin(transfers).await;
 }

@@ -20,6 +20,7 @@ pub const SLOW_BYTES: usize = 800_000;
 struct State {
     connections: AtomicUsize,
     raft_connections: AtomicUsize,
+    bytes: AtomicUsize,
     is_frozen: AtomicBool,
 }
 
@@ -78,6 +79,11 @@ impl SlowLink {
         self.state.raft_connections.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of bytes that have crossed the link, in both directions.
+    pub fn bytes(&self) -> usize {
+        self.state.bytes.load(Ordering::Relaxed)
+    }
+
     /// Stops forwarding and reading, but keeps the connections open.
     pub fn freeze(&self) {
         self.state.is_frozen.store(true, Ordering::Relaxed);
@@ -96,6 +102,7 @@ async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, state: Arc<State>
         if copied < SLOW_BYTES {
             tokio::time::sleep(Duration::from_secs(count as u64) / BYTES_PER_SECOND).await;
         }
+        state.bytes.fetch_add(count, Ordering::Relaxed);
         to.write_all(&buffer[..count]).await?;
         copied += count;
     }
