@@ -1,6 +1,7 @@
 //! Tests of gateways in front of real nodes.
 
 mod cluster;
+mod relay;
 mod single_node;
 
 use std::net::SocketAddr;

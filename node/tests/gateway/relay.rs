@@ -1,0 +1,69 @@
+//! A gateway that reaches the leaseholder only through another node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+
+use flotilla_client::{Client, Discovery, Options, TxnOptions};
+use flotilla_node::config::{GatewayConfig, NodeConfig};
+use flotilla_node::run::Node;
+use flotilla_proto::internal::RaftFrame;
+use flotilla_types::{KeySpan, keys};
+use prost::Message as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::ready_gateway;
+use crate::lifecycle::Cluster;
+
+/// Connects `from` to `target`, unless it is the Raft connection of a gateway, which carries all of its requests.
+async fn proxy_unless_gateway(mut from: TcpStream, target: SocketAddr) -> io::Result<()> {
+    let mut to = TcpStream::connect(target).await?;
+    from.set_nodelay(true).and(to.set_nodelay(true))?;
+    let mut preface = [0; 8];
+    from.read_exact(&mut preface).await?;
+    to.write_all(&preface).await?;
+    if preface.starts_with(b"\x00raft") {
+        let length = from.read_u32().await?;
+        let mut frame = vec![0; length as usize];
+        from.read_exact(&mut frame).await?;
+        if RaftFrame::decode(&frame[..]).unwrap().handshake.unwrap().gateway {
+            return Ok(());
+        }
+        to.write_u32(length).await?;
+        to.write_all(&frame).await?;
+    }
+    tokio::io::copy_bidirectional(&mut from, &mut to).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_reaches_the_leaseholder_through_another_node() {
+    let (dir, proxy) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let mut config = NodeConfig::local(dir.path().to_owned());
+    config.peer_advertise = Some(proxy.local_addr().unwrap().to_string());
+    let first = Node::start(config, None).await.unwrap();
+    let target = first.peer_address();
+    tokio::spawn(async move {
+        while let Ok((from, _)) = proxy.accept().await {
+            tokio::spawn(proxy_unless_gateway(from, target));
+        }
+    });
+    first.init_with(&[("placement.balance_replicas", "false"), ("placement.balance_leaders", "false")]).await.unwrap();
+    let mut cluster = Cluster { dirs: vec![dir], running: BTreeMap::from([(1, first)]) };
+    cluster.add(|_| {}).await;
+
+    let gateway = ready_gateway(GatewayConfig::local(vec![cluster.running[&2].peer_address().to_string()])).await;
+    let mut options = Options::insecure();
+    options.discovery = Discovery::Never;
+    let client = Client::connect([gateway.client_address().to_string()], options).await.unwrap();
+    client.put("a", "1").await.unwrap();
+    let copy =
+        client.run(TxnOptions::default(), |txn| async move { txn.put("b", txn.get("a").await?.unwrap().value).await });
+    copy.await.unwrap();
+    assert_eq!(client.get("b").await.unwrap().unwrap().value, "1");
+
+    let ranges = cluster.client().await.ranges(&KeySpan::point(keys::user(b"a")), 0).await.unwrap();
+    assert_eq!(ranges[0].leaseholder, Some(1), "the requests needed a relay");
+    gateway.stop().await.unwrap();
+    cluster.shut_down().await;
+}
