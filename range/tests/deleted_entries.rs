@@ -190,6 +190,8 @@ fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
     let mut world = World::build_with(&[1], 1, GC).on_disk();
     // Let the new leader's scan for garbage finish while the range is empty, because it holds back the GC threshold.
     world.run_busy_for(4 * GC.interval);
+    // Without an older snapshot, RocksDB compacts the flushed file by itself, which races with tombstone GC.
+    let _snapshot = world.engine(STORE).snapshot();
     // The queue has two live items, with deleted ones before and after them.
     let (first, last, end) = (DELETED, DELETED + 1, 2 * DELETED + 2);
     let value = Bytes::from_static(b"job");
@@ -224,6 +226,8 @@ fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
 #[test]
 fn background_scans_request_a_compaction_after_many_deleted_entries() {
     let mut world = World::build_with(&[1], 1, GC).on_disk();
+    // As above, an older snapshot keeps RocksDB from removing the deleted entries by itself.
+    let _snapshot = world.engine(STORE).snapshot();
     world.write(0, Write::Delete { key: user("deleted") }).unwrap();
     let (mut batch, key) = (WriteBatch::default(), user("a"));
     for n in 0..COMPACT_DELETED_MIN {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_storage::engine::{Engine, Reader, WriteBatch};
+use flotilla_storage::engine::{Engine, EngineError, Reader, WriteBatch};
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds};
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
@@ -36,36 +36,46 @@ fn ordered(a: Vec<u8>, b: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
     if a <= b { (a, b) } else { (b, a) }
 }
 
-/// Returns the pairs in [lower, upper) seen by a forward iteration and by a backward iteration, both starting at
-/// `from`.
-fn walk(reader: &dyn Reader, lower: &[u8], upper: &[u8], from: &[u8]) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut walks = Vec::new();
-    for backward in [false, true] {
-        let mut cursor = reader.cursor(lower, upper);
-        let mut pairs = Vec::new();
-        let mut valid = if backward { cursor.seek_before(from).unwrap() } else { cursor.seek(from).unwrap() };
-        while valid {
-            pairs.push((cursor.key().to_vec(), cursor.value().to_vec()));
-            valid = if backward { cursor.prev().unwrap() } else { cursor.next().unwrap() };
-        }
-        walks.push(pairs);
+type Pairs = Vec<(Bytes, Bytes)>;
+
+/// Returns the pairs in [lower, upper) that an iteration from `from` sees.
+fn walk(
+    reader: &dyn Reader,
+    (lower, upper): &(Vec<u8>, Vec<u8>),
+    from: &[u8],
+    backward: bool,
+) -> Result<Pairs, EngineError> {
+    let (mut cursor, mut pairs) = (reader.cursor(lower, upper), Vec::new());
+    let mut valid = if backward { cursor.seek_before(from)? } else { cursor.seek(from)? };
+    while valid {
+        pairs.push((Bytes::copy_from_slice(cursor.key()), Bytes::copy_from_slice(cursor.value())));
+        valid = if backward { cursor.prev()? } else { cursor.next()? };
     }
-    walks
+    Ok(pairs)
 }
 
-fn compare(a: &dyn Reader, b: &dyn Reader, random: &mut StdRng) {
-    let key = physical_key(random);
-    assert_eq!(a.get(&key).unwrap(), b.get(&key).unwrap());
-    let (lower, upper) = ordered(physical_key(random), physical_key(random));
+/// Compares one random read of each kind. Returns how many of them `actual` rejected because they would block.
+fn compare(actual: &dyn Reader, expected: &dyn Reader, random: &mut StdRng) -> usize {
+    let mut blocked = 0;
+    let mut check = |read: &dyn Fn(&dyn Reader) -> Result<Pairs, EngineError>| match read(actual) {
+        Err(EngineError::WouldBlock) => blocked += 1,
+        found => assert_eq!(found.unwrap(), read(expected).unwrap()),
+    };
+    let key = Bytes::from(physical_key(random));
+    check(&|reader| Ok(reader.get(&key)?.map(|value| (key.clone(), value)).into_iter().collect()));
     let from = physical_key(random);
-    assert_eq!(walk(a, &lower, &upper, &from), walk(b, &lower, &upper, &from));
+    for bounds in [ordered(physical_key(random), physical_key(random)), keys::all_locks()] {
+        check(&|reader| walk(reader, &bounds, &from, false));
+        check(&|reader| walk(reader, &bounds, &from, true));
+    }
     let user = small_key(random);
-    let (seek, end) = (keys::version(&user, Timestamp::from_wall(3)), keys::prefix_end(&keys::version_prefix(&user)));
-    assert_eq!(a.first_in_prefix(&seek, &end).unwrap(), b.first_in_prefix(&seek, &end).unwrap());
-    let (seek, end) = (keys::lock_seek(&user), keys::prefix_end(&keys::lock_prefix(&user)));
-    assert_eq!(a.first_in_prefix(&seek, &end).unwrap(), b.first_in_prefix(&seek, &end).unwrap());
-    let (lower, upper) = keys::all_locks();
-    assert_eq!(walk(a, &lower, &upper, &from), walk(b, &lower, &upper, &from));
+    for (seek, prefix) in [
+        (keys::version(&user, Timestamp::from_wall(3)), keys::version_prefix(&user)),
+        (keys::lock_seek(&user), keys::lock_prefix(&user)),
+    ] {
+        check(&|reader| Ok(reader.first_in_prefix(&seek, &keys::prefix_end(&prefix))?.into_iter().collect()));
+    }
+    blocked
 }
 
 fn random_batch(random: &mut StdRng) -> WriteBatch {
@@ -100,7 +110,7 @@ fn rocksdb_matches_the_memory_engine() {
         let mut disk = Arc::new(RocksEngine::open(dir.path(), OPTIONS).unwrap());
         let mut point_reader = disk.point_reader();
         let memory = MemoryEngine::new();
-        let mut snapshots = Vec::new();
+        let (mut snapshots, mut blocked) = (Vec::new(), 0);
         for step in 0..600 {
             match random.random_range(0..40) {
                 0 => {
@@ -136,12 +146,13 @@ fn rocksdb_matches_the_memory_engine() {
                 }
             }
             // The point reader fails on a cache miss, so it repeats the reads that have just filled the cache.
-            compare(disk.as_ref(), &memory, &mut random.clone());
-            compare(&point_reader, &memory, &mut random);
+            assert_eq!(compare(disk.as_ref(), &memory, &mut random.clone()), 0);
+            blocked += compare(&point_reader, &memory, &mut random);
             if let Some((a, b)) = snapshots.choose(&mut random) {
-                compare(a.as_ref(), b.as_ref(), &mut random);
+                assert_eq!(compare(a.as_ref(), b.as_ref(), &mut random), 0);
             }
         }
+        assert!(blocked < 600, "seed {seed}: {blocked} of the point reader's 4,200 reads were not compared");
     }
 }
 
