@@ -103,23 +103,33 @@ async fn comparison_that_waits_on_a_working_node_is_sent_once() {
     assert_eq!(cluster.world().count("cas"), 1);
 }
 
-#[tokio::test]
-async fn overdue_attempt_can_still_succeed() {
-    let cluster = Cluster::start(2).await;
-    let client = connect(&cluster.addresses).await;
-    // The first attempt reaches its node only after the second has been sent, and the second never gets a response.
+/// Runs `operation`, a request of the given `kind`. Its first attempt reaches its node only after the second has been
+/// sent, and the second never gets a response.
+async fn with_overdue_attempt<T>(
+    cluster: &Cluster,
+    client: &Client,
+    kind: &'static str,
+    operation: impl Future<Output = T>,
+) -> T {
     cluster.world().leader = Some(0);
-    request(&client, "get").await;
-    request(&client, "get").await;
+    request(client, "get").await;
+    request(client, "get").await;
     let stopped = cluster.stop(0);
     cluster.inject([Fault::Hang]);
     let resume = async {
-        while cluster.world().count("put") == 0 {
+        while cluster.world().count(kind) == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(stopped);
     };
-    tokio::join!(request(&client, "put"), resume);
+    tokio::join!(operation, resume).0
+}
+
+#[tokio::test]
+async fn overdue_attempt_can_still_succeed() {
+    let cluster = Cluster::start(2).await;
+    let client = connect(&cluster.addresses).await;
+    with_overdue_attempt(&cluster, &client, "put", request(&client, "put")).await;
     let nodes: Vec<_> = cluster.world().requests.iter().filter(|sent| sent.1 == "put").map(|sent| sent.0).collect();
     assert_eq!(nodes, [1, 0]);
 }
@@ -128,18 +138,8 @@ async fn overdue_attempt_can_still_succeed() {
 async fn failed_comparison_of_an_overdue_attempt_is_ambiguous_while_the_next_is_in_flight() {
     let cluster = Cluster::start(2).await;
     let client = connect(&cluster.addresses).await;
-    cluster.world().leader = Some(0);
-    request(&client, "get").await;
-    request(&client, "get").await;
-    let stopped = cluster.stop(0);
-    cluster.inject([Fault::Hang]);
-    let resume = async {
-        while cluster.world().count("cas") == 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        drop(stopped);
-    };
-    let (swap, ()) = tokio::join!(client.compare_and_swap("a", Some(Bytes::from_static(b"x")), None), resume);
+    let swap = client.compare_and_swap("a", Some(Bytes::from_static(b"x")), None);
+    let swap = with_overdue_attempt(&cluster, &client, "cas", swap).await;
     assert!(swap.unwrap_err().is_ambiguous());
     assert_eq!(cluster.world().count("cas"), 2);
 }
