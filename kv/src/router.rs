@@ -176,6 +176,12 @@ impl Router {
         self.shared.clock.sleep(backoff.next_delay(&self.shared.rng)).await;
     }
 
+    /// Returns the executor of background work.
+    #[must_use]
+    pub fn tasks(&self) -> &Arc<dyn Tasks> {
+        &self.shared.tasks
+    }
+
     /// Returns the clock that deadlines refer to.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {

@@ -118,7 +118,7 @@ fn work_by_request(world: &mut World) -> Vec<(&'static str, Skipped)> {
     // The write timestamp is above the read timestamp, so the commit refreshes the span.
     let pushed = Box::new(TxnHeader { write: at.plus(Duration::from_millis(1)), ..header(&meta, at, 2) });
     let (writes, reads) = (vec![(user("hot"), Some("12345678".into()))], Some(vec![all_keys()]));
-    let op = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads }));
+    let op = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads, commit_max: None }));
     run(world, "one-phase commit", Command::Txn { header: pushed, op });
     run(world, "put", plain(world, put("hot", "12345678")));
     work

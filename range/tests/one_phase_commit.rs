@@ -15,7 +15,7 @@ use crate::world::{USER, World, put, text, user};
 fn commit(meta: &TxnMeta, read: Timestamp, reads: Option<&[&str]>) -> Command {
     let writes = vec![(user("a"), Some(Bytes::from_static(b"mine")))];
     let reads = reads.map(|keys| keys.iter().map(|key| KeySpan::point(user(key))).collect());
-    txn(meta, read, 1, TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads })))
+    txn(meta, read, 1, TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads, commit_max: None })))
 }
 
 fn committed_at(reply: &Reply) -> Timestamp {
@@ -109,7 +109,12 @@ fn refresh_of_a_long_scan_is_left_to_the_coordinator() {
     assert_eq!(world.get("a"), None);
     let after_scan_to = |end: &str| {
         let (writes, reads) = (vec![(user("a"), None)], Some(vec![KeySpan { start: user("c"), end: user(end) }]));
-        txn(&own, read, 1, TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads })))
+        txn(
+            &own,
+            read,
+            1,
+            TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads, commit_max: None })),
+        )
     };
     assert!(matches!(rejection(&mut world, after_scan_to("d")), TxnRejection::Pushed { .. }));
     assert!(committed_at(&exec(&mut world, after_scan_to("c005"))) > read);

@@ -147,7 +147,7 @@ fn cold_commit_of_a_transaction_that_has_scanned_does_not_wait_for_scans() {
     let (mut world, leader) = stalled(ReadClass::Scan);
     world.pool(leader).cold = Some("cold");
     let (writes, reads) = (vec![(user("cold"), Some("v".into()))], Some(vec![rows()]));
-    let commit = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads }));
+    let commit = TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: Vec::new(), reads, commit_max: None }));
     let commit = txn(&meta(&world, 2, "cold"), now(&world).plus(Duration::from_millis(1)), 1, commit);
     let prefetches = count(&world, "flotilla_prefetches_total");
     assert!(matches!(exec(&mut world, commit), Reply::Ended(Outcome::Committed { .. })));

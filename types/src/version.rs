@@ -16,6 +16,8 @@ impl ClusterVersion {
     pub const BATCHED_TXNS: Self = Self(3);
     /// The same version also adds the relaying of forwarded requests.
     pub const RELAYS: Self = Self(3);
+    /// Adds SQL: its records and jobs, and the limit on the timestamp of a one-phase commit.
+    pub const SQL: Self = Self(4);
 }
 
 impl Default for ClusterVersion {
@@ -41,7 +43,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports.
-    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::BATCHED_TXNS };
+    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::SQL };
 
     /// Decodes a range from a message in which zero means that the sender predates versions.
     #[must_use]

@@ -139,6 +139,7 @@ impl Txn {
         if self.is_serializable() {
             self.refresh_to(at, deadline).await?;
         }
+        self.allow_commit_at(at, deadline).await?;
         Ok(at)
     }
 
@@ -186,6 +187,9 @@ impl Txn {
             if commit.reads.is_none() {
                 self.prepare_commit(deadline).await?;
             }
+            let timestamps = self.timestamps()?;
+            self.allow_commit_at(timestamps.write.max(timestamps.read), deadline).await?;
+            commit.commit_max = self.guards.commit_max();
             let was_sent = std::mem::replace(&mut self.commit_sent, true);
             match self.send_one_phase(meta, commit.clone(), deadline).await {
                 Ok(Outcome::Committed { at }) => return Ok(Some(at)),
@@ -226,7 +230,9 @@ impl Txn {
         deadline: Duration,
     ) -> Option<OnePhaseCommit> {
         let router = &self.router;
-        let is_enabled = router.shared.config.txn.one_phase && router.cluster_version() >= ClusterVersion::BATCHED_TXNS;
+        let commit_max = self.guards.commit_max();
+        let version = if commit_max.is_some() { ClusterVersion::SQL } else { ClusterVersion::BATCHED_TXNS };
+        let is_enabled = router.shared.config.txn.one_phase && router.cluster_version() >= version;
         let is_small = writes.len().max(self.heartbeat.locks().len()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
         if !is_enabled || !is_small {
             return None;
@@ -238,7 +244,7 @@ impl Txn {
             && reads.iter().filter(|span| !span.is_point()).count() <= ONE_PHASE_SCANS_MAX
             && reads.iter().all(|span| owner.span.covers(span));
         let reads = is_refreshable.then(|| reads.iter().filter(|span| span.start < span.end).cloned().collect());
-        let commit = OnePhaseCommit { writes: writes.to_vec(), locks, reads };
+        let commit = OnePhaseCommit { writes: writes.to_vec(), locks, reads, commit_max };
         let is_local = commit.keys().all(|key| owner.span.contains(key));
         is_local.then_some(commit)
     }

@@ -6,6 +6,7 @@
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
 //! | `writes`, `buffer` | keep writes at the gateway until the commit, or send them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
+//! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
 //! | `commit` | commits or rolls back |
 //! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
@@ -23,6 +24,7 @@ mod cleanup;
 mod commit;
 mod deadlock;
 mod get_many;
+mod guards;
 mod heartbeat;
 pub(crate) mod limiter;
 mod metrics;
@@ -44,6 +46,7 @@ use flotilla_types::{
 
 use crate::{KvError, RetryReason, Router};
 use buffer::WriteBuffer;
+use guards::Guards;
 use heartbeat::Heartbeat;
 use metrics::Cause;
 
@@ -197,6 +200,9 @@ pub struct Txn {
     /// The layers of the buffer that were flushed after a later savepoint, oldest first.
     flushed: Vec<FlushedLayer>,
     reads: Reads,
+    guards: Guards,
+    /// Whether the caller marks the start of each statement. Otherwise every step is a statement.
+    has_explicit_statements: bool,
     /// The resume key of the last scan, if that scan is incomplete.
     scan_resume: Option<Key>,
     /// The total size of the locked keys and written values, which `TxnConfig::bytes_max` limits.
@@ -361,6 +367,8 @@ impl Router {
             buffer: WriteBuffer::new(self.shared.config.txn.buffer_bytes_max, Arc::clone(&self.shared.buffer_memory)),
             flushed: Vec::new(),
             reads: Reads::default(),
+            guards: Guards::default(),
+            has_explicit_statements: false,
             scan_resume: None,
             bytes: 0,
             anchor: None,

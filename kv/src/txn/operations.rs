@@ -383,7 +383,7 @@ impl Txn {
         mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.check_usable(call.locks)?;
-        let snapshot_per_statement = self.has_snapshot_per_statement() && !call.keeps_snapshot;
+        let snapshot_per_statement = self.has_snapshot_per_step() && !call.keeps_snapshot;
         if snapshot_per_statement {
             self.start_statement()?;
         }
@@ -469,15 +469,33 @@ impl Txn {
         }
     }
 
+    /// Starts a statement that consists of all steps until the next call. Without any call, each step is a statement.
+    ///
+    /// Under READ COMMITTED this takes a new snapshot. A step that finds a newer version refreshes the statement's
+    /// earlier reads. If that fails with `RetryTxn`, the caller can roll back to a savepoint and repeat the statement.
+    ///
+    /// # Errors
+    /// Fails if the transaction cannot take another step, or the clock is unavailable.
+    pub fn begin_statement(&mut self) -> Result<(), KvError> {
+        self.check_usable(false)?;
+        self.has_explicit_statements = true;
+        if self.has_snapshot_per_statement() { self.take_snapshot() } else { Ok(()) }
+    }
+
     fn has_snapshot_per_statement(&self) -> bool {
         self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none()
     }
 
-    /// Takes a new snapshot for the next statement under READ COMMITTED. Does nothing at the other levels.
+    fn has_snapshot_per_step(&self) -> bool {
+        self.has_snapshot_per_statement() && !self.has_explicit_statements
+    }
+
+    /// Takes a new snapshot if the transaction is READ COMMITTED and each step is a statement.
     pub(super) fn start_statement(&mut self) -> Result<(), KvError> {
-        if !self.has_snapshot_per_statement() {
-            return Ok(());
-        }
+        if self.has_snapshot_per_step() { self.take_snapshot() } else { Ok(()) }
+    }
+
+    fn take_snapshot(&mut self) -> Result<(), KvError> {
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
         if let Some(timestamps) = &mut self.timestamps {

@@ -16,9 +16,22 @@ use crate::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason, Router};
 
 /// Number of spans that are refreshed concurrently.
-const CONCURRENT_SPANS: usize = 16;
+pub(super) const CONCURRENT_SPANS: usize = 16;
 
 impl Txn {
+    /// Moves the read timestamp, and with it the commit timestamp, up to at least `to`. The transaction then sees what
+    /// was committed up to that timestamp. `to` must not be ahead of this node's clock.
+    ///
+    /// # Errors
+    /// Returns `RetryTxn` if a key that was read has changed in between, and `Invalid` for a historical transaction.
+    pub async fn forward_to(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
+        let forwarded = match self.check_usable(true) {
+            Ok(()) => self.refresh_to(to, deadline).await,
+            failed => failed,
+        };
+        self.end_step(forwarded).await
+    }
+
     /// Moves the read timestamp up to `to`.
     ///
     /// # Errors
@@ -55,7 +68,8 @@ pub(super) fn refresh_failed(key: Key, other: Option<TxnId>) -> KvError {
     KvError::RetryTxn { reason: RetryReason::RefreshFailed, message, key: Some(key), other }
 }
 
-async fn refresh(
+/// Checks that `rest` has not changed between the read timestamp of `header` and `to`.
+pub(super) async fn refresh(
     router: &Router,
     header: &TxnHeader,
     mut rest: KeySpan,

@@ -68,6 +68,18 @@ impl Txn {
         self.end_step(written).await
     }
 
+    /// Sends the buffered writes now, so that they lock their keys and block readers.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn flush_writes(&mut self, wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        let flushed = match self.check_usable(true) {
+            Ok(()) => self.flush("requested", wait, deadline).await,
+            failed => failed,
+        };
+        self.end_step(flushed).await
+    }
+
     async fn try_write_many(&mut self, writes: Vec<KeyWrite>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
         self.check_usable(true)?;
         let (mut last, mut absent) = (BTreeMap::new(), BTreeSet::new());

@@ -201,6 +201,7 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             locks: commit.locks.iter().map(key_out).collect(),
             has_all_reads: commit.reads.is_some(),
             reads: spans_out(commit.read_spans()),
+            commit_max: commit.commit_max.map(Into::into),
         }),
         TxnOp::Scan { span, reverse, rows_max, bytes_max } => Op::Scan(wire::Scan {
             at: None,
@@ -244,7 +245,12 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
             let (writes, locks) = (writes_in(commit.writes)?, keys_in(commit.locks)?);
             check_ascending(writes.iter().map(|(key, _)| key))?;
             let reads = commit.has_all_reads.then(|| spans_in(commit.reads)).transpose()?;
-            TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks, reads }))
+            TxnOp::Commit(Box::new(OnePhaseCommit {
+                writes,
+                locks,
+                reads,
+                commit_max: commit.commit_max.map(Into::into),
+            }))
         }
         Op::Scan(scan) => TxnOp::Scan {
             span: required(scan.span, "a scan's span")?.try_into()?,

@@ -99,7 +99,12 @@ pub(super) fn commands() -> Vec<Command> {
     };
     let commit = |reads| {
         let writes = vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))];
-        op(TxnOp::Commit(Box::new(OnePhaseCommit { writes, locks: vec![key(3)], reads })))
+        op(TxnOp::Commit(Box::new(OnePhaseCommit {
+            writes,
+            locks: vec![key(3)],
+            commit_max: reads.as_ref().map(|_| Timestamp::ZERO.next()),
+            reads,
+        })))
     };
     let own = || meta(Isolation::Serializable, Priority::Normal);
     vec![

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Key, KeySpan};
+use crate::{Key, KeySpan, Timestamp};
 
 /// The last writes of a transaction, with everything that the range needs to commit it in the same Raft command. All
 /// keys, and the transaction's anchor, must be in one range.
@@ -15,6 +15,8 @@ pub struct OnePhaseCommit {
     /// All spans that a SERIALIZABLE transaction has read, so that the range can refresh them if it has to commit above
     /// the read timestamp. With `None`, the range rejects such a commit instead.
     pub reads: Option<Vec<KeySpan>>,
+    /// The highest timestamp at which the range may commit, if there is a limit. Requires cluster version 4.
+    pub commit_max: Option<Timestamp>,
 }
 
 impl OnePhaseCommit {

@@ -35,7 +35,8 @@ use crate::eval::reads::if_short;
 ///
 /// # Errors
 /// `RefreshFailed` if a committed version invalidates a read. That is final: every duplicate of the request fails too.
-/// `Pushed` if the reads cannot be refreshed here. The coordinator must then refresh them.
+/// `Pushed` if the reads cannot be refreshed here, or the timestamp exceeds the request's limit. The coordinator must
+/// then refresh its reads and guards.
 pub(crate) fn evaluate(
     record: &RecordContext,
     locks: LockView<'_>,
@@ -67,6 +68,9 @@ pub(crate) fn evaluate(
     let mut at = header.write.max(header.read).max(floor).max(record.min_commit_ts.next());
     for (key, _) in &commit.writes {
         at = mvcc::newest(reader, key)?.map_or(at, |newest| at.max(newest.timestamp.next()));
+    }
+    if commit.commit_max.is_some_and(|max| at > max) {
+        return Err(pushed(at));
     }
     if header.is_serializable() && at > header.read {
         let Some(reads) = &commit.reads else { return Err(pushed(at)) };

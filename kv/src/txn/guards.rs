@@ -1,0 +1,82 @@
+//! Guards and the commit deadline: conditions on the timestamps that a transaction may use.
+//!
+//! A *guard* stands for a read that the caller made elsewhere, such as from a cache of table descriptors. The caller
+//! knows that the span is unchanged up to some timestamp. As long as the transaction stays at or below it, the guard
+//! costs nothing. To go above it, the coordinator refreshes the span, at every isolation level.
+//!
+//! The *commit deadline* is a timestamp above which the transaction must not commit at all.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_types::{KeySpan, Seq, Timestamp, TxnHeader, Wait};
+use futures::future::try_join_all;
+
+use super::Txn;
+use super::refresh::{CONCURRENT_SPANS, refresh};
+use crate::{KvError, RetryReason};
+
+#[derive(Debug, Default)]
+pub(super) struct Guards {
+    /// The timestamp up to which each span is known to be unchanged.
+    spans: BTreeMap<KeySpan, Timestamp>,
+    commit_deadline: Option<Timestamp>,
+}
+
+impl Guards {
+    /// Returns the highest timestamp at which the transaction can commit without another check, if there is a limit.
+    pub(super) fn commit_max(&self) -> Option<Timestamp> {
+        self.spans.values().copied().chain(self.commit_deadline).min()
+    }
+}
+
+impl Txn {
+    /// Makes the transaction depend on the contents of `span`, which the caller knows to be unchanged up to
+    /// `valid_until`. A commit above that timestamp fails with `RetryTxn` if another transaction has written to the
+    /// span since. Guarding the same span again can only raise its timestamp.
+    pub fn guard(&mut self, span: KeySpan, valid_until: Timestamp) {
+        let known = self.guards.spans.entry(span).or_default();
+        *known = valid_until.max(*known);
+    }
+
+    /// Makes the commit fail with `RetryTxn` instead of using a timestamp above `at`. Replaces an earlier deadline.
+    pub fn set_commit_deadline(&mut self, at: Timestamp) {
+        self.guards.commit_deadline = Some(at);
+    }
+
+    /// Checks that the guarded spans are unchanged at the read timestamp. Any step may move that timestamp, so call this
+    /// before using a result that depends on them. Sends nothing if all guards are valid at that timestamp.
+    ///
+    /// # Errors
+    /// Returns `RetryTxn` if a span has changed. See [`KvError`] for the rest.
+    pub async fn check_guards(&mut self, deadline: Duration) -> Result<(), KvError> {
+        let Some(read) = self.read_timestamp() else { return Ok(()) };
+        let checked = self.refresh_guards(read, deadline).await;
+        self.end_step(checked).await
+    }
+
+    /// Checks that the guards and the commit deadline allow a commit at `at`.
+    pub(super) async fn allow_commit_at(&mut self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
+        if let Some(latest) = self.guards.commit_deadline.filter(|latest| at > *latest) {
+            let message = format!("its commit timestamp {at} is above its commit deadline {latest}");
+            return Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None });
+        }
+        self.refresh_guards(at, deadline).await
+    }
+
+    async fn refresh_guards(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
+        let expired = self.guards.spans.iter().filter(|(_, until)| **until < to);
+        let expired: Vec<_> = expired.map(|(span, until)| (span.clone(), *until)).collect();
+        for guards in expired.chunks(CONCURRENT_SPANS) {
+            let header = self.header(&guards[0].0.start, Seq::default(), Wait::Error)?;
+            let router = &self.router;
+            try_join_all(guards.iter().map(|(span, until)| {
+                let header = TxnHeader { read: *until, ..header.clone() };
+                async move { refresh(router, &header, span.clone(), to, deadline).await }
+            }))
+            .await?;
+            self.guards.spans.extend(guards.iter().map(|(span, _)| (span.clone(), to)));
+        }
+        Ok(())
+    }
+}
