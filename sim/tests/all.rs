@@ -14,5 +14,6 @@ mod placement;
 mod savepoints;
 mod seeds;
 mod single_faults;
+mod sql;
 mod txn_edge_cases;
 mod write_buffer;

@@ -1,29 +1,49 @@
-//! The foundation for SQL tables on the KV layer. Currently provides only the order-preserving key encoding.
+//! PostgreSQL-compatible SQL on the transactional KV layer (docs/design/sql.md).
 //!
-//! [`encode()`] and [`Decoder`] convert between a [`Value`] and bytes. [`row_key`] and [`decode_row_key`] handle
-//! complete row keys, which consist of the SQL keyspace byte `08`, the table id, the index id, the column values and
-//! the column family id (docs/design/durability.md, "Key map").
+//! A node has one [`Engine`] and one [`Session`] for each connection. A statement passes through these modules:
+//!
+//! ```text
+//!  session      transaction state, prepared statements, portals, retries
+//!    │ text
+//!    ▼
+//!  parse ─► bind ─► optimize ─► exec ─► codec ─► context::Transaction ─► flotilla-kv
+//!    │      names,   indexes,   operators,
+//!    │      types    joins      constraints
+//!    └────► ddl ─► catalog      descriptors, their cache, sequences
+//! ```
+//!
+//! They share `value` (types and values), `schema` (descriptors), `functions` (built-in functions and operators),
+//! `plan` (expressions and plans), `introspection` (`pg_catalog`) and `context` (what a statement runs in).
 //!
 //! # Invariants
 //!
-//! - Keys sort bytewise as their values do, column by column, so an interval of values maps to a span of keys.
-//! - The encoding is prefix-free: no value's encoding is a prefix of another's, so later columns never affect the order
-//!   of earlier ones.
-//! - The encoding is a stable on-disk format. `golden/` holds sample keys from every version. Files may be added to it,
-//!   but never changed.
+//! - A statement either behaves as in PostgreSQL 15 or fails with SQLSTATE 0A000. The exceptions are listed in
+//!   docs/reference/sql.md.
+//! - The crate does no I/O of its own and depends on no async runtime. Time and randomness come from the [`Engine`], so
+//!   the simulator runs the same code as a node.
+//! - Keys, rows and descriptors are stable on-disk formats. Files may be added to `golden/`, but never changed.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod decimal;
-mod decode;
-mod encode;
-#[cfg(any(test, feature = "fuzzing"))]
-pub mod fuzz;
-mod table;
+mod bind;
+mod catalog;
+pub mod codec;
+mod context;
+mod ddl;
+mod error;
+mod exec;
+mod functions;
+mod introspection;
+mod optimize;
+mod parse;
+mod plan;
+mod schema;
+mod session;
 mod value;
 
-pub use decimal::{Decimal, DecimalError};
-pub use decode::{Decoder, KeyError};
-pub use encode::encode;
-pub use table::{FamilyId, IndexId, RowKey, TableId, decode_row_key, index_prefix, index_span, row_key, table_span};
-pub use value::{Direction, Value};
+pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
+pub use parse::STACK_BYTES;
+pub use session::{
+    CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,
+    Roles, Session, TransactionStatus,
+};

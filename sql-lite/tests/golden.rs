@@ -6,7 +6,7 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use flotilla_sql_lite::{Decimal, Decoder, Direction, FamilyId, IndexId, TableId, Value, encode, row_key};
+use flotilla_sql_lite::codec::{Decimal, Decoder, Direction, FamilyId, IndexId, TableId, Value, encode, row_key};
 
 fn integers() -> Vec<i64> {
     vec![i64::MIN, -65_537, -257, -256, -1, 0, 1, 255, 256, 65_536, i64::MAX]

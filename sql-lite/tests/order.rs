@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use flotilla_sql_lite::{
+use flotilla_sql_lite::codec::{
     Decimal, Decoder, Direction, FamilyId, IndexId, KeyError, TableId, Value, decode_row_key, encode, index_span,
     row_key, table_span,
 };

@@ -4,7 +4,7 @@
 
 use flotilla_types::Key;
 
-use crate::{Decimal, Decoder, Direction, FamilyId, IndexId, TableId, Value, decode_row_key, encode, row_key};
+use crate::codec::{Decimal, Decoder, Direction, FamilyId, IndexId, TableId, Value, decode_row_key, encode, row_key};
 
 /// Checks that only canonical encodings decode, and that they sort as their values do. Returns whether all of the input
 /// was valid.

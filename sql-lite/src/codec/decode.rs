@@ -4,11 +4,11 @@
 
 use thiserror::Error;
 
-use crate::encode::{
+use crate::codec::encode::{
     BYTES, DATE, DECIMAL_INFINITY, DECIMAL_NAN, DECIMAL_NEGATIVE, DECIMAL_NEGATIVE_INFINITY, DECIMAL_POSITIVE,
     DECIMAL_ZERO, DIGITS_END, FALSE, FLOAT, INT_ZERO, NULL, PAIR_BASE, TEXT, TIMESTAMP, TRUE, UUID, int_bytes,
 };
-use crate::{Decimal, Direction, Value};
+use crate::codec::{Decimal, Direction, Value};
 
 /// The bytes are not a valid key encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

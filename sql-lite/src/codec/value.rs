@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::Decimal;
+use crate::codec::Decimal;
 
 /// The sort direction of an index column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]

@@ -8,8 +8,8 @@
 
 use flotilla_types::{Key, KeySpan, keys};
 
-use crate::encode::encode_int;
-use crate::{Decoder, Direction, KeyError, Value, encode};
+use crate::codec::encode::encode_int;
+use crate::codec::{Decoder, Direction, KeyError, Value, encode};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {

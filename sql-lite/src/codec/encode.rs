@@ -20,7 +20,7 @@
 //! All bytes of a descending column are inverted. Integers use the fewest bytes possible. This also avoids leading zero
 //! bytes, which the engine's key encoding escapes as two bytes each.
 
-use crate::{Decimal, Direction, Value};
+use crate::codec::{Decimal, Direction, Value};
 
 pub(crate) const NULL: u8 = 0x05;
 pub(crate) const FALSE: u8 = 0x10;

@@ -1,0 +1,4 @@
+//! SQL on the simulated cluster.
+
+mod cases;
+mod harness;

@@ -1,0 +1,210 @@
+//! Everything that binding and expression evaluation may depend on, besides the rows.
+
+use std::sync::{Arc, Mutex};
+
+use flotilla_kv::Clock;
+use flotilla_system::auth::{self, ADMIN};
+use rand_chacha::ChaCha12Rng;
+
+use super::Settings;
+use crate::error::{Result, error};
+use crate::schema::{Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Snapshot};
+use crate::value::{BaseType, Datum, FormatContext, TimeZone};
+
+/// The state of the session and the catalog at the start of a statement. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Environment {
+    /// The descriptors, including the changes of the transaction's earlier statements.
+    pub(crate) snapshot: Snapshot,
+    pub(crate) database: Oid,
+    pub(crate) user: Arc<str>,
+    pub(crate) roles: Arc<auth::Catalog>,
+    pub(crate) settings: Arc<Settings>,
+    /// The value of `now()`, as a `timestamptz`.
+    pub(crate) transaction_time: i64,
+    pub(crate) statement_time: i64,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) rng: Arc<Mutex<ChaCha12Rng>>,
+    pub(crate) session: Arc<dyn SessionState>,
+}
+
+/// A virtual table whose rows come from the session or the node instead of from descriptors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SessionTable {
+    /// `pg_settings`: name, setting, unit, short_desc, vartype, boot_val, reset_val.
+    Settings,
+    /// `pg_prepared_statements`: name, statement, prepare_time, parameter_types, from_sql.
+    PreparedStatements,
+    /// `pg_cursors`: name, statement, is_holdable, is_binary, is_scrollable, creation_time.
+    Cursors,
+    /// `pg_stat_activity`: datid, datname, pid, usename, application_name, client_addr (text), backend_start,
+    /// xact_start, query_start, state, query.
+    Activity,
+    /// `pg_stat_statements`: userid, dbid, queryid, query, calls, total_exec_time, min_exec_time, max_exec_time,
+    /// mean_exec_time, rows, errors, retries, round_trips.
+    StatementStatistics,
+}
+
+/// The lower modules' access to the session. The `session` module implements it.
+pub(crate) trait SessionState: Send + Sync {
+    /// Returns the number that identifies the session in `pg_stat_activity` and in cancel requests.
+    fn process_id(&self) -> i32;
+    /// Returns the rows of `table` that the session's user may see. Columns have PostgreSQL's types.
+    fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
+    /// Resolves the input of a `reg` type. This is here because it also finds functions and virtual tables.
+    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32>;
+    /// Returns the output of a `reg` type.
+    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String>;
+}
+
+impl Environment {
+    pub(crate) fn database_name(&self) -> &str {
+        self.snapshot.get(self.database).map_or("", |database| &database.header().name)
+    }
+
+    /// Returns the id of a schema of the current database.
+    pub(crate) fn schema_id(&self, name: &str) -> Option<Oid> {
+        match name {
+            "pg_catalog" => Some(Oid::PG_CATALOG),
+            "information_schema" => Some(Oid::INFORMATION_SCHEMA),
+            name => self.snapshot.lookup(self.database, name),
+        }
+    }
+
+    pub(crate) fn schema_name(&self, id: Oid) -> Option<&str> {
+        match id {
+            Oid::PG_CATALOG => Some("pg_catalog"),
+            Oid::INFORMATION_SCHEMA => Some("information_schema"),
+            id => self.snapshot.get(id).map(|schema| schema.header().name.as_str()),
+        }
+    }
+
+    /// Returns the schemas of the setting `search_path` that exist and that the user may use. Unless the setting lists
+    /// `pg_catalog`, a search for a name looks there first.
+    pub(crate) fn search_path(&self) -> Vec<Oid> {
+        let names = self.settings.search_path.iter().map(|name| if name == "$user" { &*self.user } else { name });
+        let may_use = |id: &Oid| {
+            self.snapshot
+                .get(*id)
+                .is_none_or(|schema| self.has_privilege(&self.user, schema.header(), Privilege::Usage))
+        };
+        names.filter_map(|name| self.schema_id(name)).filter(may_use).collect()
+    }
+
+    /// Returns whether `user` is `role`, a member of it, or an administrator.
+    pub(crate) fn is_member(&self, user: &str, role: &str) -> bool {
+        [role, ADMIN].contains(&user)
+            || role == PUBLIC_ROLE
+            || self.roles.inherited_roles(user).iter().any(|inherited| inherited == role || inherited == ADMIN)
+    }
+
+    pub(crate) fn has_privilege(&self, user: &str, object: &Header, privilege: Privilege) -> bool {
+        self.is_member(user, &object.owner)
+            || object.grants.iter().any(|(role, granted)| granted.contains(&privilege) && self.is_member(user, role))
+    }
+
+    /// Fails with SQLSTATE 42501 if `user` lacks `privilege` on `object`.
+    pub(crate) fn check_privilege(&self, user: &str, object: &Descriptor, privilege: Privilege) -> Result<()> {
+        if self.has_privilege(user, object.header(), privilege) {
+            return Ok(());
+        }
+        Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {} {}", object.kind(), object.header().name))
+    }
+}
+
+impl FormatContext for Environment {
+    fn time_zone(&self) -> &TimeZone {
+        &self.settings.time_zone
+    }
+
+    fn extra_float_digits(&self) -> i32 {
+        self.settings.extra_float_digits
+    }
+
+    fn transaction_time(&self) -> i64 {
+        self.transaction_time
+    }
+
+    fn object_name(&self, kind: BaseType, oid: u32) -> Option<String> {
+        self.session.object_name(kind, oid, self)
+    }
+
+    fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32> {
+        self.session.object_oid(kind, name, self)
+    }
+}
+
+#[cfg(test)]
+mod fixture {
+    use std::time::Duration;
+
+    use flotilla_types::{ClockError, Timestamp};
+    use futures::future::BoxFuture;
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::schema::DEFAULT_DATABASE;
+    use crate::value::DefaultFormat;
+
+    /// A clock that stands still, and a session that has no state.
+    struct Idle;
+
+    impl Clock for Idle {
+        fn now(&self) -> Result<Timestamp, ClockError> {
+            Ok(Timestamp::ZERO)
+        }
+
+        fn physical(&self) -> Timestamp {
+            Timestamp::ZERO
+        }
+
+        fn mono(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            Box::pin(std::future::ready(()))
+        }
+
+        fn max_offset(&self) -> Duration {
+            Duration::ZERO
+        }
+    }
+
+    impl SessionState for Idle {
+        fn process_id(&self) -> i32 {
+            1
+        }
+
+        fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
+            Vec::new()
+        }
+
+        fn object_oid(&self, kind: BaseType, name: &str, _: &Environment) -> Result<u32> {
+            DefaultFormat.object_oid(kind, name)
+        }
+
+        fn object_name(&self, _: BaseType, _: u32, _: &Environment) -> Option<String> {
+            None
+        }
+    }
+
+    impl Environment {
+        /// Returns the environment of `root` in the default database of a new cluster.
+        pub(crate) fn for_test() -> Self {
+            let snapshot = Snapshot::initial();
+            Self {
+                database: snapshot.lookup(Oid::NONE, DEFAULT_DATABASE).unwrap(),
+                snapshot,
+                user: auth::ROOT.into(),
+                roles: Arc::new(auth::Catalog::builtin()),
+                settings: Arc::default(),
+                transaction_time: 0,
+                statement_time: 0,
+                clock: Arc::new(Idle),
+                rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
+                session: Arc::new(Idle),
+            }
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! What a statement runs in: its view of the catalog and the session, its KV transaction, and its memory budget.
+
+mod environment;
+mod memory;
+mod settings;
+mod transaction;
+
+use std::task::Poll;
+
+pub(crate) use self::environment::{Environment, SessionState, SessionTable};
+pub(crate) use self::memory::{MemoryBudget, Reservation};
+pub(crate) use self::settings::*;
+pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};
+
+/// Lets other tasks run, and lets the session notice a cancellation or a timeout. A loop that may not wait for anything
+/// else calls this at least every few milliseconds.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Locks a mutex. A panic fails only its statement, so a poisoned mutex stays in use.
+pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,317 @@
+//! Errors and notices, with PostgreSQL's SQLSTATE codes (PostgreSQL manual, appendix A).
+
+use std::fmt;
+use std::ops::Deref;
+
+use flotilla_kv::KvError;
+use flotilla_system::SystemError;
+
+pub(crate) type Result<T, E = SqlError> = std::result::Result<T, E>;
+
+/// A five-character SQLSTATE code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct SqlState(&'static str);
+
+macro_rules! sql_states {
+    ($($name:ident = $code:literal,)*) => {
+        impl SqlState {
+            $(#[doc = concat!("SQLSTATE ", $code, ".")] pub const $name: Self = Self($code);)*
+        }
+    };
+}
+
+sql_states! {
+    SUCCESSFUL_COMPLETION = "00000",
+    WARNING = "01000",
+    PRIVILEGE_NOT_REVOKED = "01006",
+    CONNECTION_FAILURE = "08006",
+    PROTOCOL_VIOLATION = "08P01",
+    FEATURE_NOT_SUPPORTED = "0A000",
+    INVALID_GRANT_OPERATION = "0LP01",
+    CARDINALITY_VIOLATION = "21000",
+    DATA_EXCEPTION = "22000",
+    STRING_DATA_RIGHT_TRUNCATION = "22001",
+    NUMERIC_VALUE_OUT_OF_RANGE = "22003",
+    NULL_VALUE_NOT_ALLOWED = "22004",
+    INVALID_DATETIME_FORMAT = "22007",
+    DATETIME_FIELD_OVERFLOW = "22008",
+    INVALID_TIME_ZONE_DISPLACEMENT_VALUE = "22009",
+    SEQUENCE_GENERATOR_LIMIT_EXCEEDED = "2200H",
+    SUBSTRING_ERROR = "22011",
+    DIVISION_BY_ZERO = "22012",
+    INVALID_PRECEDING_OR_FOLLOWING_SIZE = "22013",
+    INVALID_ARGUMENT_FOR_NTILE = "22014",
+    INTERVAL_FIELD_OVERFLOW = "22015",
+    INVALID_ARGUMENT_FOR_NTH_VALUE = "22016",
+    INVALID_REGULAR_EXPRESSION = "2201B",
+    INVALID_ARGUMENT_FOR_LOG = "2201E",
+    INVALID_ARGUMENT_FOR_POWER_FUNCTION = "2201F",
+    INVALID_ARGUMENT_FOR_WIDTH_BUCKET_FUNCTION = "2201G",
+    INVALID_ROW_COUNT_IN_LIMIT_CLAUSE = "2201W",
+    INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE = "2201X",
+    CHARACTER_NOT_IN_REPERTOIRE = "22021",
+    INVALID_PARAMETER_VALUE = "22023",
+    INVALID_ESCAPE_SEQUENCE = "22025",
+    ARRAY_SUBSCRIPT_ERROR = "2202E",
+    INVALID_TEXT_REPRESENTATION = "22P02",
+    INVALID_BINARY_REPRESENTATION = "22P03",
+    BAD_COPY_FILE_FORMAT = "22P04",
+    UNTRANSLATABLE_CHARACTER = "22P05",
+    NOT_NULL_VIOLATION = "23502",
+    FOREIGN_KEY_VIOLATION = "23503",
+    UNIQUE_VIOLATION = "23505",
+    CHECK_VIOLATION = "23514",
+    ACTIVE_SQL_TRANSACTION = "25001",
+    READ_ONLY_SQL_TRANSACTION = "25006",
+    NO_ACTIVE_SQL_TRANSACTION = "25P01",
+    IN_FAILED_SQL_TRANSACTION = "25P02",
+    IDLE_IN_TRANSACTION_SESSION_TIMEOUT = "25P03",
+    INVALID_SQL_STATEMENT_NAME = "26000",
+    INVALID_AUTHORIZATION_SPECIFICATION = "28000",
+    INVALID_PASSWORD = "28P01",
+    DEPENDENT_OBJECTS_STILL_EXIST = "2BP01",
+    INVALID_CURSOR_NAME = "34000",
+    INVALID_SAVEPOINT_SPECIFICATION = "3B001",
+    INVALID_CATALOG_NAME = "3D000",
+    INVALID_SCHEMA_NAME = "3F000",
+    SERIALIZATION_FAILURE = "40001",
+    STATEMENT_COMPLETION_UNKNOWN = "40003",
+    DEADLOCK_DETECTED = "40P01",
+    INSUFFICIENT_PRIVILEGE = "42501",
+    SYNTAX_ERROR = "42601",
+    INVALID_NAME = "42602",
+    DUPLICATE_COLUMN = "42701",
+    AMBIGUOUS_COLUMN = "42702",
+    UNDEFINED_COLUMN = "42703",
+    UNDEFINED_OBJECT = "42704",
+    DUPLICATE_OBJECT = "42710",
+    DUPLICATE_ALIAS = "42712",
+    AMBIGUOUS_FUNCTION = "42725",
+    GROUPING_ERROR = "42803",
+    DATATYPE_MISMATCH = "42804",
+    WRONG_OBJECT_TYPE = "42809",
+    INVALID_FOREIGN_KEY = "42830",
+    CANNOT_COERCE = "42846",
+    UNDEFINED_FUNCTION = "42883",
+    GENERATED_ALWAYS = "428C9",
+    RESERVED_NAME = "42939",
+    UNDEFINED_TABLE = "42P01",
+    UNDEFINED_PARAMETER = "42P02",
+    DUPLICATE_CURSOR = "42P03",
+    DUPLICATE_DATABASE = "42P04",
+    DUPLICATE_PREPARED_STATEMENT = "42P05",
+    DUPLICATE_SCHEMA = "42P06",
+    DUPLICATE_TABLE = "42P07",
+    AMBIGUOUS_PARAMETER = "42P08",
+    AMBIGUOUS_ALIAS = "42P09",
+    INVALID_COLUMN_REFERENCE = "42P10",
+    INVALID_TABLE_DEFINITION = "42P16",
+    INVALID_OBJECT_DEFINITION = "42P17",
+    INDETERMINATE_DATATYPE = "42P18",
+    INVALID_RECURSION = "42P19",
+    WINDOWING_ERROR = "42P20",
+    INSUFFICIENT_RESOURCES = "53000",
+    DISK_FULL = "53100",
+    OUT_OF_MEMORY = "53200",
+    TOO_MANY_CONNECTIONS = "53300",
+    PROGRAM_LIMIT_EXCEEDED = "54000",
+    STATEMENT_TOO_COMPLEX = "54001",
+    TOO_MANY_COLUMNS = "54011",
+    OBJECT_NOT_IN_PREREQUISITE_STATE = "55000",
+    OBJECT_IN_USE = "55006",
+    CANT_CHANGE_RUNTIME_PARAM = "55P02",
+    LOCK_NOT_AVAILABLE = "55P03",
+    QUERY_CANCELED = "57014",
+    ADMIN_SHUTDOWN = "57P01",
+    CANNOT_CONNECT_NOW = "57P03",
+    SYSTEM_ERROR = "58000",
+    SNAPSHOT_TOO_OLD = "72000",
+    INTERNAL_ERROR = "XX000",
+    DATA_CORRUPTED = "XX001",
+}
+
+impl SqlState {
+    /// Returns the code, such as `23505`.
+    #[must_use]
+    pub const fn code(self) -> &'static str {
+        self.0
+    }
+}
+
+/// Returns a [`SqlError`] with a formatted message: `error!(UNDEFINED_COLUMN, "column \"{name}\" does not exist")`.
+macro_rules! error {
+    ($state:ident, $($message:tt)+) => {
+        $crate::error::SqlError::new($crate::error::SqlState::$state, format!($($message)+))
+    };
+}
+pub(crate) use error;
+
+/// The failure of a statement. It is boxed, so that results stay small.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SqlError(Box<ErrorFields>);
+
+/// The fields of PostgreSQL's `ErrorResponse` message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ErrorFields {
+    /// The class of the error, on which applications act.
+    pub state: SqlState,
+    /// What failed, in one line.
+    pub message: String,
+    /// The values involved.
+    pub detail: Option<String>,
+    /// What to do about it.
+    pub hint: Option<String>,
+    /// Where it happened, such as the line of a `COPY`.
+    pub context: Option<String>,
+    /// The byte offset in the query text, from 0. The protocol counts characters from 1 instead.
+    pub offset: Option<usize>,
+    /// The schema of the table.
+    pub schema: Option<String>,
+    /// The table whose constraint was violated.
+    pub table: Option<String>,
+    /// The column whose `NOT NULL` constraint was violated.
+    pub column: Option<String>,
+    /// The violated constraint.
+    pub constraint: Option<String>,
+}
+
+impl SqlError {
+    /// Creates an error. As in PostgreSQL, `message` starts in lower case and has no final period.
+    #[must_use]
+    pub fn new(state: SqlState, message: impl Into<String>) -> Self {
+        Self(Box::new(ErrorFields {
+            state,
+            message: message.into(),
+            detail: None,
+            hint: None,
+            context: None,
+            offset: None,
+            schema: None,
+            table: None,
+            column: None,
+            constraint: None,
+        }))
+    }
+
+    /// Returns the error for a PostgreSQL feature that Flotilla lacks. `feature` is a singular noun phrase.
+    pub(crate) fn unsupported(feature: impl fmt::Display) -> Self {
+        error!(FEATURE_NOT_SUPPORTED, "{feature} is not supported")
+    }
+
+    /// Returns the error for a broken invariant. The statement fails, and the session continues.
+    pub(crate) fn internal(message: impl fmt::Display) -> Self {
+        error!(INTERNAL_ERROR, "internal error: {message}").with_hint("This is a bug in Flotilla. Please report it.")
+    }
+
+    /// Adds a detail, which consists of complete sentences.
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
+        self.0.detail = Some(detail.into());
+        self
+    }
+
+    /// Adds a hint, which consists of complete sentences.
+    #[must_use]
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.0.hint = Some(hint.into());
+        self
+    }
+
+    /// Points the error at the `location` of a parse tree node, unless it has a position or `location` is negative.
+    pub(crate) fn at(mut self, location: i32) -> Self {
+        self.0.offset = self.0.offset.or(usize::try_from(location).ok());
+        self
+    }
+
+    /// Changes any of the fields.
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut ErrorFields)) -> Self {
+        change(&mut self.0);
+        self
+    }
+
+    /// Returns whether the transaction had no effect and may succeed if it is run again.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self.state, SqlState::SERIALIZATION_FAILURE | SqlState::DEADLOCK_DETECTED)
+    }
+}
+
+impl Deref for SqlError {
+    type Target = ErrorFields;
+
+    fn deref(&self) -> &ErrorFields {
+        &self.0
+    }
+}
+
+impl fmt::Display for SqlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (SQLSTATE {})", self.message, self.state.code())
+    }
+}
+
+impl std::error::Error for SqlError {}
+
+impl From<KvError> for SqlError {
+    fn from(error: KvError) -> Self {
+        let state = match &error {
+            KvError::RetryTxn { .. } | KvError::TxnAborted { .. } => {
+                return error!(SERIALIZATION_FAILURE, "could not serialize access: {error}")
+                    .with_hint("The transaction might succeed if retried.");
+            }
+            KvError::Ambiguous { .. } | KvError::CommitUnknown { .. } | KvError::AlreadyCommitted { .. } => {
+                return error!(STATEMENT_COMPLETION_UNKNOWN, "{error}")
+                    .with_hint("Check whether the changes were made before you repeat them.");
+            }
+            KvError::Locked(_) => SqlState::LOCK_NOT_AVAILABLE,
+            KvError::Overloaded { .. } => SqlState::INSUFFICIENT_RESOURCES,
+            KvError::DiskFull { .. } => SqlState::DISK_FULL,
+            KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,
+            KvError::BelowGcThreshold { .. } | KvError::TxnTooOld { .. } => SqlState::SNAPSHOT_TOO_OLD,
+            KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
+            KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
+            KvError::Diverged { .. } => SqlState::DATA_CORRUPTED,
+            KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. } | KvError::Clock(_) => {
+                SqlState::SYSTEM_ERROR
+            }
+            KvError::Invalid { .. }
+            | KvError::CrossesRanges { .. }
+            | KvError::GenerationMismatch { .. }
+            | KvError::KeyExists { .. }
+            | KvError::TooManyProtections { .. }
+            | KvError::NoSuchProtection { .. }
+            | KvError::NoSuchRange { .. } => return Self::internal(error),
+        };
+        Self::new(state, error.to_string())
+    }
+}
+
+impl From<SystemError> for SqlError {
+    fn from(error: SystemError) -> Self {
+        let state = match error {
+            SystemError::Kv(error) => return error.into(),
+            SystemError::Corrupt { .. } => SqlState::DATA_CORRUPTED,
+            SystemError::Invalid(_) => SqlState::INVALID_PARAMETER_VALUE,
+            _ => SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
+        };
+        Self::new(state, error.to_string())
+    }
+}
+
+/// The importance of a [`Notice`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Information, such as that `IF EXISTS` skipped an object.
+    Notice,
+    /// A likely mistake, such as `COMMIT` outside a transaction.
+    Warning,
+}
+
+/// A message to the client that does not fail the statement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notice {
+    /// The importance.
+    pub severity: Severity,
+    /// The code and text, which have the same fields as an error.
+    pub content: SqlError,
+}

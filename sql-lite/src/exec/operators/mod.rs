@@ -1,0 +1,2 @@
+//! STUB
+#![allow(unused_variables, unused_imports)]

@@ -1,0 +1,5 @@
+//! STUB
+#![allow(unused_variables, unused_imports)]
+use super::Function;
+use super::declared::*;
+pub(super) const FUNCTIONS: &[Function] = &[];

@@ -1,0 +1,241 @@
+//! The built-in functions, operators and aggregates.
+//!
+//! Each submodule has a table of [`Function`]s, with one entry for each overload. An operator is a function whose name
+//! is its symbol. [`resolve`] chooses an overload for the types of the arguments.
+//!
+//! The comparison operators are not in the tables. They work on any two values of one type, through `Datum`'s order.
+
+mod aggregate;
+mod array;
+mod catalog;
+mod datetime;
+mod json;
+mod math;
+mod resolve;
+mod session;
+mod string;
+
+use std::fmt;
+
+pub(crate) use self::resolve::{CallKind, Resolved, resolve};
+use crate::context::Environment;
+use crate::error::Result;
+use crate::value::{Datum, Type};
+
+/// Returns all overloads of all functions.
+pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
+    [
+        aggregate::FUNCTIONS,
+        array::FUNCTIONS,
+        catalog::FUNCTIONS,
+        datetime::FUNCTIONS,
+        json::FUNCTIONS,
+        math::FUNCTIONS,
+        session::FUNCTIONS,
+        string::FUNCTIONS,
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// One overload of a function or operator.
+pub(crate) struct Function {
+    pub(crate) name: &'static str,
+    pub(crate) parameters: &'static [Declared],
+    /// Whether the last parameter may be repeated, or left out if it is `Declared::Any`.
+    pub(crate) is_variadic: bool,
+    pub(crate) result: Declared,
+    /// The names and types of the result columns, for a function that has named ones, such as `jsonb_each`. If there
+    /// are several, `result` is `record`, and the function returns `Datum::Record`s.
+    pub(crate) columns: &'static [(&'static str, Declared)],
+    /// Whether a NULL argument makes the result NULL, or a set empty, without a call. A strict aggregate skips the rows
+    /// whose first argument is NULL.
+    pub(crate) is_strict: bool,
+    pub(crate) volatility: Volatility,
+    pub(crate) body: Body,
+}
+
+/// The declared type of a parameter or a result (PostgreSQL manual, section 38.2.5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Declared {
+    Exact(Type),
+    /// Any type, independently of the other arguments.
+    Any,
+    /// `anycompatible`: all `Element` arguments and the elements of all `Array` arguments are cast to a common type.
+    Element,
+    /// `anycompatiblearray`.
+    Array,
+    /// Like `Any`, but not an array.
+    NonArray,
+}
+
+/// When two calls with the same arguments have the same result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Volatility {
+    /// Always.
+    Immutable,
+    /// Within one statement.
+    Stable,
+    /// Not necessarily ever, or the call has side effects.
+    Volatile,
+}
+
+/// The arguments of one call.
+#[derive(Clone, Copy)]
+pub(crate) struct Args<'a> {
+    pub(crate) values: &'a [Datum],
+    /// The type of each value.
+    pub(crate) types: &'a [Type],
+    pub(crate) env: &'a Environment,
+}
+
+impl std::ops::Index<usize> for Args<'_> {
+    type Output = Datum;
+
+    fn index(&self, position: usize) -> &Datum {
+        &self.values[position]
+    }
+}
+
+/// The rows of a set-returning function, which are computed on demand.
+pub(crate) type RowSet = Box<dyn Iterator<Item = Result<Datum>> + Send>;
+
+/// The implementation of a function.
+#[derive(Clone, Copy)]
+pub(crate) enum Body {
+    Scalar(fn(Args<'_>) -> Result<Datum>),
+    Set(fn(Args<'_>) -> Result<RowSet>),
+    /// Creates the state of one group, given the types of the arguments.
+    Aggregate(fn(&[Type]) -> Box<dyn Accumulator>),
+    /// The window operator computes the function.
+    Window(WindowFunction),
+    /// The session executes the function, because it waits or changes the session.
+    Effect(Effect),
+}
+
+/// The state of an aggregate for one group.
+pub(crate) trait Accumulator: Send {
+    /// Adds the arguments of one row.
+    fn add(&mut self, args: Args<'_>) -> Result<()>;
+    /// Returns the result for the rows so far. More rows may be added afterwards, as in a growing window frame.
+    fn result(&self, env: &Environment) -> Result<Datum>;
+    /// Estimates the memory of the state, in bytes. Takes constant time.
+    fn size_bytes(&self) -> usize;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WindowFunction {
+    RowNumber,
+    Rank,
+    DenseRank,
+    PercentRank,
+    CumeDist,
+    Ntile,
+    Lag,
+    Lead,
+    FirstValue,
+    LastValue,
+    NthValue,
+}
+
+/// A function that the session executes. The arguments and results are those of PostgreSQL's function.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    NextVal,
+    CurrVal,
+    LastVal,
+    SetVal,
+    /// `pg_advisory_lock` and its variants. The key is one `bigint` or two `integer`s.
+    AdvisoryLock {
+        shared: bool,
+        transactional: bool,
+        wait: bool,
+    },
+    AdvisoryUnlock {
+        shared: bool,
+    },
+    AdvisoryUnlockAll,
+    Sleep,
+    SetConfig,
+    CancelBackend,
+    TerminateBackend,
+}
+
+impl Function {
+    /// Returns an immutable, strict function. The methods below change the defaults.
+    const fn new(name: &'static str, parameters: &'static [Declared], result: Declared, body: Body) -> Self {
+        let volatility = Volatility::Immutable;
+        Self { name, parameters, is_variadic: false, result, columns: &[], is_strict: true, volatility, body }
+    }
+
+    const fn scalar(
+        name: &'static str,
+        parameters: &'static [Declared],
+        result: Declared,
+        body: fn(Args<'_>) -> Result<Datum>,
+    ) -> Self {
+        Self::new(name, parameters, result, Body::Scalar(body))
+    }
+
+    const fn set(
+        name: &'static str,
+        parameters: &'static [Declared],
+        result: Declared,
+        body: fn(Args<'_>) -> Result<RowSet>,
+    ) -> Self {
+        Self::new(name, parameters, result, Body::Set(body))
+    }
+
+    const fn stable(self) -> Self {
+        Self { volatility: Volatility::Stable, ..self }
+    }
+
+    const fn volatile(self) -> Self {
+        Self { volatility: Volatility::Volatile, ..self }
+    }
+
+    const fn called_on_null(self) -> Self {
+        Self { is_strict: false, ..self }
+    }
+
+    const fn variadic(self) -> Self {
+        Self { is_variadic: true, ..self }
+    }
+
+    const fn with_columns(self, columns: &'static [(&'static str, Declared)]) -> Self {
+        Self { columns, ..self }
+    }
+
+    pub(crate) fn is_operator(&self) -> bool {
+        !self.name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+    }
+}
+
+impl PartialEq for Function {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.parameters == other.parameters
+    }
+}
+
+impl fmt::Debug for Function {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// Short names for the declared types, for the tables of functions.
+mod declared {
+    pub(super) use super::Declared::{Any as ANY, Array as ARRAY, Element as ELEMENT, NonArray as NON_ARRAY};
+    use super::{Declared, Type};
+
+    macro_rules! exact {
+        ($($name:ident)*) => { $(pub(super) const $name: Declared = Declared::Exact(Type::$name);)* };
+    }
+
+    exact! {
+        BOOL INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC TEXT BPCHAR NAME BYTEA DATE TIME TIMESTAMP TIMESTAMPTZ INTERVAL UUID
+        JSON JSONB OID REGCLASS REGTYPE RECORD VOID
+    }
+
+    pub(super) const TEXT_ARRAY: Declared = Declared::Exact(Type::TEXT.array());
+}

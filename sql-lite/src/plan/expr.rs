@@ -1,0 +1,193 @@
+//! Scalar expressions after name and type resolution. All casts are explicit.
+
+use std::cmp::Ordering;
+
+use super::{Plan, Var};
+use crate::functions::Function;
+use crate::value::{Datum, Type};
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Expr {
+    pub(crate) kind: ExprKind,
+    pub(crate) ty: Type,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum ExprKind {
+    /// HAZARD: `==` on expressions treats constants as SQL does, so 1.0 equals 1.00 although they print differently.
+    Constant(Datum),
+    /// A parameter, numbered from 0.
+    Parameter(usize),
+    Var(Var),
+    /// A scalar function, an operator, or a function with an `Effect`.
+    Call(Call),
+    /// A conversion to `ty`. A cast that was not written by the user fails instead of truncating a string.
+    Cast {
+        input: Box<Expr>,
+        explicit: bool,
+    },
+    /// Both sides have the same `Datum` variant. Their types may differ, as `integer` and `bigint` do.
+    Compare {
+        op: Comparison,
+        left: Box<Expr>,
+        right: Box<Expr>,
+    },
+    /// `IS DISTINCT FROM`, with operands as for `Compare`. `x IS TRUE` is `NOT (x IS DISTINCT FROM true)`.
+    IsDistinct {
+        left: Box<Expr>,
+        right: Box<Expr>,
+    },
+    IsNull(Box<Expr>),
+    Not(Box<Expr>),
+    And(Vec<Expr>),
+    Or(Vec<Expr>),
+    /// `left op ANY (array)` or `left op ALL (array)`. `x IN (1, 2)` is `x = ANY (ARRAY[1, 2])`.
+    Quantified {
+        op: QuantifiedOp,
+        all: bool,
+        left: Box<Expr>,
+        array: Box<Expr>,
+    },
+    /// Yields the result of the first condition that is true, and evaluates no other result.
+    Case {
+        branches: Vec<(Expr, Expr)>,
+        otherwise: Box<Expr>,
+    },
+    Coalesce(Vec<Expr>),
+    /// Evaluates `value` once, and then `body`, in which `var` has that value. It keeps `CASE x WHEN`, `NULLIF` and
+    /// `BETWEEN` from evaluating an expensive or volatile operand twice.
+    Let {
+        var: Var,
+        value: Box<Expr>,
+        body: Box<Expr>,
+    },
+    /// `GREATEST` or `LEAST`, which ignore NULLs.
+    Extreme {
+        greatest: bool,
+        args: Vec<Expr>,
+    },
+    Array(Vec<Expr>),
+    /// `array[index]`.
+    Subscript {
+        array: Box<Expr>,
+        index: Box<Expr>,
+    },
+    /// `array[lower:upper]`.
+    Slice {
+        array: Box<Expr>,
+        lower: Option<Box<Expr>>,
+        upper: Option<Box<Expr>>,
+    },
+    /// A record with named fields.
+    Record(Vec<(String, Expr)>),
+    /// The field of a record at a position.
+    Field {
+        record: Box<Expr>,
+        position: usize,
+    },
+    Subquery(Box<Subquery>),
+}
+
+/// A call of any kind of function.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Call {
+    pub(crate) function: &'static Function,
+    pub(crate) args: Vec<Expr>,
+    /// The types of `args`, as a slice that a call can borrow.
+    pub(crate) types: Vec<Type>,
+}
+
+impl Call {
+    pub(crate) fn new(function: &'static Function, args: Vec<Expr>) -> Self {
+        Self { function, types: args.iter().map(|arg| arg.ty).collect(), args }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+}
+
+impl Comparison {
+    /// Returns whether the comparison holds for two values in this order.
+    pub(crate) const fn holds(self, order: Ordering) -> bool {
+        match self {
+            Self::Equal => order.is_eq(),
+            Self::NotEqual => order.is_ne(),
+            Self::Less => order.is_lt(),
+            Self::LessOrEqual => order.is_le(),
+            Self::Greater => order.is_gt(),
+            Self::GreaterOrEqual => order.is_ge(),
+        }
+    }
+
+    pub(crate) const fn symbol(self) -> &'static str {
+        match self {
+            Self::Equal => "=",
+            Self::NotEqual => "<>",
+            Self::Less => "<",
+            Self::LessOrEqual => "<=",
+            Self::Greater => ">",
+            Self::GreaterOrEqual => ">=",
+        }
+    }
+}
+
+/// The operator of `ANY` or `ALL` on an array.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum QuantifiedOp {
+    Compare(Comparison),
+    /// A scalar operator that returns a boolean, such as `LIKE`.
+    Call(&'static Function),
+}
+
+/// A subquery in an expression. It is correlated if it uses variables that it does not produce.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Subquery {
+    pub(crate) kind: SubqueryKind,
+    pub(crate) plan: Plan,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum SubqueryKind {
+    Exists,
+    /// The value of the variable in the only row. It is NULL for no row, and an error for several.
+    Scalar(Var),
+    /// `ARRAY(SELECT ...)`.
+    Array(Var),
+    /// `IN` and `ANY`: the `OR` of a test over all rows. The test uses the variables of the subquery and of the
+    /// enclosing query. `x op ALL (...)` is `NOT` of this with the test `NOT (x op column)`.
+    Any(Expr),
+}
+
+impl Expr {
+    pub(crate) const fn new(kind: ExprKind, ty: Type) -> Self {
+        Self { kind, ty }
+    }
+
+    pub(crate) fn constant(value: impl Into<Datum>, ty: Type) -> Self {
+        Self::new(ExprKind::Constant(value.into()), ty)
+    }
+
+    pub(crate) const fn var(var: Var, ty: Type) -> Self {
+        Self::new(ExprKind::Var(var), ty)
+    }
+
+    pub(crate) fn compare(op: Comparison, left: Self, right: Self) -> Self {
+        Self::new(ExprKind::Compare { op, left: Box::new(left), right: Box::new(right) }, Type::BOOL)
+    }
+
+    pub(crate) fn negate(self) -> Self {
+        Self::new(ExprKind::Not(Box::new(self)), Type::BOOL)
+    }
+
+    /// Returns the conjunction of `conditions`, or `None` if there are none.
+    pub(crate) fn and(mut conditions: Vec<Self>) -> Option<Self> {
+        if conditions.len() <= 1 { conditions.pop() } else { Some(Self::new(ExprKind::And(conditions), Type::BOOL)) }
+    }
+}

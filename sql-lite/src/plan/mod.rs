@@ -1,0 +1,99 @@
+//! Typed expressions and plans, which the binder builds, the optimizer rewrites and the executor runs.
+//!
+//! # Variables
+//!
+//! Every column that a plan node produces is a [`Var`], which is unique in its statement. At run time a statement has
+//! one *slot* for each variable, and an operator returns a row by writing the slots of its variables (as in MongoDB's
+//! slot-based execution engine). So rewrites never renumber columns, joins copy nothing, and a correlated reference is
+//! simply a variable that an enclosing plan produces.
+//!
+//! The binder's plan can be executed as it is. The optimizer only makes it faster, so the two can be compared in tests.
+
+mod display;
+mod eval;
+mod expr;
+mod modify;
+mod node;
+mod visit;
+
+pub(crate) use self::display::*;
+pub(crate) use self::eval::*;
+pub(crate) use self::expr::*;
+pub(crate) use self::modify::*;
+pub(crate) use self::node::*;
+pub(crate) use self::visit::Node;
+use crate::schema::{Oid, Privilege};
+use crate::value::Type;
+
+/// A bound `SELECT`, `INSERT`, `UPDATE` or `DELETE`.
+#[derive(Debug, Clone)]
+pub(crate) struct Statement {
+    pub(crate) command: Command,
+    pub(crate) plan: Plan,
+    /// The result columns. `None` for a modification without `RETURNING`, whose plan yields one row for each row that
+    /// it affects.
+    pub(crate) output: Option<Vec<OutputColumn>>,
+    pub(crate) vars: Vars,
+    /// The types of `$1`, `$2` and so on. None of them is unknown.
+    pub(crate) parameters: Vec<Type>,
+    /// The relations that the statement uses, with the privileges that every execution checks.
+    pub(crate) accesses: Vec<Access>,
+    /// Whether the plan modifies or locks rows, possibly in a CTE.
+    pub(crate) writes: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Command {
+    Select,
+    Insert,
+    Update,
+    Delete,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct OutputColumn {
+    pub(crate) name: String,
+    pub(crate) var: Var,
+    pub(crate) ty: Type,
+    /// The table and column number, if the column is a plain reference.
+    pub(crate) source: Option<(Oid, u16)>,
+}
+
+/// The use of a relation by a statement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) relation: Oid,
+    pub(crate) privilege: Privilege,
+    /// The role that needs the privilege: the owner of the enclosing view, or `None` for the session's user.
+    pub(crate) role: Option<String>,
+}
+
+/// A column of an intermediate result, and the index of its slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Var(pub(crate) usize);
+
+/// The variables of a statement.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Vars(Vec<VarInfo>);
+
+#[derive(Debug, Clone)]
+pub(crate) struct VarInfo {
+    /// The name in `EXPLAIN`.
+    pub(crate) name: String,
+    pub(crate) ty: Type,
+}
+
+impl Vars {
+    pub(crate) fn add(&mut self, name: impl Into<String>, ty: Type) -> Var {
+        self.0.push(VarInfo { name: name.into(), ty });
+        Var(self.0.len() - 1)
+    }
+
+    pub(crate) fn get(&self, var: Var) -> &VarInfo {
+        &self.0[var.0]
+    }
+
+    pub(crate) const fn count(&self) -> usize {
+        self.0.len()
+    }
+}

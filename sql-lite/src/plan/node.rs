@@ -1,0 +1,288 @@
+//! The nodes of a plan.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use flotilla_types::{Strength, Wait};
+
+use super::{Call, Expr, Modify, Var};
+use crate::schema::{Oid, Table};
+
+/// A tree that yields rows. Unless stated otherwise, a node yields the variables of its input and keeps its order.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Plan {
+    /// Literal rows. A `SELECT` without `FROM` reads one row that has no columns.
+    Values {
+        vars: Vec<Var>,
+        rows: Vec<Vec<Expr>>,
+    },
+    Scan(Box<Scan>),
+    /// Reads a table of `pg_catalog` or `information_schema`. `columns` has the position of each variable's column.
+    VirtualScan {
+        table: Oid,
+        alias: String,
+        columns: Vec<(usize, Var)>,
+    },
+    Filter {
+        input: Box<Plan>,
+        predicate: Expr,
+    },
+    /// Adds variables to each row. An expression may use the variables before it.
+    Compute {
+        input: Box<Plan>,
+        exprs: Vec<(Var, Expr)>,
+    },
+    /// Calls set-returning functions for each input row, and yields their rows side by side, padded with NULLs. A
+    /// function in `FROM` has an input of one row. `ordinality` counts from 1 for each input row.
+    ProjectSet {
+        input: Box<Plan>,
+        calls: Vec<(Var, Call)>,
+        ordinality: Option<Var>,
+    },
+    Join(Box<Join>),
+    /// Yields `group_by` and the results of the aggregates, in no particular order. Without `group_by` there is exactly
+    /// one row.
+    Aggregate {
+        input: Box<Plan>,
+        group_by: Vec<Var>,
+        aggregates: Vec<(Var, AggregateCall)>,
+    },
+    /// Keeps the first row for each combination of values of `on`.
+    Distinct {
+        input: Box<Plan>,
+        on: Vec<Var>,
+    },
+    Window(Box<Window>),
+    /// A stable sort.
+    Sort {
+        input: Box<Plan>,
+        keys: Vec<SortKey>,
+    },
+    /// The expressions have type `bigint`, and NULL means no offset or no limit. If `ties` is not empty, the rows that
+    /// equal the last one in those variables are kept too.
+    Limit {
+        input: Box<Plan>,
+        offset: Option<Expr>,
+        count: Option<Expr>,
+        ties: Vec<Var>,
+    },
+    /// Yields only `vars`. A union may have more than two inputs.
+    SetOperation {
+        op: SetOperator,
+        all: bool,
+        inputs: Vec<Branch>,
+        vars: Vec<Var>,
+    },
+    /// Defines materialised CTEs for `input` and for later CTEs. Their rows are computed on demand, and once each time
+    /// that this node is started. A CTE that modifies data runs to its end even if nothing reads it.
+    With {
+        ctes: Vec<Cte>,
+        input: Box<Plan>,
+    },
+    /// Reads a CTE of an enclosing `With`, or the working table of an enclosing `Recursive`. `vars` has one variable
+    /// for each of its columns.
+    CteScan {
+        cte: CteId,
+        vars: Vec<Var>,
+    },
+    Recursive(Box<Recursive>),
+    /// Locks the table rows from which each input row was read. With `Wait::Skip`, drops the row if one is locked.
+    Lock {
+        input: Box<Plan>,
+        targets: Vec<LockTarget>,
+    },
+    Modify(Box<Modify>),
+}
+
+impl Plan {
+    /// Returns a plan that yields one row without columns.
+    pub(crate) fn one_row() -> Self {
+        Self::Values { vars: Vec::new(), rows: vec![Vec::new()] }
+    }
+}
+
+/// Reads a table through one of its indexes, in the order of that index. If the index does not cover `columns`, the
+/// rows are fetched from the primary index.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Scan {
+    pub(crate) table: Arc<Table>,
+    pub(crate) alias: String,
+    /// The position in the table of each variable's column.
+    pub(crate) columns: Vec<(usize, Var)>,
+    /// The position in `Table::indexes`.
+    pub(crate) index: usize,
+    /// The scan reads the union of these, and yields each row once. They may contain more rows than the query wants,
+    /// so the conditions from which they were derived remain in a filter or a join.
+    pub(crate) ranges: Vec<KeyRange>,
+    pub(crate) reverse: bool,
+    /// The lock to take while reading. Only for the primary index, and only if every range gives all key columns.
+    pub(crate) lock: Option<Strength>,
+    pub(crate) wait: Wait,
+}
+
+impl Scan {
+    /// Returns a scan of the whole table.
+    pub(crate) fn full(table: Arc<Table>, alias: String, columns: Vec<(usize, Var)>) -> Self {
+        let ranges = vec![KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded }];
+        Self { table, alias, columns, index: 0, ranges, reverse: false, lock: None, wait: Wait::Block }
+    }
+}
+
+/// A part of an index. Its expressions are evaluated when the scan starts, so they may use parameters and the variables
+/// of enclosing plans. Their values have the `Datum` variant of the key, but may lie outside the range of its type.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct KeyRange {
+    /// The values of the first keys of the index.
+    pub(crate) prefix: Vec<KeyValues>,
+    /// The bounds of the next key, in the order of values. A bound that is NULL makes the range empty.
+    pub(crate) lower: Bound<Expr>,
+    pub(crate) upper: Bound<Expr>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum KeyValues {
+    /// `key = value`, which NULL does not satisfy.
+    Equal(Expr),
+    /// `key = ANY (array)`.
+    AnyOf(Expr),
+    /// `key IS NULL`.
+    Null,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Join {
+    pub(crate) kind: JoinKind,
+    pub(crate) left: Plan,
+    pub(crate) right: Plan,
+    /// The condition for a match, in addition to the keys of a hash join.
+    pub(crate) condition: Option<Expr>,
+    pub(crate) method: JoinMethod,
+}
+
+/// The binder turns a right join into a left join.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum JoinKind {
+    Inner,
+    Left,
+    Full,
+    /// Yields the left rows that have a match, without the variables of the right side.
+    Semi,
+    /// Yields the left rows that have no match.
+    Anti,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum JoinMethod {
+    /// Compares every pair, and keeps the order of the left side. If the right side uses variables of the left side
+    /// (`LATERAL`), it runs once for each left row. Otherwise it runs once and is materialised.
+    NestedLoop,
+    /// Matches the rows whose keys are equal and not NULL. The sides are independent, and the order is unspecified.
+    Hash { left_keys: Vec<Expr>, right_keys: Vec<Expr> },
+    /// Like `NestedLoop`, but the right side is a `Scan` whose ranges use variables of the left side. It is read for a
+    /// batch of left rows at a time. Not for full joins.
+    Lookup,
+}
+
+/// An aggregate, or any function in a window.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct AggregateCall {
+    pub(crate) call: Call,
+    pub(crate) distinct: bool,
+    pub(crate) order_by: Vec<SortKey>,
+    pub(crate) filter: Option<Expr>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SortKey {
+    pub(crate) var: Var,
+    pub(crate) descending: bool,
+    pub(crate) nulls_first: bool,
+}
+
+/// Adds the results of window functions to each row. Yields the rows sorted by `partition_by` and then `order_by`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Window {
+    pub(crate) input: Plan,
+    pub(crate) partition_by: Vec<Var>,
+    pub(crate) order_by: Vec<SortKey>,
+    pub(crate) frame: Frame,
+    pub(crate) calls: Vec<(Var, AggregateCall)>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Frame {
+    pub(crate) unit: FrameUnit,
+    pub(crate) start: FrameBound,
+    pub(crate) end: FrameBound,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FrameUnit {
+    Rows,
+    Range,
+    Groups,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum FrameBound {
+    /// `UNBOUNDED PRECEDING` as a start, and `UNBOUNDED FOLLOWING` as an end.
+    Unbounded,
+    CurrentRow,
+    /// For `ROWS` and `GROUPS`: a `bigint` that uses no variable of the input.
+    Offset {
+        preceding: bool,
+        count: Expr,
+    },
+    /// For `RANGE`: `value` is the row's only sort key moved by `offset`, in the `Datum` variant of that key. `offset`
+    /// is there to be checked for NULL and negative values.
+    Value {
+        offset: Expr,
+        value: Expr,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SetOperator {
+    Union,
+    Intersect,
+    Except,
+}
+
+/// A plan, and the variables that are its columns.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Branch {
+    pub(crate) plan: Plan,
+    pub(crate) columns: Vec<Var>,
+}
+
+/// Identifies a CTE or a working table within its statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct CteId(pub(crate) usize);
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Cte {
+    pub(crate) id: CteId,
+    pub(crate) name: String,
+    pub(crate) body: Branch,
+}
+
+/// A recursive union. It yields the rows of `initial`, and then repeats `step` on the rows that the previous round
+/// yielded, until there are none. Yields only `vars`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Recursive {
+    pub(crate) working_table: CteId,
+    pub(crate) initial: Branch,
+    pub(crate) step: Branch,
+    /// Whether rows that were already yielded are yielded again.
+    pub(crate) all: bool,
+    pub(crate) vars: Vec<Var>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct LockTarget {
+    pub(crate) table: Arc<Table>,
+    /// The variables of the primary index's key columns, in the order of the index.
+    pub(crate) key: Vec<Var>,
+    pub(crate) strength: Strength,
+    pub(crate) wait: Wait,
+}

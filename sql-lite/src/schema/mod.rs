@@ -1,0 +1,22 @@
+//! Descriptors of databases, schemas, tables, views and sequences, and immutable snapshots of all of them.
+//!
+//! This module only defines the data. `catalog` stores and caches it, and `ddl` changes it. Descriptors are stored as
+//! JSON, so a field that is added later needs `#[serde(default)]` and a new cluster version.
+
+mod expression;
+mod names;
+mod objects;
+mod snapshot;
+mod table;
+
+pub(crate) use self::expression::{Fragment, StoredExpr};
+pub(crate) use self::names::{quote_identifier, quote_literal, role_oid};
+pub(crate) use self::objects::{
+    Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId, View,
+    ViewColumn, ViewSource,
+};
+pub(crate) use self::snapshot::{DEFAULT_DATABASE, Relation, Snapshot};
+pub(crate) use self::table::{
+    Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart,
+    ReferentialAction, Table,
+};

@@ -1,0 +1,188 @@
+//! The kinds of descriptor, and what they have in common.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ColumnId, Table};
+use crate::value::{Datum, Type};
+
+/// Identifies a descriptor, an index or a constraint in the whole cluster. OIDs are never reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct Oid(pub(crate) u32);
+
+impl Oid {
+    /// The parent of all databases.
+    pub(crate) const NONE: Self = Self(0);
+    /// The schemas of virtual tables, which exist in every database and have no descriptor.
+    pub(crate) const PG_CATALOG: Self = Self(11);
+    pub(crate) const INFORMATION_SCHEMA: Self = Self(13_000);
+    /// The first OID that is allocated. As in PostgreSQL, all lower ones belong to built-in objects.
+    pub(crate) const FIRST_USER: Self = Self(16_384);
+}
+
+impl fmt::Display for Oid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl From<Oid> for Datum {
+    fn from(oid: Oid) -> Self {
+        oid.0.into()
+    }
+}
+
+/// Identifies the keys of an index or a sequence, like PostgreSQL's `relfilenode`. `TRUNCATE` and table rewrites switch
+/// to a new id, so a rollback only has to restore the descriptor. The ids come from the OID counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct StorageId(pub(crate) u32);
+
+/// The grantee that stands for all users.
+pub(crate) const PUBLIC_ROLE: &str = "public";
+
+/// A privilege that `GRANT` gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) enum Privilege {
+    Insert,
+    Select,
+    Update,
+    Delete,
+    Truncate,
+    References,
+    Usage,
+    Create,
+    Connect,
+}
+
+/// The fields that every descriptor has.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) id: Oid,
+    /// The catalog version that last changed the descriptor. The commit of a schema change sets it.
+    pub(crate) version: u64,
+    /// The schema of a relation, the database of a schema, or `Oid::NONE`.
+    pub(crate) parent: Oid,
+    pub(crate) name: String,
+    /// The role that has all privileges, and may alter and drop the object.
+    pub(crate) owner: String,
+    /// The privileges of other roles, by name.
+    pub(crate) grants: BTreeMap<String, BTreeSet<Privilege>>,
+    pub(crate) comment: Option<String>,
+}
+
+impl Header {
+    pub(crate) fn new(id: Oid, parent: Oid, name: impl Into<String>, owner: impl Into<String>) -> Self {
+        Self { id, version: 0, parent, name: name.into(), owner: owner.into(), grants: BTreeMap::new(), comment: None }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Database {
+    pub(crate) header: Header,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Schema {
+    pub(crate) header: Header,
+}
+
+/// A stored query.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct View {
+    pub(crate) header: Header,
+    pub(crate) columns: Vec<ViewColumn>,
+    /// The text of the `SELECT`. Its names are resolved through `sources`.
+    pub(crate) query: String,
+    pub(crate) sources: Vec<ViewSource>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ViewColumn {
+    pub(crate) name: String,
+    pub(crate) ty: Type,
+}
+
+/// A relation as a view's query saw it when the view was created. Renaming the relation or its columns, or adding
+/// columns, therefore does not change the meaning of the query.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ViewSource {
+    /// The name as the query writes it, with its schema if it has one.
+    pub(crate) name: Vec<String>,
+    pub(crate) relation: Oid,
+    /// All columns of the relation. The columns of a view are numbered from 1.
+    pub(crate) columns: Vec<(ColumnId, String)>,
+    /// The columns that the query refers to, which cannot be dropped or change their type.
+    pub(crate) used: BTreeSet<ColumnId>,
+}
+
+/// The definition of a sequence. Its counter is stored separately and is not transactional.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Sequence {
+    pub(crate) header: Header,
+    pub(crate) storage: StorageId,
+    pub(crate) ty: Type,
+    /// The value to which `RESTART` returns.
+    pub(crate) start: i64,
+    /// The first value that the counter in `storage` yields.
+    pub(crate) first: i64,
+    pub(crate) increment: i64,
+    pub(crate) min: i64,
+    pub(crate) max: i64,
+    pub(crate) cache: i64,
+    pub(crate) cycle: bool,
+    pub(crate) owned_by: Option<SequenceOwner>,
+}
+
+/// The column together with which a sequence is dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SequenceOwner {
+    pub(crate) table: Oid,
+    pub(crate) column: ColumnId,
+}
+
+/// The unit in which the catalog is stored and versioned. Cloning is cheap.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Descriptor {
+    Database(Arc<Database>),
+    Schema(Arc<Schema>),
+    Table(Arc<Table>),
+    View(Arc<View>),
+    Sequence(Arc<Sequence>),
+}
+
+impl Descriptor {
+    pub(crate) fn header(&self) -> &Header {
+        match self {
+            Self::Database(database) => &database.header,
+            Self::Schema(schema) => &schema.header,
+            Self::Table(table) => &table.header,
+            Self::View(view) => &view.header,
+            Self::Sequence(sequence) => &sequence.header,
+        }
+    }
+
+    /// Returns the header for a change. Copies the descriptor first if it is shared.
+    pub(crate) fn header_mut(&mut self) -> &mut Header {
+        match self {
+            Self::Database(database) => &mut Arc::make_mut(database).header,
+            Self::Schema(schema) => &mut Arc::make_mut(schema).header,
+            Self::Table(table) => &mut Arc::make_mut(table).header,
+            Self::View(view) => &mut Arc::make_mut(view).header,
+            Self::Sequence(sequence) => &mut Arc::make_mut(sequence).header,
+        }
+    }
+
+    /// Returns the word for this kind of object in messages.
+    pub(crate) const fn kind(&self) -> &'static str {
+        match self {
+            Self::Database(_) => "database",
+            Self::Schema(_) => "schema",
+            Self::Table(_) => "table",
+            Self::View(_) => "view",
+            Self::Sequence(_) => "sequence",
+        }
+    }
+}

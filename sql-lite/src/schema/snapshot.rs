@@ -1,0 +1,158 @@
+//! All descriptors of the cluster at one point in time, indexed by id and by name.
+
+use std::sync::Arc;
+
+use flotilla_system::auth::ADMIN;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+
+use super::{
+    Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, Table, View,
+};
+
+/// The database that a new cluster has.
+pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
+
+/// The descriptors of all databases. The maps are persistent, so a clone is cheap and shares what it does not change.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Snapshot {
+    descriptors: RedBlackTreeMapSync<Oid, Descriptor>,
+    /// The id for each parent and name. Indexes share the namespace of their table's schema.
+    names: RedBlackTreeMapSync<(Oid, String), Oid>,
+    /// The table of each index.
+    index_tables: RedBlackTreeMapSync<Oid, Oid>,
+    /// Pairs of a table and a table that has a foreign key to it.
+    references: RedBlackTreeSetSync<(Oid, Oid)>,
+}
+
+/// An object that `pg_class` lists, other than a virtual table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Relation<'a> {
+    Table(&'a Arc<Table>),
+    View(&'a Arc<View>),
+    Sequence(&'a Arc<Sequence>),
+    Index(&'a Arc<Table>, &'a Index),
+}
+
+impl<'a> Relation<'a> {
+    /// Returns the header of the descriptor. For an index, that is its table's.
+    pub(crate) fn header(self) -> &'a Header {
+        match self {
+            Self::Table(table) | Self::Index(table, _) => &table.header,
+            Self::View(view) => &view.header,
+            Self::Sequence(sequence) => &sequence.header,
+        }
+    }
+
+    pub(crate) fn id(self) -> Oid {
+        if let Self::Index(_, index) = self { index.id } else { self.header().id }
+    }
+
+    pub(crate) fn name(self) -> &'a str {
+        if let Self::Index(_, index) = self { &index.name } else { &self.header().name }
+    }
+}
+
+impl Snapshot {
+    /// Returns the catalog of a new cluster: the default database with its schema `public`, under PostgreSQL's OIDs.
+    pub(crate) fn initial() -> Self {
+        let header = |id, parent, name, privilege: Privilege| {
+            let mut header = Header::new(Oid(id), parent, name, ADMIN);
+            header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
+            header
+        };
+        let database = Database { header: header(5, Oid::NONE, DEFAULT_DATABASE, Privilege::Connect) };
+        let schema = Schema { header: header(2200, database.header.id, "public", Privilege::Usage) };
+        let mut snapshot = Self::default();
+        snapshot.insert(Descriptor::Database(Arc::new(database)));
+        snapshot.insert(Descriptor::Schema(Arc::new(schema)));
+        snapshot
+    }
+
+    /// Adds a descriptor, or replaces the one with its id. The caller makes sure that its names are unused.
+    pub(crate) fn insert(&mut self, descriptor: Descriptor) {
+        let Header { id, parent, ref name, .. } = *descriptor.header();
+        self.remove(id);
+        self.names.insert_mut((parent, name.clone()), id);
+        if let Descriptor::Table(table) = &descriptor {
+            for index in table.visible_indexes() {
+                self.names.insert_mut((parent, index.name.clone()), index.id);
+                self.index_tables.insert_mut(index.id, id);
+            }
+            for key in &table.foreign_keys {
+                self.references.insert_mut((key.referenced_table, id));
+            }
+        }
+        self.descriptors.insert_mut(id, descriptor);
+    }
+
+    /// Removes a descriptor, if it exists.
+    pub(crate) fn remove(&mut self, id: Oid) {
+        let Some(descriptor) = self.descriptors.get(&id).cloned() else { return };
+        let Header { parent, ref name, .. } = *descriptor.header();
+        self.descriptors.remove_mut(&id);
+        self.remove_name(parent, name, id);
+        if let Descriptor::Table(table) = &descriptor {
+            for index in table.visible_indexes() {
+                self.remove_name(parent, &index.name, index.id);
+                self.index_tables.remove_mut(&index.id);
+            }
+            for key in &table.foreign_keys {
+                self.references.remove_mut(&(key.referenced_table, id));
+            }
+        }
+    }
+
+    /// Removes a name unless another object has taken it. That lets two objects that swapped their names be inserted in
+    /// either order.
+    fn remove_name(&mut self, parent: Oid, name: &str, id: Oid) {
+        let key = (parent, name.to_owned());
+        if self.names.get(&key) == Some(&id) {
+            self.names.remove_mut(&key);
+        }
+    }
+
+    pub(crate) fn get(&self, id: Oid) -> Option<&Descriptor> {
+        self.descriptors.get(&id)
+    }
+
+    /// Returns all descriptors, in the order of their ids.
+    pub(crate) fn descriptors(&self) -> impl Iterator<Item = &Descriptor> {
+        self.descriptors.values()
+    }
+
+    /// Returns the id of the database, schema or relation called `name` in `parent`.
+    pub(crate) fn lookup(&self, parent: Oid, name: &str) -> Option<Oid> {
+        self.names.get(&(parent, name.to_owned())).copied()
+    }
+
+    /// Returns the ids of the databases, schemas or relations in `parent`, in the order of their names.
+    pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
+        let from = self.names.range((parent, String::new())..);
+        from.take_while(move |((other, _), _)| *other == parent).map(|(_, id)| *id)
+    }
+
+    pub(crate) fn table(&self, id: Oid) -> Option<&Arc<Table>> {
+        if let Descriptor::Table(table) = self.get(id)? { Some(table) } else { None }
+    }
+
+    pub(crate) fn relation(&self, id: Oid) -> Option<Relation<'_>> {
+        match self.get(id) {
+            Some(Descriptor::Table(table)) => Some(Relation::Table(table)),
+            Some(Descriptor::View(view)) => Some(Relation::View(view)),
+            Some(Descriptor::Sequence(sequence)) => Some(Relation::Sequence(sequence)),
+            Some(Descriptor::Database(_) | Descriptor::Schema(_)) => None,
+            None => {
+                let table = self.table(*self.index_tables.get(&id)?)?;
+                Some(Relation::Index(table, table.index(id)?))
+            }
+        }
+    }
+
+    /// Returns the foreign keys that refer to `table`, each with the table that has it.
+    pub(crate) fn foreign_keys_to(&self, table: Oid) -> impl Iterator<Item = (&Arc<Table>, &ForeignKey)> {
+        let pairs = self.references.range((table, Oid::NONE)..=(table, Oid(u32::MAX)));
+        pairs.filter_map(|(_, child)| self.table(*child)).flat_map(move |child| {
+            child.foreign_keys.iter().filter(move |key| key.referenced_table == table).map(move |key| (child, key))
+        })
+    }
+}

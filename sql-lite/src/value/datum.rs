@@ -1,0 +1,253 @@
+//! Values, and their order and equality.
+
+use std::cmp::Ordering;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+use super::{Interval, Json, Numeric, Type};
+use crate::error::{Result, SqlError};
+
+/// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its [`Type`].
+///
+/// `Ord`, `Eq` and `Hash` are those of `ORDER BY` and `GROUP BY`: NULL equals NULL and sorts last, NaN equals NaN,
+/// 1.0 equals 1.00, and `char(n)` ignores trailing spaces. Text is ordered by its bytes (collation "C").
+#[derive(Debug, Clone, Default)]
+pub(crate) enum Datum {
+    #[default]
+    Null,
+    Bool(bool),
+    /// `smallint`, `integer`, `bigint`, `oid` and the `reg` types.
+    Int(i64),
+    /// `double precision`, and `real`, whose values are exactly representable as `f32`.
+    Float(f64),
+    Numeric(Arc<Numeric>),
+    /// `text`, `varchar`, `name`, `"char"`, `json`, `unknown`, and `void`, which is empty.
+    Text(Arc<str>),
+    /// `char(n)`, with its padding.
+    Bpchar(Arc<str>),
+    Bytes(Arc<[u8]>),
+    /// Days since 1970-01-01. `i32::MIN` and `i32::MAX` are -infinity and infinity.
+    Date(i32),
+    /// Microseconds since midnight, up to and including 24:00.
+    Time(i64),
+    /// `timestamp` and `timestamptz`, in microseconds since 1970-01-01 00:00, which is UTC for the latter. `i64::MIN`
+    /// and `i64::MAX` are -infinity and infinity.
+    Timestamp(i64),
+    Interval(Interval),
+    Uuid([u8; 16]),
+    Jsonb(Arc<Json>),
+    /// Arrays, `int2vector` and `oidvector`.
+    Array(Arc<Array>),
+    Record(Arc<[Field]>),
+}
+
+/// A one-dimensional array.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Array {
+    pub(crate) elements: Vec<Datum>,
+    /// The subscript of the first element. It is 1, except in the vectors of `pg_catalog`, where it is 0.
+    pub(crate) lower_bound: i32,
+}
+
+/// One field of a record. The type `record` says nothing about the fields, so each value describes its own.
+#[derive(Debug, Clone)]
+pub(crate) struct Field {
+    pub(crate) name: Arc<str>,
+    pub(crate) ty: Type,
+    pub(crate) value: Datum,
+}
+
+/// Maximum size of a single value, in bytes. A function checks it before it builds a result that can be much larger
+/// than its arguments.
+pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
+
+/// Fails with SQLSTATE 54000 if a value of `bytes` would be too large.
+pub(crate) fn check_value_size(bytes: usize) -> Result<()> {
+    if bytes <= VALUE_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("a value of {bytes} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes");
+    Err(SqlError::new(crate::error::SqlState::PROGRAM_LIMIT_EXCEEDED, message))
+}
+
+/// Defines accessors that fail with an internal error if the value has another variant, which the binder rules out.
+macro_rules! accessors {
+    ($($name:ident -> $result:ty { $pattern:pat => $value:expr })*) => {
+        $(pub(crate) fn $name(&self) -> Result<$result> {
+            match self {
+                $pattern => Ok($value),
+                _ => Err(self.unexpected(stringify!($name))),
+            }
+        })*
+    };
+}
+
+impl Datum {
+    accessors! {
+        as_bool -> bool { Self::Bool(value) => *value }
+        as_int -> i64 { Self::Int(value) => *value }
+        as_float -> f64 { Self::Float(value) => *value }
+        as_numeric -> &Numeric { Self::Numeric(value) => value }
+        as_str -> &str { Self::Text(value) | Self::Bpchar(value) => value }
+        as_bytes -> &[u8] { Self::Bytes(value) => value }
+        as_date -> i32 { Self::Date(value) => *value }
+        as_time -> i64 { Self::Time(value) => *value }
+        as_timestamp -> i64 { Self::Timestamp(value) => *value }
+        as_interval -> Interval { Self::Interval(value) => *value }
+        as_jsonb -> &Json { Self::Jsonb(value) => value }
+        as_array -> &Array { Self::Array(value) => value }
+        as_record -> &[Field] { Self::Record(value) => value }
+    }
+
+    #[cold]
+    fn unexpected(&self, accessor: &str) -> SqlError {
+        SqlError::internal(format!("{accessor} was called on a value of variant {}", self.rank()))
+    }
+
+    pub(crate) fn text(text: impl Into<Arc<str>>) -> Self {
+        Self::Text(text.into())
+    }
+
+    /// Returns an array whose first subscript is 1.
+    pub(crate) fn array(elements: Vec<Self>) -> Self {
+        Self::Array(Arc::new(Array { elements, lower_bound: 1 }))
+    }
+
+    pub(crate) const fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+
+    /// Returns whether a `WHERE` clause with this result keeps the row.
+    pub(crate) const fn is_true(&self) -> bool {
+        matches!(self, Self::Bool(true))
+    }
+
+    /// Estimates the memory that the value keeps allocated, in bytes, including its own size.
+    pub(crate) fn size_bytes(&self) -> usize {
+        const ARC_HEADER: usize = 16;
+        let shared = match self {
+            Self::Numeric(value) => value.size_bytes(),
+            Self::Text(value) | Self::Bpchar(value) => value.len(),
+            Self::Bytes(value) => value.len(),
+            Self::Jsonb(value) => value.size_bytes(),
+            Self::Array(array) => size_of::<Array>() + array.elements.iter().map(Self::size_bytes).sum::<usize>(),
+            Self::Record(fields) => fields.iter().map(|field| size_of::<Field>() + field.value.size_bytes()).sum(),
+            _ => return size_of::<Self>(),
+        };
+        size_of::<Self>() + ARC_HEADER + shared
+    }
+
+    /// Returns the position of the variant. It puts NULL last, and makes the order total across types.
+    const fn rank(&self) -> u8 {
+        match self {
+            Self::Bool(_) => 0,
+            Self::Int(_) => 1,
+            Self::Float(_) => 2,
+            Self::Numeric(_) => 3,
+            Self::Text(_) => 4,
+            Self::Bpchar(_) => 5,
+            Self::Bytes(_) => 6,
+            Self::Date(_) => 7,
+            Self::Time(_) => 8,
+            Self::Timestamp(_) => 9,
+            Self::Interval(_) => 10,
+            Self::Uuid(_) => 11,
+            Self::Jsonb(_) => 12,
+            Self::Array(_) => 13,
+            Self::Record(_) => 14,
+            Self::Null => 15,
+        }
+    }
+}
+
+/// Maps all NaNs to one that sorts after infinity, and -0 to 0.
+pub(crate) fn canonical_float(value: f64) -> f64 {
+    if value.is_nan() { f64::NAN.abs() } else { value + 0.0 }
+}
+
+impl Ord for Datum {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
+            (Self::Int(a), Self::Int(b)) | (Self::Time(a), Self::Time(b)) => a.cmp(b),
+            (Self::Float(a), Self::Float(b)) => canonical_float(*a).total_cmp(&canonical_float(*b)),
+            (Self::Numeric(a), Self::Numeric(b)) => a.cmp(b),
+            (Self::Text(a), Self::Text(b)) => a.cmp(b),
+            (Self::Bpchar(a), Self::Bpchar(b)) => a.trim_end_matches(' ').cmp(b.trim_end_matches(' ')),
+            (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
+            (Self::Date(a), Self::Date(b)) => a.cmp(b),
+            (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
+            (Self::Interval(a), Self::Interval(b)) => a.total_micros().cmp(&b.total_micros()),
+            (Self::Uuid(a), Self::Uuid(b)) => a.cmp(b),
+            (Self::Jsonb(a), Self::Jsonb(b)) => a.cmp(b),
+            (Self::Array(a), Self::Array(b)) => a.cmp(b),
+            (Self::Record(a), Self::Record(b)) => a.iter().map(|a| &a.value).cmp(b.iter().map(|b| &b.value)),
+            (a, b) => a.rank().cmp(&b.rank()),
+        }
+    }
+}
+
+impl PartialOrd for Datum {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Datum {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Datum {}
+
+impl Hash for Datum {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        match self {
+            Self::Null => state.write_u8(self.rank()),
+            Self::Bool(value) => value.hash(state),
+            Self::Int(value) | Self::Time(value) | Self::Timestamp(value) => value.hash(state),
+            Self::Float(value) => canonical_float(*value).to_bits().hash(state),
+            Self::Numeric(value) => value.hash(state),
+            Self::Text(value) => value.hash(state),
+            Self::Bpchar(value) => value.trim_end_matches(' ').hash(state),
+            Self::Bytes(value) => value.hash(state),
+            Self::Date(value) => value.hash(state),
+            Self::Interval(value) => value.total_micros().hash(state),
+            Self::Uuid(value) => value.hash(state),
+            Self::Jsonb(value) => value.hash(state),
+            Self::Array(value) => value.hash(state),
+            Self::Record(fields) => fields.iter().for_each(|field| field.value.hash(state)),
+        }
+    }
+}
+
+macro_rules! from {
+    ($($source:ty => |$value:ident| $datum:expr,)*) => {
+        $(impl From<$source> for Datum {
+            fn from($value: $source) -> Self {
+                $datum
+            }
+        })*
+    };
+}
+
+from! {
+    bool => |value| Self::Bool(value),
+    i16 => |value| Self::Int(value.into()),
+    i32 => |value| Self::Int(value.into()),
+    u32 => |value| Self::Int(value.into()),
+    i64 => |value| Self::Int(value),
+    f64 => |value| Self::Float(value),
+    &str => |value| Self::text(value),
+    String => |value| Self::text(value),
+    Numeric => |value| Self::Numeric(Arc::new(value)),
+    Json => |value| Self::Jsonb(Arc::new(value)),
+    Interval => |value| Self::Interval(value),
+}
+
+impl<T: Into<Self>> From<Option<T>> for Datum {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}

@@ -1,0 +1,174 @@
+//! SQL types, with PostgreSQL's OIDs, names and modifiers.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A group of types among which values are converted implicitly (PostgreSQL manual, section 10.1).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Category {
+    Array,
+    Boolean,
+    DateTime,
+    Internal,
+    Numeric,
+    Pseudo,
+    String,
+    Timespan,
+    Unknown,
+    User,
+}
+
+/// A type's row in `pg_type`.
+pub(crate) struct TypeInfo {
+    pub(crate) oid: u32,
+    /// The OID of the array type, or 0 if there is none.
+    pub(crate) array_oid: u32,
+    /// The name in `pg_type`, such as `int4`.
+    pub(crate) name: &'static str,
+    /// The name in messages, such as `integer`.
+    pub(crate) sql_name: &'static str,
+    /// The size of a value in PostgreSQL, in bytes. Negative if it varies.
+    pub(crate) length: i16,
+    pub(crate) category: Category,
+}
+
+macro_rules! base_types {
+    ($($variant:ident $constant:ident = $oid:literal, $array:literal, $name:literal, $sql:literal, $length:literal,
+        $category:ident;)*) => {
+        /// A type without its modifier, or the element type of an array. Descriptors store the names of the variants.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        pub(crate) enum BaseType {
+            $($variant,)*
+        }
+
+        impl BaseType {
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            pub(crate) const fn info(self) -> &'static TypeInfo {
+                match self {
+                    $(Self::$variant => &TypeInfo {
+                        oid: $oid,
+                        array_oid: $array,
+                        name: $name,
+                        sql_name: $sql,
+                        length: $length,
+                        category: Category::$category,
+                    },)*
+                }
+            }
+        }
+
+        impl Type {
+            $(pub(crate) const $constant: Self = Self::new(BaseType::$variant);)*
+        }
+    };
+}
+
+base_types! {
+    Bool BOOL = 16, 1000, "bool", "boolean", 1, Boolean;
+    Int2 INT2 = 21, 1005, "int2", "smallint", 2, Numeric;
+    Int4 INT4 = 23, 1007, "int4", "integer", 4, Numeric;
+    Int8 INT8 = 20, 1016, "int8", "bigint", 8, Numeric;
+    Float4 FLOAT4 = 700, 1021, "float4", "real", 4, Numeric;
+    Float8 FLOAT8 = 701, 1022, "float8", "double precision", 8, Numeric;
+    Numeric NUMERIC = 1700, 1231, "numeric", "numeric", -1, Numeric;
+    Text TEXT = 25, 1009, "text", "text", -1, String;
+    Varchar VARCHAR = 1043, 1015, "varchar", "character varying", -1, String;
+    Bpchar BPCHAR = 1042, 1014, "bpchar", "character", -1, String;
+    Name NAME = 19, 1003, "name", "name", 64, String;
+    Char CHAR = 18, 1002, "char", "\"char\"", 1, Internal;
+    Bytea BYTEA = 17, 1001, "bytea", "bytea", -1, User;
+    Date DATE = 1082, 1182, "date", "date", 4, DateTime;
+    Time TIME = 1083, 1183, "time", "time without time zone", 8, DateTime;
+    Timestamp TIMESTAMP = 1114, 1115, "timestamp", "timestamp without time zone", 8, DateTime;
+    Timestamptz TIMESTAMPTZ = 1184, 1185, "timestamptz", "timestamp with time zone", 8, DateTime;
+    Interval INTERVAL = 1186, 1187, "interval", "interval", 16, Timespan;
+    Uuid UUID = 2950, 2951, "uuid", "uuid", 16, User;
+    Json JSON = 114, 199, "json", "json", -1, User;
+    Jsonb JSONB = 3802, 3807, "jsonb", "jsonb", -1, User;
+    Oid OID = 26, 1028, "oid", "oid", 4, Numeric;
+    Regclass REGCLASS = 2205, 2210, "regclass", "regclass", 4, Numeric;
+    Regtype REGTYPE = 2206, 2211, "regtype", "regtype", 4, Numeric;
+    Regproc REGPROC = 24, 1008, "regproc", "regproc", 4, Numeric;
+    Regnamespace REGNAMESPACE = 4089, 4090, "regnamespace", "regnamespace", 4, Numeric;
+    Regrole REGROLE = 4096, 4097, "regrole", "regrole", 4, Numeric;
+    Int2Vector INT2VECTOR = 22, 1006, "int2vector", "int2vector", -1, Array;
+    OidVector OIDVECTOR = 30, 1013, "oidvector", "oidvector", -1, Array;
+    Record RECORD = 2249, 2287, "record", "record", -1, Pseudo;
+    Void VOID = 2278, 0, "void", "void", 4, Pseudo;
+    Unknown UNKNOWN = 705, 0, "unknown", "unknown", -2, Unknown;
+}
+
+/// The type of a column or an expression. A quoted literal or a parameter is `UNKNOWN` until its context decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Type {
+    pub(crate) base: BaseType,
+    /// Whether this is a one-dimensional array of `base`.
+    pub(crate) is_array: bool,
+    /// The length or precision, encoded like `pg_attribute.atttypmod`. -1 if there is none.
+    pub(crate) modifier: i32,
+}
+
+impl Type {
+    pub(crate) const fn new(base: BaseType) -> Self {
+        Self { base, is_array: false, modifier: -1 }
+    }
+
+    /// Returns the type of an array of this type.
+    pub(crate) const fn array(self) -> Self {
+        Self { is_array: true, ..self }
+    }
+
+    /// Returns the type of the elements, or `None` if this is not an array.
+    pub(crate) const fn element(self) -> Option<Self> {
+        match self.base {
+            _ if self.is_array => Some(Self { is_array: false, ..self }),
+            BaseType::Int2Vector => Some(Self::INT2),
+            BaseType::OidVector => Some(Self::OID),
+            _ => None,
+        }
+    }
+
+    pub(crate) const fn without_modifier(self) -> Self {
+        Self { modifier: -1, ..self }
+    }
+
+    pub(crate) const fn oid(self) -> u32 {
+        if self.is_array { self.base.info().array_oid } else { self.base.info().oid }
+    }
+
+    pub(crate) fn from_oid(oid: u32) -> Option<Self> {
+        let mut all = BaseType::ALL.iter().flat_map(|base| [Self::new(*base), Self::new(*base).array()]);
+        all.find(|ty| oid != 0 && ty.oid() == oid)
+    }
+
+    /// Looks up a name of `pg_type`, such as `int4` or `_int4`.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        let (name, is_array) = name.strip_prefix('_').map_or((name, false), |element| (element, true));
+        let base = *BaseType::ALL.iter().find(|base| base.info().name == name)?;
+        Some(Self { base, is_array, modifier: -1 }).filter(|ty| ty.oid() != 0)
+    }
+
+    pub(crate) const fn category(self) -> Category {
+        if self.is_array { Category::Array } else { self.base.info().category }
+    }
+
+    /// Returns whether type resolution prefers this type to the others of its category.
+    pub(crate) const fn is_preferred(self) -> bool {
+        use BaseType::{Bool, Float8, Interval, Oid, Text, Timestamptz};
+        !self.is_array && matches!(self.base, Bool | Float8 | Oid | Text | Timestamptz | Interval)
+    }
+
+    /// Returns whether values can be compared, sorted and grouped.
+    pub(crate) const fn is_comparable(self) -> bool {
+        !matches!(self.base, BaseType::Json | BaseType::Void)
+    }
+}
+
+/// Writes the type as PostgreSQL's `format_type` does, such as `character varying(20)[]`.
+impl fmt::Display for Type {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        super::modifier::write_name(*self, f)
+    }
+}
