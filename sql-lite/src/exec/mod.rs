@@ -1,5 +1,6 @@
 //! STUB
 #![allow(unused_variables, unused_imports)]
+pub(crate) mod copy;
 mod explain;
 mod operators;
 pub(crate) mod write;

@@ -105,3 +105,50 @@ impl RowInserter {
         todo!()
     }
 }
+
+/// The changes that one statement makes. They are written by [`StatementWrites::finish`].
+pub(crate) struct StatementWrites {}
+impl StatementWrites {
+    pub(crate) fn new(context: &ExecContext) -> Self {
+        todo!()
+    }
+    /// Fills in the row id and the generated columns, checks NOT NULL and CHECK, and returns the final row.
+    pub(crate) async fn insert(&mut self, target: &Arc<BoundTable>, row: Vec<Datum>) -> Result<Vec<Datum>> {
+        todo!()
+    }
+    /// Returns the locked row that `row` conflicts with in one of the `arbiters`, which are positions of indexes.
+    pub(crate) async fn find_conflict(
+        &mut self,
+        target: &Arc<BoundTable>,
+        arbiters: &[usize],
+        row: &[Datum],
+        for_update: bool,
+    ) -> Result<Option<Vec<Datum>>> {
+        todo!()
+    }
+    /// Reads in one batch what `find_conflict` needs for `rows`.
+    pub(crate) async fn prefetch_conflicts(
+        &mut self,
+        target: &Arc<BoundTable>,
+        arbiters: &[usize],
+        rows: &[Vec<Datum>],
+    ) -> Result<()> {
+        todo!()
+    }
+    /// Returns the final row, or `None` if the statement has already changed `old`, which the caller has locked.
+    pub(crate) fn update(
+        &mut self,
+        target: &Arc<BoundTable>,
+        old: Vec<Datum>,
+        new: Vec<Datum>,
+    ) -> Result<Option<Vec<Datum>>> {
+        todo!()
+    }
+    /// Returns false if the statement has already changed `old`, which the caller has locked.
+    pub(crate) fn delete(&mut self, target: &Arc<BoundTable>, old: Vec<Datum>) -> Result<bool> {
+        todo!()
+    }
+    pub(crate) async fn finish(self) -> Result<()> {
+        todo!()
+    }
+}
