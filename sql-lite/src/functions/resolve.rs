@@ -1,14 +1,22 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::Function;
-use crate::error::Result;
-use crate::value::Type;
+//! Chooses among the overloads of a function or operator (PostgreSQL manual, sections 10.2 and 10.3).
+//!
+//! An overload that matches exactly wins. Otherwise, the overloads that accept the arguments through implicit casts are
+//! narrowed down by a sequence of rules until one is left. Type modifiers play no part in the choice.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use super::{Declared, Function};
+use crate::error::{Result, SqlError, error};
+use crate::value::{BaseType, CastContext, Category, Type, cast_context, common_type};
+
 /// The syntax of a call, which affects the rules for unknown literals and the wording of errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Function,
     Operator,
 }
+
 /// The overload that a call refers to.
 #[derive(Debug)]
 pub(crate) struct Resolved {
@@ -19,8 +27,248 @@ pub(crate) struct Resolved {
     /// The names and actual types of `Function::columns`.
     pub(crate) columns: Vec<(&'static str, Type)>,
 }
-/// Chooses the overload (PostgreSQL manual, sections 10.2 and 10.3). Fails with 42883 or 42725, or with 0A000 for a
-/// well-known PostgreSQL function that Flotilla lacks. `count(*)` is `count` with no arguments.
+
+static OVERLOADS: LazyLock<BTreeMap<&str, Vec<&Function>>> = LazyLock::new(|| {
+    let mut overloads = BTreeMap::<_, Vec<_>>::new();
+    for function in super::all() {
+        overloads.entry(function.name).or_default().push(function);
+    }
+    overloads
+});
+
+/// Well-known functions of PostgreSQL. A call to one that has no overloads here is a missing feature and not a typo.
+const WELL_KNOWN: &str = "\
+    array_dims array_fill corr covar_pop covar_samp crypt current_query cursor_to_xml daterange digest enum_first \
+    enum_last enum_range gen_salt inet_client_addr inet_server_addr int4range int8range json_populate_record \
+    json_populate_recordset json_to_record json_to_recordset jsonb_path_exists jsonb_path_match jsonb_path_query \
+    jsonb_path_query_array jsonb_path_query_first jsonb_populate_record jsonb_populate_recordset jsonb_to_record \
+    jsonb_to_recordset lo_create lo_export lo_import lo_open lo_unlink mode normalize numrange percentile_cont \
+    percentile_disc pg_column_size pg_current_wal_lsn pg_current_xact_id pg_database_size pg_export_snapshot \
+    pg_indexes_size pg_notify pg_read_file pg_relation_size pg_reload_conf pg_table_size pg_total_relation_size \
+    phraseto_tsquery plainto_tsquery point query_to_xml range_agg regr_intercept regr_r2 regr_slope setweight \
+    timeofday to_ascii to_number to_tsquery to_tsvector ts_headline ts_rank ts_rank_cd tsrange tstzrange txid_current \
+    websearch_to_tsquery xmlagg xpath";
+
+/// Chooses the overload. Fails with 42883 or 42725, or with 0A000 for a well-known PostgreSQL function that Flotilla
+/// lacks. `count(*)` is `count` with no arguments.
 pub(crate) fn resolve(name: &str, arguments: &[Type], kind: CallKind) -> Result<Resolved> {
-    todo!()
+    let overloads = OVERLOADS.get(name).map_or(&[][..], Vec::as_slice);
+    if overloads.is_empty() && WELL_KNOWN.split(' ').any(|known| known == name) {
+        return Err(SqlError::unsupported(format_args!("the function {name}")));
+    }
+    let types: Vec<Type> = arguments.iter().map(|ty| ty.without_modifier()).collect();
+    match choose(overloads, &types, kind)[..] {
+        [function] => Ok(instantiate(function, arguments)),
+        [] => Err(undefined(name, &types, kind)),
+        _ => Err(ambiguous(name, &types, kind)),
+    }
+}
+
+/// Returns the best overloads for `types`. There are several if the call is ambiguous.
+fn choose(overloads: &[&'static Function], types: &[Type], kind: CallKind) -> Vec<&'static Function> {
+    let mut candidates: Vec<_> = overloads.iter().copied().filter(|function| takes(function, types.len())).collect();
+    let exact = match (kind, types) {
+        (CallKind::Operator, [Type::UNKNOWN, known] | [known, Type::UNKNOWN]) => &[*known, *known][..],
+        _ => types,
+    };
+    let is_exact = |function: &&Function| pairs(function, exact).all(|(declared, ty)| declared == Declared::Exact(ty));
+    if let Some(function) = candidates.iter().copied().filter(is_exact).min_by_key(|function| function.is_variadic) {
+        return vec![function];
+    }
+    candidates.retain(|function| accepts(function, types));
+    keep_most(&mut candidates, types, |declared, ty| declared == ty);
+    keep_most(&mut candidates, types, |declared, ty| {
+        declared == ty || (declared.is_preferred() && declared.category() == ty.category())
+    });
+    narrow_by_unknown_categories(&mut candidates, types);
+    narrow_by_known_type(&mut candidates, types);
+    // A variadic overload yields to a fixed one with the same parameters.
+    let all = candidates.clone();
+    let is_hidden = |function: &Function| {
+        all.iter().any(|fixed| !fixed.is_variadic && pairs(fixed, types).eq(pairs(function, types)))
+    };
+    candidates.retain(|function| !(function.is_variadic && is_hidden(function)));
+    candidates
+}
+
+/// Returns whether `function` can be called with `count` arguments.
+fn takes(function: &Function, count: usize) -> bool {
+    match function.parameters {
+        [fixed @ .., Declared::Any] if function.is_variadic => count >= fixed.len(),
+        [fixed @ .., _] if function.is_variadic => count > fixed.len(),
+        parameters => count == parameters.len(),
+    }
+}
+
+/// Returns the declared type of an argument. The last parameter stands for all further ones.
+fn parameter(function: &Function, position: usize) -> Declared {
+    function.parameters.get(position).or(function.parameters.last()).copied().unwrap_or(Declared::Any)
+}
+
+/// Returns the declared and the actual type of each argument.
+fn pairs(function: &Function, types: &[Type]) -> impl Iterator<Item = (Declared, Type)> {
+    types.iter().enumerate().map(|(position, ty)| (parameter(function, position), *ty))
+}
+
+fn is_implicit(from: Type, to: Type) -> bool {
+    from == to || from == Type::UNKNOWN || cast_context(from, to) == Some(CastContext::Implicit)
+}
+
+fn accepts(function: &Function, types: &[Type]) -> bool {
+    let fits = |(declared, ty): (Declared, Type)| match declared {
+        Declared::Exact(to) => is_implicit(ty, to),
+        Declared::NonArray => ty.element().is_none(),
+        Declared::Any | Declared::Element | Declared::Array => true,
+    };
+    pairs(function, types).all(fits) && element_type(function, types).is_some()
+}
+
+/// Returns the type that `Declared::Element` stands for in a call, or `None` if the arguments have no common one.
+fn element_type(function: &Function, types: &[Type]) -> Option<Type> {
+    let mut elements = Vec::new();
+    for (declared, ty) in pairs(function, types).filter(|(_, ty)| *ty != Type::UNKNOWN) {
+        match declared {
+            Declared::Element => elements.push(ty.without_modifier()),
+            Declared::Array => elements.push(ty.element()?.without_modifier()),
+            _ => {}
+        }
+    }
+    let common = if elements.is_empty() { Type::TEXT } else { common_type(&elements, function.name).ok()? };
+    let needs_array = function.result == Declared::Array || function.parameters.contains(&Declared::Array);
+    let has_array = !common.is_array && common.array().oid() != 0;
+    (elements.iter().all(|ty| is_implicit(*ty, common)) && (has_array || !needs_array)).then_some(common)
+}
+
+/// Keeps the candidates with the most arguments of a known type for which `matches(declared, actual)` holds.
+fn keep_most(candidates: &mut Vec<&'static Function>, types: &[Type], matches: fn(Type, Type) -> bool) {
+    let counts = |pair: &(Declared, Type)| matches!(*pair, (Declared::Exact(declared), ty) if matches(declared, ty));
+    let score = |function: &Function| pairs(function, types).filter(counts).count();
+    let best = candidates.iter().map(|function| score(function)).max();
+    candidates.retain(|function| Some(score(function)) == best);
+}
+
+/// Returns the category of a parameter, and whether its type is the preferred one of that category.
+fn classify(function: &Function, position: usize) -> (Category, bool) {
+    match parameter(function, position) {
+        Declared::Exact(ty) => (ty.category(), ty.is_preferred()),
+        _ => (Category::Pseudo, false),
+    }
+}
+
+/// Assigns a category to each unknown argument: string if any candidate takes one, or else the one that all take. Keeps
+/// the candidates that take these categories, and their preferred types where any candidate does.
+fn narrow_by_unknown_categories(candidates: &mut Vec<&'static Function>, types: &[Type]) {
+    let mut kept = candidates.clone();
+    for position in (0..types.len()).filter(|position| types[*position] == Type::UNKNOWN) {
+        let classes: Vec<_> = candidates.iter().map(|function| classify(function, position)).collect();
+        let category = match classes.first() {
+            _ if classes.iter().any(|(category, _)| *category == Category::String) => Category::String,
+            Some((first, _)) if classes.iter().all(|(category, _)| category == first) => *first,
+            _ => return,
+        };
+        let wanted = (category, classes.contains(&(category, true)));
+        kept.retain(|function| classify(function, position) == wanted);
+    }
+    if !kept.is_empty() {
+        *candidates = kept;
+    }
+}
+
+/// If all known arguments have one type, and only one candidate accepts it for the unknown ones too, keeps that one.
+fn narrow_by_known_type(candidates: &mut Vec<&'static Function>, types: &[Type]) {
+    let mut known = types.iter().filter(|ty| **ty != Type::UNKNOWN);
+    let Some(first) = known.next() else { return };
+    if candidates.len() > 1 && known.all(|ty| ty == first) {
+        let assumed = vec![*first; types.len()];
+        let kept: Vec<_> = candidates.iter().copied().filter(|function| accepts(function, &assumed)).collect();
+        if kept.len() == 1 {
+            *candidates = kept;
+        }
+    }
+}
+
+/// Replaces the declared types of `function`, which accepts `arguments`, by actual ones.
+fn instantiate(function: &'static Function, arguments: &[Type]) -> Resolved {
+    let element = element_type(function, arguments).unwrap_or(Type::TEXT);
+    let actual = |declared| match declared {
+        Declared::Exact(ty) => ty,
+        Declared::Element => element,
+        Declared::Array => element.array(),
+        Declared::Any | Declared::NonArray => Type::TEXT,
+    };
+    let target = |(declared, ty): (Declared, Type)| match declared {
+        Declared::Any | Declared::NonArray if ty.base != BaseType::Unknown => ty,
+        Declared::Array if ty.element() == Some(element) => ty,
+        _ if actual(declared) == ty.without_modifier() => ty,
+        _ => actual(declared),
+    };
+    Resolved {
+        function,
+        arguments: pairs(function, arguments).map(target).collect(),
+        result: actual(function.result),
+        columns: function.columns.iter().map(|(name, declared)| (*name, actual(*declared))).collect(),
+    }
+}
+
+fn signature(name: &str, types: &[Type], kind: CallKind) -> String {
+    match (kind, types) {
+        (CallKind::Operator, [operand]) => format!("{name} {operand}"),
+        (CallKind::Operator, [left, right]) => format!("{left} {name} {right}"),
+        _ => format!("{name}({})", types.iter().map(Type::to_string).collect::<Vec<_>>().join(", ")),
+    }
+}
+
+const ADD_CASTS: &str = "You might need to add explicit type casts.";
+
+fn undefined(name: &str, types: &[Type], kind: CallKind) -> SqlError {
+    let call = signature(name, types, kind);
+    match kind {
+        CallKind::Function => error!(UNDEFINED_FUNCTION, "function {call} does not exist")
+            .with_hint(format!("No function matches the given name and argument types. {ADD_CASTS}")),
+        CallKind::Operator if types.len() == 1 => error!(UNDEFINED_FUNCTION, "operator does not exist: {call}")
+            .with_hint(
+                "No operator matches the given name and argument type. You might need to add an explicit type cast.",
+            ),
+        CallKind::Operator => error!(UNDEFINED_FUNCTION, "operator does not exist: {call}")
+            .with_hint(format!("No operator matches the given name and argument types. {ADD_CASTS}")),
+    }
+}
+
+fn ambiguous(name: &str, types: &[Type], kind: CallKind) -> SqlError {
+    let call = signature(name, types, kind);
+    match kind {
+        CallKind::Function => error!(AMBIGUOUS_FUNCTION, "function {call} is not unique")
+            .with_hint(format!("Could not choose a best candidate function. {ADD_CASTS}")),
+        CallKind::Operator => error!(AMBIGUOUS_FUNCTION, "operator is not unique: {call}")
+            .with_hint(format!("Could not choose a best candidate operator. {ADD_CASTS}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn operands(name: &str, arguments: [Type; 2]) -> Vec<Type> {
+        resolve(name, &arguments, CallKind::Operator).unwrap().arguments
+    }
+
+    #[test]
+    fn concatenation_prefers_text_unless_an_operand_is_an_array() {
+        let integers = Type::INT4.array();
+        assert_eq!(operands("||", [Type::UNKNOWN, Type::UNKNOWN]), [Type::TEXT; 2]);
+        assert_eq!(operands("||", [Type::VARCHAR, Type::UNKNOWN]), [Type::TEXT; 2]);
+        assert_eq!(operands("||", [Type::VARCHAR, Type::VARCHAR]), [Type::TEXT; 2]);
+        assert_eq!(operands("||", [Type::INT4, Type::UNKNOWN]), [Type::INT4, Type::TEXT]);
+        assert_eq!(operands("||", [integers, Type::UNKNOWN]), [integers; 2]);
+        assert_eq!(operands("||", [integers, Type::INT8]), [Type::INT8.array(), Type::INT8]);
+    }
+
+    #[test]
+    fn no_overload_is_defined_twice() {
+        for overloads in OVERLOADS.values() {
+            for (position, function) in overloads.iter().enumerate() {
+                assert!(!overloads[..position].contains(function), "{function:?}{:?}", function.parameters);
+            }
+        }
+    }
 }
