@@ -1,5 +1,464 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::Function;
+//! Aggregates, and the signatures of the window functions. The JSON aggregates are with the JSON functions.
+//!
+//! Result types, scales and rounding are PostgreSQL's. Integers are summed in 128 bits, so only a final result can
+//! overflow.
+
+use std::cmp::Ordering;
+
+use bigdecimal::BigDecimal;
+use bigdecimal::num_bigint::BigInt;
+
 use super::declared::*;
-pub(super) const FUNCTIONS: &[Function] = &[];
+use super::{Accumulator, Args, Body, Declared, Function, WindowFunction};
+use crate::context::Environment;
+use crate::error::{Result, SqlError, error};
+use crate::value::{Datum, Numeric, check_value_size};
+
+/// Declares an aggregate whose groups start in the given state.
+macro_rules! aggregate {
+    ($name:expr, [$($parameter:expr),*], $result:expr, $state:expr) => {
+        Function::new($name, &[$($parameter),*], $result, Body::Aggregate(|_| Box::new($state)))
+    };
+}
+pub(super) use aggregate;
+
+pub(super) const FUNCTIONS: &[Function] = &[
+    aggregate!("count", [], INT8, Count(0)),
+    aggregate!("count", [ANY], INT8, Count(0)),
+    aggregate!("sum", [INT2], INT8, IntegerSum::new(bigint_sum)),
+    aggregate!("sum", [INT4], INT8, IntegerSum::new(bigint_sum)),
+    aggregate!("sum", [INT8], NUMERIC, IntegerSum::new(|sum, _| Ok(Numeric::from(sum).into()))),
+    aggregate!("sum", [FLOAT4], FLOAT4, Fold::new(add_reals)),
+    aggregate!("sum", [FLOAT8], FLOAT8, Fold::new(add)),
+    aggregate!("sum", [NUMERIC], NUMERIC, Fold::new(add)),
+    aggregate!("sum", [INTERVAL], INTERVAL, Fold::new(add)),
+    aggregate!("avg", [INT2], NUMERIC, IntegerSum::new(integer_mean)),
+    aggregate!("avg", [INT4], NUMERIC, IntegerSum::new(integer_mean)),
+    aggregate!("avg", [INT8], NUMERIC, IntegerSum::new(integer_mean)),
+    aggregate!("avg", [FLOAT4], FLOAT8, Mean::new()),
+    aggregate!("avg", [FLOAT8], FLOAT8, Mean::new()),
+    aggregate!("avg", [NUMERIC], NUMERIC, Mean::new()),
+    aggregate!("avg", [INTERVAL], INTERVAL, Mean::new()),
+    aggregate!("bool_and", [BOOL], BOOL, Extreme::new(Ordering::Less)),
+    aggregate!("every", [BOOL], BOOL, Extreme::new(Ordering::Less)),
+    aggregate!("bool_or", [BOOL], BOOL, Extreme::new(Ordering::Greater)),
+    aggregate!("string_agg", [TEXT, TEXT], TEXT, Concatenation::default()),
+    aggregate!("string_agg", [BYTEA, BYTEA], BYTEA, Concatenation { is_binary: true, bytes: None }),
+    aggregate!("array_agg", [ELEMENT], ARRAY, Elements::default()).called_on_null(),
+    window("row_number", &[], INT8, WindowFunction::RowNumber),
+    window("rank", &[], INT8, WindowFunction::Rank),
+    window("dense_rank", &[], INT8, WindowFunction::DenseRank),
+    window("percent_rank", &[], FLOAT8, WindowFunction::PercentRank),
+    window("cume_dist", &[], FLOAT8, WindowFunction::CumeDist),
+    window("ntile", &[INT4], INT4, WindowFunction::Ntile),
+    window("lag", &[ELEMENT], ELEMENT, WindowFunction::Lag),
+    window("lag", &[ELEMENT, INT4], ELEMENT, WindowFunction::Lag),
+    window("lag", &[ELEMENT, INT4, ELEMENT], ELEMENT, WindowFunction::Lag),
+    window("lead", &[ELEMENT], ELEMENT, WindowFunction::Lead),
+    window("lead", &[ELEMENT, INT4], ELEMENT, WindowFunction::Lead),
+    window("lead", &[ELEMENT, INT4, ELEMENT], ELEMENT, WindowFunction::Lead),
+    window("first_value", &[ELEMENT], ELEMENT, WindowFunction::FirstValue),
+    window("last_value", &[ELEMENT], ELEMENT, WindowFunction::LastValue),
+    window("nth_value", &[ELEMENT, INT4], ELEMENT, WindowFunction::NthValue),
+];
+
+macro_rules! extremes {
+    ($($ty:ident)*) => {
+        &[$(
+            aggregate!("min", [$ty], $ty, Extreme::new(Ordering::Less)),
+            aggregate!("max", [$ty], $ty, Extreme::new(Ordering::Greater)),
+        )*]
+    };
+}
+
+pub(super) const EXTREMES: &[Function] =
+    extremes!(INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC OID TEXT BPCHAR DATE TIME TIMESTAMP TIMESTAMPTZ INTERVAL ARRAY);
+
+macro_rules! bitwise {
+    ($($ty:ident)*) => {
+        &[$(
+            aggregate!("bit_and", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? & b.as_int()?).into()))),
+            aggregate!("bit_or", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? | b.as_int()?).into()))),
+            aggregate!("bit_xor", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? ^ b.as_int()?).into()))),
+        )*]
+    };
+}
+
+pub(super) const BITWISE: &[Function] = bitwise!(INT2 INT4 INT8);
+
+macro_rules! statistics {
+    ($($ty:ident => $result:ident by $state:ident,)*) => {
+        &[$(
+            aggregate!("variance", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
+            aggregate!("var_samp", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
+            aggregate!("var_pop", [$ty], $result, $state::new(Spread::POPULATION_VARIANCE)),
+            aggregate!("stddev", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
+            aggregate!("stddev_samp", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
+            aggregate!("stddev_pop", [$ty], $result, $state::new(Spread::POPULATION_DEVIATION)),
+        )*]
+    };
+}
+
+pub(super) const STATISTICS: &[Function] = statistics! {
+    INT2 => NUMERIC by ExactSpread,
+    INT4 => NUMERIC by ExactSpread,
+    INT8 => NUMERIC by ExactSpread,
+    NUMERIC => NUMERIC by ExactSpread,
+    FLOAT4 => FLOAT8 by FloatSpread,
+    FLOAT8 => FLOAT8 by FloatSpread,
+};
+
+const fn window(
+    name: &'static str,
+    parameters: &'static [Declared],
+    result: Declared,
+    kind: WindowFunction,
+) -> Function {
+    Function::new(name, parameters, result, Body::Window(kind)).called_on_null()
+}
+
+struct Count(i64);
+
+impl Accumulator for Count {
+    fn add(&mut self, _: Args<'_>) -> Result<()> {
+        self.0 += 1;
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(self.0.into())
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+}
+
+struct IntegerSum {
+    sum: i128,
+    count: i64,
+    /// Computes the result from the sum and the count, which is positive.
+    finish: fn(i128, i64) -> Result<Datum>,
+}
+
+impl IntegerSum {
+    const fn new(finish: fn(i128, i64) -> Result<Datum>) -> Self {
+        Self { sum: 0, count: 0, finish }
+    }
+}
+
+impl Accumulator for IntegerSum {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        self.sum += i128::from(args[0].as_int()?);
+        self.count += 1;
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        if self.count == 0 { Ok(Datum::Null) } else { (self.finish)(self.sum, self.count) }
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+}
+
+fn bigint_sum(sum: i128, _: i64) -> Result<Datum> {
+    i64::try_from(sum).map(Datum::Int).map_err(|_| error!(NUMERIC_VALUE_OUT_OF_RANGE, "bigint out of range"))
+}
+
+fn integer_mean(sum: i128, count: i64) -> Result<Datum> {
+    Ok(Numeric::from(sum).div(&numeric(count))?.into())
+}
+
+fn numeric(value: i64) -> Numeric {
+    i128::from(value).into()
+}
+
+/// Combines the values pairwise, starting with the first.
+struct Fold {
+    value: Datum,
+    combine: fn(&Datum, &Datum) -> Result<Datum>,
+}
+
+impl Fold {
+    const fn new(combine: fn(&Datum, &Datum) -> Result<Datum>) -> Self {
+        Self { value: Datum::Null, combine }
+    }
+}
+
+impl Accumulator for Fold {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        self.value = if self.value.is_null() { args[0].clone() } else { (self.combine)(&self.value, &args[0])? };
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(self.value.clone())
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.value.size_bytes()
+    }
+}
+
+fn add(sum: &Datum, value: &Datum) -> Result<Datum> {
+    Ok(match sum {
+        Datum::Numeric(sum) => sum.add(value.as_numeric()?)?.into(),
+        Datum::Interval(sum) => sum.add(value.as_interval()?)?.into(),
+        sum => {
+            let (a, b) = (sum.as_float()?, value.as_float()?);
+            check_overflow(a + b, a, b)?.into()
+        }
+    })
+}
+
+fn add_reals(sum: &Datum, value: &Datum) -> Result<Datum> {
+    let (a, b) = (sum.as_float()?, value.as_float()?);
+    Ok(check_overflow((a as f32 + b as f32).into(), a, b)?.into())
+}
+
+/// Returns `result`, unless it is infinite although both of its operands are finite.
+fn check_overflow(result: f64, a: f64, b: f64) -> Result<f64> {
+    if result.is_infinite() && a.is_finite() && b.is_finite() {
+        return Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow"));
+    }
+    Ok(result)
+}
+
+struct Mean {
+    sum: Fold,
+    count: i64,
+}
+
+impl Mean {
+    const fn new() -> Self {
+        Self { sum: Fold::new(add), count: 0 }
+    }
+}
+
+impl Accumulator for Mean {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        self.count += 1;
+        self.sum.add(args)
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(match &self.sum.value {
+            Datum::Null => Datum::Null,
+            Datum::Numeric(sum) => sum.div(&numeric(self.count))?.into(),
+            Datum::Interval(sum) => sum.div(self.count as f64)?.into(),
+            sum => (sum.as_float()? / self.count as f64).into(),
+        })
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<i64>() + self.sum.size_bytes()
+    }
+}
+
+/// The least or the greatest value.
+struct Extreme {
+    best: Datum,
+    best_bytes: usize,
+    /// How the result compares to the other values.
+    order: Ordering,
+}
+
+impl Extreme {
+    const fn new(order: Ordering) -> Self {
+        Self { best: Datum::Null, best_bytes: 0, order }
+    }
+}
+
+impl Accumulator for Extreme {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        // Of equal values, such as 1.0 and 1.00, PostgreSQL returns the last.
+        if self.best.is_null() || self.best.cmp(&args[0]) != self.order {
+            self.best = args[0].clone();
+            self.best_bytes = self.best.size_bytes();
+        }
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(self.best.clone())
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.best_bytes
+    }
+}
+
+#[derive(Default)]
+struct Concatenation {
+    is_binary: bool,
+    bytes: Option<Vec<u8>>,
+}
+
+impl Accumulator for Concatenation {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        let delimiter = if self.bytes.is_none() || args[1].is_null() { &[] } else { content(&args[1])? };
+        let (bytes, value) = (self.bytes.get_or_insert_default(), content(&args[0])?);
+        check_value_size(bytes.len() + delimiter.len() + value.len())?;
+        bytes.extend_from_slice(delimiter);
+        bytes.extend_from_slice(value);
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(match self.bytes.as_deref() {
+            None => Datum::Null,
+            Some(bytes) if self.is_binary => Datum::Bytes(bytes.into()),
+            Some(bytes) => str::from_utf8(bytes).map_err(SqlError::internal)?.into(),
+        })
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes.as_ref().map_or(0, Vec::capacity)
+    }
+}
+
+/// Returns the bytes of a string or a `bytea`.
+pub(super) fn content(value: &Datum) -> Result<&[u8]> {
+    match value {
+        Datum::Bytes(bytes) => Ok(bytes),
+        text => Ok(text.as_str()?.as_bytes()),
+    }
+}
+
+#[derive(Default)]
+struct Elements {
+    elements: Vec<Datum>,
+    bytes: usize,
+}
+
+impl Accumulator for Elements {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        if args.types[0].is_array {
+            return Err(SqlError::unsupported("a multidimensional array"));
+        }
+        self.bytes += args[0].size_bytes();
+        check_value_size(self.bytes)?;
+        self.elements.push(args[0].clone());
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        Ok(if self.elements.is_empty() { Datum::Null } else { Datum::array(self.elements.clone()) })
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes
+    }
+}
+
+/// A measure of how far values are from their mean.
+#[derive(Clone, Copy)]
+struct Spread {
+    is_sample: bool,
+    is_deviation: bool,
+}
+
+impl Spread {
+    const SAMPLE_VARIANCE: Self = Self { is_sample: true, is_deviation: false };
+    const POPULATION_VARIANCE: Self = Self { is_sample: false, is_deviation: false };
+    const SAMPLE_DEVIATION: Self = Self { is_sample: true, is_deviation: true };
+    const POPULATION_DEVIATION: Self = Self { is_sample: false, is_deviation: true };
+
+    /// Returns the divisor of the sum of squared deviations, or `None` if there are too few values.
+    fn degrees_of_freedom(self, count: i64) -> Option<i64> {
+        Some(count - i64::from(self.is_sample)).filter(|degrees| *degrees > 0)
+    }
+}
+
+/// Computes a spread from the exact sums of the values and of their squares.
+struct ExactSpread {
+    spread: Spread,
+    count: i64,
+    sum: Numeric,
+    squares: Numeric,
+}
+
+impl ExactSpread {
+    fn new(spread: Spread) -> Self {
+        Self { spread, count: 0, sum: numeric(0), squares: numeric(0) }
+    }
+}
+
+impl Accumulator for ExactSpread {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        let value = match &args[0] {
+            Datum::Int(value) => &numeric(*value),
+            value => value.as_numeric()?,
+        };
+        self.count += 1;
+        self.sum = self.sum.add(value)?;
+        self.squares = self.squares.add(&value.mul(value)?)?;
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        let Some(degrees) = self.spread.degrees_of_freedom(self.count) else { return Ok(Datum::Null) };
+        let numerator = self.squares.mul(&numeric(self.count))?.sub(&self.sum.mul(&self.sum)?)?;
+        if numerator <= numeric(0) {
+            return Ok(numeric(0).into());
+        }
+        Ok(match numerator.div(&(i128::from(self.count) * i128::from(degrees)).into())? {
+            Numeric::Finite(variance) if self.spread.is_deviation => Numeric::Finite(square_root(&variance)).into(),
+            variance => variance.into(),
+        })
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.sum.size_bytes() + self.squares.size_bytes()
+    }
+}
+
+/// Returns the square root of a value that is not negative, rounded to the scale of that value.
+fn square_root(value: &BigDecimal) -> BigDecimal {
+    let scale = value.fractional_digit_count();
+    let (digits, _) = value.with_scale(2 * (scale + 1)).into_bigint_and_exponent();
+    let rounded: BigInt = (digits.sqrt() + 5) / 10;
+    BigDecimal::new(rounded, scale)
+}
+
+/// Computes a spread in one pass without cancellation (Youngs and Cramer, Technometrics 13, 1971).
+struct FloatSpread {
+    spread: Spread,
+    count: i64,
+    sum: f64,
+    squared_deviations: f64,
+}
+
+impl FloatSpread {
+    const fn new(spread: Spread) -> Self {
+        Self { spread, count: 0, sum: 0.0, squared_deviations: 0.0 }
+    }
+}
+
+impl Accumulator for FloatSpread {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        let value = args[0].as_float()?;
+        self.count += 1;
+        self.sum = check_overflow(self.sum + value, self.sum, value)?;
+        if !value.is_finite() {
+            self.squared_deviations = f64::NAN;
+        } else if self.count > 1 {
+            let count = self.count as f64;
+            let distance = value * count - self.sum;
+            let total = self.squared_deviations + distance * distance / (count * (count - 1.0));
+            self.squared_deviations = check_overflow(total, self.sum, value)?;
+        }
+        Ok(())
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        let variance = self.spread.degrees_of_freedom(self.count).map(|n| self.squared_deviations / n as f64);
+        Ok(variance.map(|variance| if self.spread.is_deviation { variance.sqrt() } else { variance }).into())
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+}

@@ -26,12 +26,16 @@ use crate::value::{Datum, Type};
 pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
     [
         aggregate::FUNCTIONS,
+        aggregate::BITWISE,
+        aggregate::EXTREMES,
+        aggregate::STATISTICS,
         array::FUNCTIONS,
         catalog::FUNCTIONS,
         datetime::FUNCTIONS,
         json::FUNCTIONS,
         math::FUNCTIONS,
         session::FUNCTIONS,
+        session::ADVISORY_LOCKS,
         string::FUNCTIONS,
     ]
     .into_iter()
