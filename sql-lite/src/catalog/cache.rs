@@ -1,0 +1,162 @@
+//! A node's cache of all descriptors.
+//!
+//! The cache is read again only while statements use it, so an idle node sends nothing. Shortly before it expires, a
+//! background task renews it, so a busy node's statements do not wait.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_kv::{GetResult, Router, ScanRequest};
+use flotilla_types::Timestamp;
+use futures::lock::Mutex as AsyncMutex;
+
+use super::counters::BlockAllocator;
+use super::keys;
+use super::window::{self, State};
+use crate::context::lock;
+use crate::error::{Result, error};
+use crate::schema::{Oid, Snapshot};
+
+const CHUNK_BYTES: u64 = 1 << 20;
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of object ids and of row ids that a node reserves at a time.
+const ID_BLOCK: u64 = 64;
+const ROW_ID_BLOCK: u64 = 1 << 16;
+
+/// A node's access to the stored descriptors. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Catalog(Arc<Shared>);
+
+struct Shared {
+    router: Router,
+    cached: Mutex<Option<Version>>,
+    /// Held while descriptors are read, so that concurrent statements share one scan.
+    loading: AsyncMutex<()>,
+    is_renewing: AtomicBool,
+    ids: BlockAllocator,
+    row_ids: BlockAllocator,
+}
+
+/// One version of the catalog, and the timestamps at which it is known to be the current one.
+#[derive(Clone)]
+pub(super) struct Version {
+    pub(super) number: u64,
+    pub(super) snapshot: Snapshot,
+    pub(super) valid_from: Timestamp,
+    pub(super) valid_until: Timestamp,
+    /// Whether the schema change window was open or announced.
+    pub(super) may_change: bool,
+}
+
+impl Catalog {
+    pub(crate) fn new(router: Router) -> Self {
+        Self(Arc::new(Shared {
+            router,
+            cached: Mutex::new(None),
+            loading: AsyncMutex::new(()),
+            is_renewing: AtomicBool::new(false),
+            ids: BlockAllocator::new(keys::id_counter(), ID_BLOCK),
+            row_ids: BlockAllocator::new(keys::row_id_counter(), ROW_ID_BLOCK),
+        }))
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.0.router
+    }
+
+    /// Returns the descriptors with all changes that were acknowledged before this call.
+    pub(crate) async fn current(&self, deadline: Duration) -> Result<Snapshot> {
+        Ok(self.current_version(deadline).await?.snapshot)
+    }
+
+    pub(super) async fn current_version(&self, deadline: Duration) -> Result<Version> {
+        // An acknowledged change can be ahead of this node's clock by the maximum offset.
+        let limit = window::now(self.router())?.plus(self.router().clock().max_offset());
+        match self.cached() {
+            Some(cached) if cached.valid_until >= limit => Ok(cached),
+            _ => self.read(deadline).await,
+        }
+    }
+
+    /// Returns the cached version, however old it is, and starts to renew it if half its lease has passed.
+    pub(super) fn cached(&self) -> Option<Version> {
+        let (cached, router) = (lock(&self.0.cached).clone()?, self.router());
+        let remaining = cached.valid_until.since(router.clock().now().ok()?);
+        let is_due = !cached.may_change && remaining < (window::lease(router) + router.clock().max_offset()) / 2;
+        if is_due && !self.0.is_renewing.swap(true, Ordering::AcqRel) {
+            let (catalog, deadline) = (self.clone(), router.clock().mono() + RENEWAL_TIMEOUT);
+            router.tasks().spawn(Box::pin(async move {
+                // After a failure the cache expires, and the next statement reports the error of its own read.
+                let _ = catalog.read(deadline).await;
+                catalog.0.is_renewing.store(false, Ordering::Release);
+            }));
+        }
+        Some(cached)
+    }
+
+    async fn read(&self, deadline: Duration) -> Result<Version> {
+        ::metrics::counter!("flotilla_sql_catalog_reads_total").increment(1);
+        let read = self.router().get(keys::state(), deadline).await?;
+        let find = |number| lock(&self.0.cached).clone().filter(|cached| cached.number == number);
+        let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
+        let _loading = if find(state.version).is_none() { Some(self.0.loading.lock().await) } else { None };
+        let version = self.version_of(&read, deadline).await?;
+        let mut cached = lock(&self.0.cached);
+        if cached.as_ref().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
+            *cached = Some(version.clone());
+        }
+        Ok(version)
+    }
+
+    /// Returns the catalog as of a past timestamp.
+    pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Version> {
+        self.version_of(&self.router().get_at(keys::state(), at, deadline).await?, deadline).await
+    }
+
+    /// Returns the version that a read of the state record names.
+    async fn version_of(&self, read: &GetResult, deadline: Duration) -> Result<Version> {
+        let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
+        Ok(Version {
+            number: state.version,
+            snapshot: self.snapshot(state.version, read.timestamp, deadline).await?,
+            valid_from: read.row.as_ref().map(|row| row.timestamp).unwrap_or_default(),
+            valid_until: state.valid_until(read.timestamp, window::lease(self.router())),
+            may_change: read.timestamp <= state.end(),
+        })
+    }
+
+    /// Returns the descriptors of version `number`, which is the current one at timestamp `at`.
+    pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
+        if let Some(cached) = lock(&self.0.cached).as_ref().filter(|cached| cached.number == number) {
+            return Ok(cached.snapshot.clone());
+        }
+        if number == 0 {
+            return Ok(Snapshot::initial());
+        }
+        let (mut snapshot, mut span) = (Snapshot::default(), keys::descriptors());
+        while span.start < span.end {
+            let request =
+                ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at: Some(at) };
+            let chunk = self.router().scan(request, deadline).await?;
+            for row in &chunk.rows {
+                snapshot.insert(keys::decode(&row.value)?);
+            }
+            span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
+        }
+        Ok(snapshot)
+    }
+
+    /// Allocates an unused number for an `Oid` or a `StorageId`. This is not transactional.
+    pub(crate) async fn allocate_id(&self, deadline: Duration) -> Result<u32> {
+        let offset = self.0.ids.allocate(self.router(), 1, deadline).await?.start;
+        let id = u32::try_from(offset).ok().and_then(|offset| offset.checked_add(Oid::FIRST_USER.0));
+        id.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
+    }
+
+    /// Allocates `count` unused values for the hidden key column. They increase on each node.
+    pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Range<i64>> {
+        self.0.row_ids.allocate(self.router(), count, deadline).await
+    }
+}

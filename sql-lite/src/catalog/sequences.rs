@@ -1,0 +1,186 @@
+//! The values of sequences.
+//!
+//! A sequence's counter holds the distance of its last value from the value before `Sequence::first`. An absent counter
+//! is zero, so creating or restarting a sequence writes only its descriptor, and is transactional.
+//!
+//! Each increment costs a round of consensus. A statement that needs many values therefore takes growing blocks, and
+//! gives back the rest at its end. As in PostgreSQL, values increase across sessions unless `CACHE` is above 1.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::Router;
+use flotilla_types::{Key, Write, counter};
+
+use super::{Catalog, counters};
+use crate::codec::storage_span;
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Oid, Sequence};
+
+/// The factor by which the blocks of one statement grow, and their maximum number of values.
+const BLOCK_GROWTH: i64 = 16;
+const BLOCK_MAX: i64 = 4096;
+
+/// A session's use of sequences.
+pub(crate) struct Sequences {
+    catalog: Catalog,
+    blocks: BTreeMap<Oid, Block>,
+    /// The result of `currval` for each sequence.
+    current: BTreeMap<Oid, i64>,
+    /// The sequence of the last `nextval`.
+    last: Option<Oid>,
+}
+
+/// Values that the session has taken from a counter.
+struct Block {
+    key: Key,
+    /// The counter's value for the last value that was used, and after the block was taken.
+    used: i64,
+    end: i64,
+    /// The number of values that the block had.
+    size: i64,
+    /// Whether the block is kept for later statements.
+    is_cached: bool,
+}
+
+fn counter_key(sequence: &Sequence) -> Key {
+    storage_span(sequence.header.id, sequence.storage).start
+}
+
+fn encode(counter: i64) -> Bytes {
+    Bytes::copy_from_slice(&counter.to_be_bytes())
+}
+
+fn value_of(sequence: &Sequence, counter: i64) -> i128 {
+    i128::from(sequence.first) - i128::from(sequence.increment) + i128::from(counter)
+}
+
+fn counter_of(sequence: &Sequence, last_value: i128) -> Result<i64> {
+    i64::try_from(last_value - value_of(sequence, 0))
+        .map_err(|_| SqlError::unsupported("a sequence value that is more than 2^63 away from its start"))
+}
+
+impl Sequences {
+    pub(crate) const fn new(catalog: Catalog) -> Self {
+        Self { catalog, blocks: BTreeMap::new(), current: BTreeMap::new(), last: None }
+    }
+
+    pub(crate) async fn next_value(&mut self, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+        let id = sequence.header.id;
+        loop {
+            let counter = self.next_counter(sequence, deadline).await?;
+            let value = i64::try_from(value_of(sequence, counter)).ok();
+            if let Some(value) = value.filter(|value| (sequence.min..=sequence.max).contains(value)) {
+                self.current.insert(id, value);
+                self.last = Some(id);
+                return Ok(value);
+            }
+            let end = self.blocks.remove(&id).map_or(counter, |block| block.end);
+            let (word, limit, restart) = match sequence.increment {
+                1.. => ("maximum", sequence.max, sequence.min),
+                _ => ("minimum", sequence.min, sequence.max),
+            };
+            if !sequence.cycle {
+                let name = &sequence.header.name;
+                return Err(error!(
+                    SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+                    "nextval: reached {word} value of sequence \"{name}\" ({limit})"
+                ));
+            }
+            // If this fails, another session has moved the counter past the limit too, and resets it instead.
+            let new = counter_of(sequence, i128::from(restart) - i128::from(sequence.increment))?;
+            self.swap(counter_key(sequence), end, new, deadline).await?;
+        }
+    }
+
+    async fn next_counter(&mut self, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+        let key = counter_key(sequence);
+        let mut size = sequence.cache;
+        if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(|block| block.key == key) {
+            if block.used != block.end {
+                block.used += sequence.increment;
+                return Ok(block.used);
+            }
+            size = size.max(block.size.saturating_mul(BLOCK_GROWTH).min(BLOCK_MAX));
+        }
+        // A large increment leaves no space in the counter for unused values.
+        let fits = |size: &i64| size.checked_mul(sequence.increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
+        let size = Some(size).filter(fits).unwrap_or(1);
+        let end = counters::increment(self.catalog.router(), key.clone(), size * sequence.increment, deadline).await?;
+        let used = end - (size - 1) * sequence.increment;
+        self.blocks.insert(sequence.header.id, Block { key, used, end, size, is_cached: sequence.cache > 1 });
+        Ok(used)
+    }
+
+    async fn swap(&self, key: Key, expected: i64, new: i64, deadline: Duration) -> Result<()> {
+        let swap = Write::CompareAndSwap { key, expected: Some(encode(expected)), new: Some(encode(new)) };
+        counters::write(self.catalog.router(), swap, deadline).await.map(drop)
+    }
+
+    pub(crate) async fn set_value(
+        &mut self,
+        sequence: &Sequence,
+        value: i64,
+        is_called: bool,
+        deadline: Duration,
+    ) -> Result<()> {
+        let Sequence { header, min, max, increment, .. } = sequence;
+        if !(min..=max).contains(&&value) {
+            let name = &header.name;
+            return Err(error!(
+                NUMERIC_VALUE_OUT_OF_RANGE,
+                "setval: value {value} is out of bounds for sequence \"{name}\" ({min}..{max})"
+            ));
+        }
+        let counter = counter_of(sequence, i128::from(value) - i128::from(if is_called { 0 } else { *increment }))?;
+        self.blocks.remove(&header.id);
+        let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
+        counters::write(self.catalog.router(), put, deadline).await?;
+        if is_called {
+            self.current.insert(header.id, value);
+        }
+        Ok(())
+    }
+
+    /// Implements `currval`.
+    pub(crate) fn current_value(&self, sequence: &Sequence) -> Result<i64> {
+        self.current.get(&sequence.header.id).copied().ok_or_else(|| {
+            let name = &sequence.header.name;
+            error!(
+                OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "currval of sequence \"{name}\" is not yet defined in this session"
+            )
+        })
+    }
+
+    /// Implements `lastval`.
+    pub(crate) fn last_value(&self) -> Result<i64> {
+        let value = self.last.and_then(|id| self.current.get(&id).copied());
+        value.ok_or_else(|| error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "lastval is not yet defined in this session"))
+    }
+
+    /// Gives back the values that the statement reserved but did not use, if nobody has taken later ones.
+    pub(crate) async fn end_statement(&mut self, deadline: Duration) {
+        let (cached, ended): (_, BTreeMap<_, _>) =
+            std::mem::take(&mut self.blocks).into_iter().partition(|(_, block)| block.is_cached);
+        self.blocks = cached;
+        self.blocks.values_mut().for_each(|block| block.size = 0);
+        for block in ended.into_values().filter(|block| block.used != block.end) {
+            // A failure only leaves a gap.
+            let _ = self.swap(block.key, block.end, block.used, deadline).await;
+        }
+    }
+}
+
+/// Reads the `last_value` and `is_called` of a sequence.
+pub(crate) async fn sequence_state(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<(i64, bool)> {
+    let key = counter_key(sequence);
+    let row = router.get(key.clone(), deadline).await?.row;
+    let counter = counter::decode(&key, row.as_ref().map(|row| &row.value)).map_err(SqlError::internal)?;
+    if counter == 0 {
+        return Ok((sequence.first, false));
+    }
+    let value = value_of(sequence, counter).clamp(sequence.min.into(), sequence.max.into());
+    Ok((i64::try_from(value).map_err(SqlError::internal)?, true))
+}

@@ -1,0 +1,352 @@
+//! The catalog as one transaction sees it.
+//!
+//! The transaction takes a version from the node's cache, and guards the descriptor of each relation that it uses. It
+//! therefore restarts if that relation changes before it commits, and is not affected by changes to other relations.
+//!
+//! Its own schema changes stay in memory, so they block nobody. The commit locks the catalog's state record, checks them
+//! against the changes that others have committed since, and writes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+
+use flotilla_kv::{KeyWrite, Router};
+use flotilla_types::{Isolation, KeySpan, Timestamp, Wait};
+
+use super::cache::{Catalog, Version};
+use super::keys;
+use super::window::{self, State};
+use crate::codec::storage_span;
+use crate::context::{Transaction, lock};
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Descriptor, Oid, Snapshot};
+
+/// The catalog with a transaction's uncommitted changes. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct TxnCatalog(Arc<Shared>);
+
+struct Shared {
+    catalog: Catalog,
+    txn: Transaction,
+    as_of: Option<Timestamp>,
+    view: Mutex<View>,
+}
+
+#[derive(Default)]
+struct View {
+    /// The committed version on which the transaction works. `None` before its first statement.
+    base: Option<Version>,
+    /// `None` while there are no changes.
+    changes: Option<Changes>,
+    used: BTreeMap<Oid, Use>,
+    /// The timestamp up to which the guards were last renewed.
+    renewed_until: Timestamp,
+    has_announced: bool,
+    has_table_locks: bool,
+}
+
+#[derive(Clone)]
+struct Changes {
+    snapshot: Snapshot,
+    ids: BTreeSet<Oid>,
+}
+
+/// The use of a committed relation.
+#[derive(Clone, Copy)]
+struct Use {
+    version: u64,
+    writes: bool,
+}
+
+/// The uncommitted changes at one point.
+#[derive(Clone)]
+pub(crate) struct CatalogSavepoint(Option<Changes>);
+
+fn version_of(snapshot: &Snapshot, id: Oid) -> Option<u64> {
+    snapshot.get(id).map(|descriptor| descriptor.header().version)
+}
+
+impl Catalog {
+    /// Returns the catalog for a new transaction. `as_of` is the timestamp of a historical one.
+    pub(crate) fn attach(&self, txn: Transaction, as_of: Option<Timestamp>) -> TxnCatalog {
+        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, view: Mutex::default() }))
+    }
+}
+
+impl View {
+    fn committed(&self) -> Snapshot {
+        self.base.as_ref().map(|base| base.snapshot.clone()).unwrap_or_default()
+    }
+}
+
+impl TxnCatalog {
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.0.catalog
+    }
+
+    pub(crate) fn txn(&self) -> &Transaction {
+        &self.0.txn
+    }
+
+    fn router(&self) -> &Router {
+        self.0.txn.router()
+    }
+
+    /// Starts a statement. The first one chooses the descriptors. Under READ COMMITTED every statement does, until the
+    /// transaction changes one.
+    pub(crate) async fn begin_statement(&self) -> Result<()> {
+        let Shared { catalog, txn, as_of, view } = &*self.0;
+        let follows_changes = txn.isolation() == Isolation::ReadCommitted && as_of.is_none();
+        let keeps_version = {
+            let view = lock(view);
+            view.base.is_some() && (!follows_changes || view.changes.is_some())
+        };
+        if keeps_version {
+            txn.begin_statement().await?;
+            return self.renew_guards().await;
+        }
+        let version = match as_of {
+            Some(at) => catalog.version_at(*at, txn.deadline()).await?,
+            None => catalog.current_version(txn.deadline()).await?,
+        };
+        txn.begin_statement().await?;
+        // Below that timestamp, the data may not match the descriptors: an index may still lack entries.
+        if txn.read_timestamp().await < Some(version.valid_from) {
+            txn.forward_to(version.valid_from).await?;
+        }
+        lock(view).base = Some(version);
+        self.renew_guards().await
+    }
+
+    /// Extends the guards from the node's cache, so that a long transaction does not have to refresh them.
+    async fn renew_guards(&self) -> Result<()> {
+        if lock(&self.0.view).used.is_empty() {
+            return Ok(());
+        }
+        let Some(latest) = self.0.catalog.cached() else { return Ok(()) };
+        let used = {
+            let mut view = lock(&self.0.view);
+            if latest.valid_until <= view.renewed_until {
+                return Ok(());
+            }
+            view.renewed_until = latest.valid_until;
+            view.used.clone()
+        };
+        for (id, used) in used {
+            if version_of(&latest.snapshot, id) == Some(used.version) {
+                self.guard(id, used.writes, latest.valid_until).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn guard(&self, id: Oid, writes: bool, valid_until: Timestamp) -> Result<()> {
+        self.0.txn.guard(KeySpan::point(keys::descriptor(id)), valid_until).await?;
+        if writes {
+            self.0.txn.guard(KeySpan::point(keys::table_lock(id)), valid_until).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the descriptors with the transaction's own changes.
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let view = lock(&self.0.view);
+        view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone())
+    }
+
+    /// Returns the catalog version of `snapshot`, by which plans can be cached. `None` if there are own changes.
+    pub(crate) fn version(&self) -> Option<u64> {
+        let view = lock(&self.0.view);
+        view.base.as_ref().filter(|_| view.changes.is_none()).map(|base| base.number)
+    }
+
+    /// Declares that the transaction reads or writes the data of a relation. It then fails with a retryable error if
+    /// the descriptor changes before it commits. This sends a request only around the time of a schema change.
+    pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
+        let (used, valid_until, may_change) = {
+            let view = lock(&self.0.view);
+            let Some(base) = view.base.as_ref().filter(|_| self.0.as_of.is_none()) else { return Ok(()) };
+            let Some(version) = version_of(&base.snapshot, id) else { return Ok(()) };
+            match view.used.get(&id) {
+                Some(earlier) if earlier.version != version => return Err(conflict(base.snapshot.get(id))),
+                Some(earlier) if earlier.writes || !writes => return Ok(()),
+                _ => (Use { version, writes }, base.valid_until, base.may_change),
+            }
+        };
+        self.guard(id, writes, valid_until).await?;
+        lock(&self.0.view).used.insert(id, used);
+        if writes && may_change {
+            // Wait for a schema change that is scanning the table, instead of failing the guard again and again.
+            self.0.txn.get_many(vec![keys::table_lock(id)], None, Wait::Block).await?;
+        }
+        self.renew_guards().await
+    }
+
+    /// Adds or replaces a descriptor. The change is kept in memory until the commit.
+    pub(crate) fn put(&self, descriptor: Descriptor) {
+        self.change(descriptor.header().id, |snapshot| snapshot.insert(descriptor));
+    }
+
+    pub(crate) fn remove(&self, id: Oid) {
+        self.change(id, |snapshot| snapshot.remove(id));
+    }
+
+    /// Gives an unchanged descriptor a new version, so that this transaction conflicts with concurrent changes to it and
+    /// with the transactions that use it.
+    pub(crate) fn touch(&self, id: Oid) {
+        self.change(id, |_| {});
+    }
+
+    fn change(&self, id: Oid, change: impl FnOnce(&mut Snapshot)) {
+        let mut view = lock(&self.0.view);
+        let snapshot = view.committed();
+        let changes = view.changes.get_or_insert(Changes { snapshot, ids: BTreeSet::new() });
+        changes.ids.insert(id);
+        change(&mut changes.snapshot);
+        if !std::mem::replace(&mut view.has_announced, true) {
+            // The wait for the window then overlaps with the rest of the transaction. The commit reports any error.
+            let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
+            self.router().tasks().spawn(Box::pin(async move { drop(window::open(&router, deadline).await) }));
+        }
+    }
+
+    /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their committed
+    /// writes. A schema change calls this before it scans the table.
+    ///
+    /// The lock only ensures progress. What ensures correctness is a guard on the rows: at every isolation level, the
+    /// commit fails with a retryable error if another transaction has written one after all.
+    pub(crate) async fn lock_table(&self, id: Oid) -> Result<()> {
+        let txn = &self.0.txn;
+        let Some(table) = lock(&self.0.view).committed().table(id).cloned() else { return Ok(()) };
+        // Writers look for the lock only while the window is open.
+        window::open(self.router(), txn.deadline()).await?;
+        if !std::mem::replace(&mut lock(&self.0.view).has_table_locks, true) {
+            self.router().tasks().spawn(Box::pin(keep_window_open(self.router().clone(), Arc::downgrade(&self.0))));
+        }
+        self.touch(id);
+        txn.write_many(vec![KeyWrite { key: keys::table_lock(id), value: None, must_be_absent: false }]).await?;
+        txn.flush().await?;
+        let now = window::now(self.router())?;
+        txn.forward_to(now).await?;
+        let storage = table.primary_index().storage;
+        if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
+            txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns each changed descriptor as it was before the transaction and as it is now.
+    pub(crate) fn changes(&self) -> Vec<(Option<Descriptor>, Option<Descriptor>)> {
+        let view = lock(&self.0.view);
+        let Some(Changes { snapshot, ids }) = &view.changes else { return Vec::new() };
+        let before = view.committed();
+        let pairs = ids.iter().map(|id| (before.get(*id).cloned(), snapshot.get(*id).cloned()));
+        pairs.filter(|(before, after)| before.is_some() || after.is_some()).collect()
+    }
+
+    pub(crate) fn savepoint(&self) -> CatalogSavepoint {
+        CatalogSavepoint(lock(&self.0.view).changes.clone())
+    }
+
+    pub(crate) fn rollback_to(&self, savepoint: &CatalogSavepoint) {
+        lock(&self.0.view).changes.clone_from(&savepoint.0);
+    }
+
+    /// Writes the changes, if any, and commits the KV transaction. Fails with a retryable error if they conflict with a
+    /// concurrent schema change. Every transaction commits through this.
+    pub(crate) async fn commit(&self) -> Result<Timestamp> {
+        self.renew_guards().await?;
+        let changes = {
+            let view = lock(&self.0.view);
+            view.changes.clone().zip(view.base.clone())
+        };
+        if let Some((changes, base)) = changes {
+            self.write_changes(&changes, &base).await?;
+        }
+        self.0.txn.commit().await
+    }
+
+    async fn write_changes(&self, changes: &Changes, base: &Version) -> Result<()> {
+        let txn = &self.0.txn;
+        window::open(self.router(), txn.deadline()).await?;
+        let now = window::now(self.router())?;
+        txn.forward_to(now).await?;
+        let state = State::lock(txn).await?;
+        let read = txn.read_timestamp().await.unwrap_or(now);
+        if read < state.start() {
+            return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
+        }
+        txn.set_commit_deadline(state.end()).await?;
+        if state.version != base.number {
+            let latest = self.0.catalog.snapshot(state.version, read, txn.deadline()).await?;
+            check_conflicts(changes, &base.snapshot, latest)?;
+        }
+        let mut next = state.extended(now);
+        next.version += 1;
+        let mut ids = changes.ids.clone();
+        if state.version == 0 {
+            ids.extend(Snapshot::initial().descriptors().map(|descriptor| descriptor.header().id));
+        }
+        let mut writes = vec![next.to_write()?];
+        for id in ids {
+            let mut descriptor = changes.snapshot.get(id).cloned();
+            if let Some(descriptor) = descriptor.as_mut().filter(|_| changes.ids.contains(&id)) {
+                descriptor.header_mut().version = next.version;
+            }
+            let value = descriptor.as_ref().map(keys::encode).transpose()?;
+            writes.push(KeyWrite { key: keys::descriptor(id), value, must_be_absent: false });
+        }
+        txn.write_many(writes).await.map(drop)
+    }
+}
+
+/// Extends the window until the transaction is dropped.
+async fn keep_window_open(router: Router, owner: Weak<Shared>) {
+    loop {
+        router.clock().sleep(window::LENGTH / 5).await;
+        let Some(txn) = owner.upgrade().map(|shared| shared.txn.clone()) else { return };
+        if txn.read_timestamp().await.is_none() {
+            return;
+        }
+        drop(txn);
+        // If the window closes, writers ignore the table locks, and the transaction may have to restart.
+        let _ = window::open(&router, router.clock().mono() + window::LENGTH).await;
+    }
+}
+
+/// Checks that `changes`, which were made to `base`, can also be applied to `latest`. A change that adds a dependency
+/// touches its target, so only names and parents need a check of their own.
+fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> Result<()> {
+    for id in &changes.ids {
+        if version_of(base, *id) != version_of(&latest, *id) {
+            return Err(conflict(base.get(*id)));
+        }
+        latest.remove(*id);
+    }
+    for descriptor in changes.ids.iter().filter_map(|id| changes.snapshot.get(*id)) {
+        let header = descriptor.header();
+        let mut names = vec![&header.name];
+        if let Descriptor::Table(table) = descriptor {
+            names.extend(table.visible_indexes().map(|index| &index.name));
+        }
+        if names.iter().any(|name| latest.lookup(header.parent, name).is_some()) {
+            return Err(conflict(Some(descriptor)));
+        }
+        latest.insert(descriptor.clone());
+    }
+    for id in &changes.ids {
+        let is_consistent = match latest.get(*id).map(|descriptor| descriptor.header().parent) {
+            Some(parent) => parent == Oid::NONE || latest.get(parent).is_some(),
+            None => latest.children(*id).next().is_none(),
+        };
+        if !is_consistent {
+            return Err(conflict(changes.snapshot.get(*id).or(base.get(*id))));
+        }
+    }
+    Ok(())
+}
+
+fn conflict(object: Option<&Descriptor>) -> SqlError {
+    let object = object.map_or("an object".to_owned(), |object| format!("{} {}", object.kind(), object.header().name));
+    error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change of {object}")
+        .with_hint("The transaction might succeed if retried.")
+}

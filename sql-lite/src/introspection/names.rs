@@ -1,0 +1,78 @@
+//! Resolves the names of relations and types.
+
+use pg_query::NodeEnum;
+use pg_query::protobuf::{AConst, RangeVar, TypeName, a_const};
+
+use super::VirtualTable;
+use crate::context::Environment;
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Oid, Privilege};
+use crate::value::{Type, with_modifiers};
+
+/// The built-in types of PostgreSQL that Flotilla lacks.
+const UNSUPPORTED_TYPES: &str = "aclitem bit box cid cidr circle daterange inet int4range int8range jsonpath line lseg \
+    macaddr macaddr8 money numrange path pg_lsn point polygon regconfig regoper regoperator regprocedure tid timetz \
+    tsquery tsrange tstzrange tsvector varbit xid xid8 xml";
+
+/// Resolves the name of a table, view, sequence, index or virtual table through the search path. Returns `None` if the
+/// relation or its schema does not exist. Fails for another database, or a schema that the user may not use.
+pub(crate) fn find_relation(name: &RangeVar, env: &Environment) -> Result<Option<Oid>> {
+    let find = |schema| {
+        let built_in = VirtualTable::by_name(schema, &name.relname).map(|table| table.id);
+        built_in.or_else(|| env.snapshot.lookup(schema, &name.relname))
+    };
+    if !name.catalogname.is_empty() && name.catalogname != env.database_name() {
+        return Err(SqlError::unsupported("a reference to another database").at(name.location));
+    }
+    if name.schemaname.is_empty() {
+        let path = env.search_path();
+        let implicit = (!path.contains(&Oid::PG_CATALOG)).then_some(Oid::PG_CATALOG);
+        return Ok(implicit.into_iter().chain(path).find_map(find));
+    }
+    let Some(schema) = env.schema_id(&name.schemaname) else { return Ok(None) };
+    if let Some(descriptor) = env.snapshot.get(schema) {
+        env.check_privilege(&env.user, descriptor, Privilege::Usage)?;
+    }
+    Ok(find(schema))
+}
+
+/// Like [`find_relation`], but fails with SQLSTATE 42P01 if there is no such relation.
+pub(crate) fn resolve_relation(name: &RangeVar, env: &Environment) -> Result<Oid> {
+    find_relation(name, env)?.ok_or_else(|| {
+        let (schema, dot) = (&name.schemaname, if name.schemaname.is_empty() { "" } else { "." });
+        error!(UNDEFINED_TABLE, "relation \"{schema}{dot}{}\" does not exist", name.relname).at(name.location)
+    })
+}
+
+/// Resolves a type name with its modifiers. Fails with 0A000 for a PostgreSQL type that Flotilla lacks.
+pub(crate) fn resolve_type(name: &TypeName) -> Result<Type> {
+    try_resolve_type(name).map_err(|error| error.at(name.location))
+}
+
+fn try_resolve_type(name: &TypeName) -> Result<Type> {
+    if name.setof || name.pct_type {
+        return Err(SqlError::unsupported("SETOF or %TYPE"));
+    }
+    let parts = name.names.iter().filter_map(|part| match &part.node {
+        Some(NodeEnum::String(part)) => Some(part.sval.as_str()),
+        _ => None,
+    });
+    let parts: Vec<_> = parts.collect();
+    let undefined = || error!(UNDEFINED_OBJECT, "type \"{}\" does not exist", parts.join("."));
+    let (["pg_catalog", base] | [base]) = parts[..] else { return Err(undefined()) };
+    if UNSUPPORTED_TYPES.split(' ').any(|unsupported| unsupported == base) {
+        return Err(SqlError::unsupported(format!("type {base}")));
+    }
+    let modifiers = name.typmods.iter().map(|modifier| match &modifier.node {
+        Some(NodeEnum::AConst(AConst { val: Some(a_const::Val::Ival(value)), .. })) => Ok(value.ival),
+        _ => Err(error!(SYNTAX_ERROR, "type modifiers must be integer constants")),
+    });
+    let modifiers = modifiers.collect::<Result<Vec<_>>>()?;
+    let ty = Type::from_name(base).ok_or_else(undefined)?;
+    let ty = if modifiers.is_empty() { ty } else { with_modifiers(ty, &modifiers)? };
+    match name.array_bounds.len() {
+        0 => Ok(ty),
+        1 if !ty.is_array && ty.array().oid() != 0 => Ok(ty.array()),
+        _ => Err(SqlError::unsupported("a multidimensional array")),
+    }
+}
