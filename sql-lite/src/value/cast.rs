@@ -1,7 +1,13 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::{Datum, FormatContext, Type};
-use crate::error::Result;
+//! Casts: which ones exist, where they may be applied, and what they do.
+//!
+//! The casts are those of PostgreSQL 15's `pg_cast` among the supported types. In addition, as there, an array is cast
+//! element by element, and any type is cast to and from the string types through its text format.
+
+use super::array::map_elements;
+use super::text::{self, char_from_byte, char_to_byte, to_text};
+use super::{BaseType, Category, Datum, FormatContext, Json, Numeric, Type, datetime, float, modifier};
+use crate::error::{Result, SqlError, error};
+
 /// Where a cast may be applied. Each context allows the casts of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CastContext {
@@ -9,24 +15,203 @@ pub(crate) enum CastContext {
     Assignment,
     Explicit,
 }
+
 /// Returns the first context that allows the cast, or `None` if there is no such cast. Ignores modifiers.
 pub(crate) fn cast_context(from: Type, to: Type) -> Option<CastContext> {
-    todo!()
+    if from.without_modifier() == to.without_modifier() || from == Type::UNKNOWN {
+        return Some(CastContext::Implicit);
+    }
+    if let Some((from, to)) = element_types(from, to) {
+        return cast_context(from, to);
+    }
+    let listed = if from.is_array || to.is_array { None } else { listed_context(from.base, to.base) };
+    listed.or(match (from.category(), to.category()) {
+        (_, Category::String) => Some(CastContext::Assignment),
+        (Category::String, _) => Some(CastContext::Explicit),
+        _ => None,
+    })
 }
+
+/// Returns the types of the elements if the cast converts one element at a time.
+fn element_types(from: Type, to: Type) -> Option<(Type, Type)> {
+    from.element().zip(to.element()).filter(|_| to.is_array)
+}
+
+/// Returns the context of a cast between two different types that has an entry in `pg_cast`.
+fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext> {
+    use BaseType::*;
+    use CastContext::{Assignment, Explicit, Implicit};
+    if let (Some(from), Some(to)) = (number_rank(from), number_rank(to)) {
+        return Some(if from < to { Implicit } else { Assignment });
+    }
+    Some(match (from, to) {
+        (Int2 | Int4 | Int8 | Oid, _) if is_oid(to) => Implicit,
+        (_, Oid) if from.is_reg() => Implicit,
+        (_, Int4 | Int8) if is_oid(from) => Assignment,
+        (Int4, Bool | Char) | (Bool | Char, Int4) => Explicit,
+        (Text | Varchar | Bpchar, Text | Varchar | Bpchar | Name) | (Name | Char, Text) => Implicit,
+        (Text | Varchar, Regclass) => Implicit,
+        (Text | Varchar | Bpchar, Char) => Assignment,
+        (Date, Timestamp | Timestamptz) | (Timestamp, Timestamptz) | (Time, Interval) => Implicit,
+        (Timestamp | Timestamptz, Date | Time) | (Timestamptz, Timestamp) | (Interval, Time) => Assignment,
+        (Json, Jsonb) | (Jsonb, Json) => Assignment,
+        (Jsonb, Bool | Int2 | Int4 | Int8 | Numeric | Float4 | Float8) => Explicit,
+        _ => return None,
+    })
+}
+
+/// Returns the position of a number type in the order of implicit casts.
+fn number_rank(ty: BaseType) -> Option<usize> {
+    use BaseType::{Float4, Float8, Int2, Int4, Int8, Numeric};
+    [Int2, Int4, Int8, Numeric, Float4, Float8].iter().position(|number| *number == ty)
+}
+
+fn is_oid(ty: BaseType) -> bool {
+    ty == BaseType::Oid || ty.is_reg()
+}
+
+fn is_datetime(ty: BaseType) -> bool {
+    matches!(ty.info().category, Category::DateTime | Category::Timespan)
+}
+
+fn is_textual(ty: Type) -> bool {
+    matches!(ty.category(), Category::String | Category::Unknown)
+}
+
 /// Returns whether the cast never fails and returns every `Datum` unchanged, as from `integer` to `bigint`.
 pub(crate) fn is_noop_cast(from: Type, to: Type) -> bool {
-    todo!()
+    from == to || (to.modifier < 0 && keeps_datum(from, to))
 }
+
+/// Returns whether the cast changes nothing, apart from applying the modifier.
+fn keeps_datum(from: Type, to: Type) -> bool {
+    use BaseType::*;
+    if let Some((from, to)) = element_types(from, to) {
+        return keeps_datum(from, to);
+    }
+    match (from.base, to.base) {
+        _ if from.is_array || to.is_array => false,
+        (Int2, Int4 | Int8) | (Int4, Int8) | (Float4, Float8) => true,
+        (Text | Varchar | Name | Char | Json | Unknown, Text | Varchar) => true,
+        (from, to) => from == to || (is_oid(from) && (is_oid(to) || to == Int8)),
+    }
+}
+
 /// Returns whether the result depends on the session, as from `timestamp` to `timestamptz`.
 pub(crate) fn is_stable_cast(from: Type, to: Type) -> bool {
-    todo!()
+    if let Some((from, to)) = element_types(from, to) {
+        return is_stable_cast(from, to);
+    }
+    let has_stable_format = |ty: BaseType| is_datetime(ty) || ty.is_reg() || ty == BaseType::Record;
+    if is_textual(from) || is_textual(to) {
+        return has_stable_format(from.base) || has_stable_format(to.base);
+    }
+    (from.base == BaseType::Timestamptz) != (to.base == BaseType::Timestamptz)
 }
+
 /// Converts a value and applies the modifier of `to`. NULL stays NULL. Only an explicit cast may truncate a string.
 pub(crate) fn cast(value: Datum, from: Type, to: Type, explicit: bool, context: &dyn FormatContext) -> Result<Datum> {
-    todo!()
+    modifier::apply(convert(value, from, to, context)?, to, explicit)
 }
+
+fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> Result<Datum> {
+    use BaseType as B;
+    if value.is_null() || keeps_datum(from, to) {
+        return Ok(value);
+    }
+    if let Some((from, to)) = element_types(from, to) {
+        return map_elements(value.as_array()?, |element| convert(element, from, to, context));
+    }
+    match (&value, to.base) {
+        (Datum::Bool(value), B::Text | B::Varchar | B::Bpchar) => text::parse(&value.to_string(), to, context),
+        (Datum::Bpchar(text), _) if is_textual(to) => text::parse(text.trim_end_matches(' '), to, context),
+        (Datum::Text(text), B::Int4) if from.base == B::Char => Ok(i64::from(char_to_byte(text).cast_signed()).into()),
+        (Datum::Text(text) | Datum::Bpchar(text), _) => text::parse(text, to, context),
+        _ if is_textual(to) => text::parse(&to_text(&value, from, context)?, to, context),
+        (Datum::Bool(value), B::Int4) => Ok(i64::from(*value).into()),
+        (Datum::Int(value), _) => convert_int(*value, from.base, to.base),
+        (Datum::Float(value), _) => convert_float(*value, from.base, to.base),
+        (Datum::Numeric(value), _) => convert_numeric(value, to.base),
+        (Datum::Jsonb(value), _) => convert_jsonb(value, to.base),
+        _ if is_datetime(from.base) && is_datetime(to.base) => datetime::cast(&value, from.base, to.base, context),
+        _ => Err(no_cast(from.base, to.base)),
+    }
+}
+
+fn no_cast(from: BaseType, to: BaseType) -> SqlError {
+    error!(CANNOT_COERCE, "cannot cast type {} to {}", Type::new(from), Type::new(to))
+}
+
+fn convert_int(value: i64, from: BaseType, to: BaseType) -> Result<Datum> {
+    use BaseType as B;
+    let out_of_range = |name| error!(NUMERIC_VALUE_OUT_OF_RANGE, "{name} out of range");
+    Ok(match to {
+        // Between `integer` and `oid`, the 32 bits are reinterpreted.
+        B::Int4 if is_oid(from) => (value as i32).into(),
+        _ if is_oid(to) && from != B::Int8 => (value as u32).into(),
+        _ if is_oid(to) => u32::try_from(value).map_err(|_| out_of_range("OID"))?.into(),
+        B::Int2 | B::Int4 | B::Int8 => to.check_range(Some(value))?.into(),
+        B::Float4 => f64::from(value as f32).into(),
+        B::Float8 => (value as f64).into(),
+        B::Numeric => Numeric::from(i128::from(value)).into(),
+        B::Bool => (value != 0).into(),
+        B::Char => char_from_byte(i8::try_from(value).map_err(|_| out_of_range("\"char\""))?.cast_unsigned()),
+        _ => return Err(no_cast(from, to)),
+    })
+}
+
+fn convert_float(value: f64, from: BaseType, to: BaseType) -> Result<Datum> {
+    match to {
+        BaseType::Int2 | BaseType::Int4 | BaseType::Int8 => float::to_int(value, to).map(Datum::Int),
+        BaseType::Float4 => float::check_range(value, to, value.is_infinite(), value == 0.0).map(Datum::Float),
+        BaseType::Numeric => Numeric::from_float(value, from).map(Datum::from),
+        _ => Err(no_cast(from, to)),
+    }
+}
+
+fn convert_numeric(value: &Numeric, to: BaseType) -> Result<Datum> {
+    match to {
+        BaseType::Int2 | BaseType::Int4 | BaseType::Int8 => value.to_int(to).map(Datum::Int),
+        BaseType::Float4 | BaseType::Float8 => float::parse(&value.to_string(), to).map(Datum::Float),
+        BaseType::Numeric => Ok(value.clone().into()),
+        _ => Err(no_cast(BaseType::Numeric, to)),
+    }
+}
+
+fn convert_jsonb(value: &Json, to: BaseType) -> Result<Datum> {
+    let kind = match (value, to) {
+        (_, BaseType::Json) => return Ok(value.to_string().into()),
+        (Json::Bool(value), BaseType::Bool) => return Ok((*value).into()),
+        (Json::Number(_), BaseType::Bool) => "numeric",
+        (Json::Number(value), _) => return convert_numeric(value, to),
+        (Json::Null, _) => "null",
+        (Json::String(_), _) => "string",
+        (Json::Bool(_), _) => "boolean",
+        (Json::Array(_), _) => "array",
+        (Json::Object(_), _) => "object",
+    };
+    Err(error!(INVALID_PARAMETER_VALUE, "cannot cast jsonb {kind} to type {}", Type::new(to)))
+}
+
 /// Returns the type to which the branches of a `construct` such as `CASE` or `UNION` are converted (PostgreSQL manual,
 /// section 10.5). It is `text` if all are unknown, and keeps a modifier that all share.
 pub(crate) fn common_type(types: &[Type], construct: &str) -> Result<Type> {
-    todo!()
+    let known = || types.iter().filter(|ty| **ty != Type::UNKNOWN).map(|ty| ty.without_modifier());
+    let Some(mut common) = known().next() else { return Ok(Type::TEXT) };
+    if types.iter().all(|ty| *ty == types[0]) {
+        return Ok(types[0]);
+    }
+    let is_implicit = |from, to| cast_context(from, to) == Some(CastContext::Implicit);
+    for ty in known() {
+        if ty.category() != common.category() {
+            return Err(error!(DATATYPE_MISMATCH, "{construct} types {common} and {ty} cannot be matched"));
+        }
+        if !common.is_preferred() && is_implicit(common, ty) && !is_implicit(ty, common) {
+            common = ty;
+        }
+    }
+    match known().find(|ty| !is_implicit(*ty, common)) {
+        Some(ty) => Err(error!(CANNOT_COERCE, "{construct} could not convert type {ty} to {common}")),
+        None => Ok(common),
+    }
 }

@@ -1,9 +1,20 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::Numeric;
-use crate::error::Result;
-/// A `jsonb` value.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+//! The values of `jsonb`, and the validation of `json`, which is kept as text.
+//!
+//! `serde_json` checks the syntax and splits each array or object into the texts of its members. Numbers are then
+//! parsed as `numeric`, so they keep all their digits.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::{Numeric, check_value_size};
+use crate::error::{Result, SqlError, error};
+
+/// A `jsonb` value. It is ordered as in PostgreSQL (manual, section 8.14.4), with strings in the collation "C".
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Json {
     Null,
     String(String),
@@ -13,16 +24,167 @@ pub(crate) enum Json {
     /// The keys are distinct, and sorted by their length and then their bytes.
     Object(Vec<(String, Json)>),
 }
+
 impl Json {
+    /// Maximum nesting of arrays and objects. It bounds recursion, and how often parsing passes over the same text.
+    pub(crate) const DEPTH_MAX: usize = 128;
+
+    /// Parses the input of `jsonb`. Of several members with the same key, the last is kept.
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        todo!()
+        Parser::default().value(deserialize(text)?, 0)
     }
+
+    /// Checks the input of `json`.
+    pub(crate) fn validate(text: &str) -> Result<()> {
+        deserialize::<&RawValue>(text).map(drop)
+    }
+
+    /// Estimates the memory of the value, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
-        64
+        let contents = match self {
+            Self::Null | Self::Bool(_) => 0,
+            Self::String(text) => text.len(),
+            Self::Number(number) => number.size_bytes() - size_of::<Numeric>(),
+            Self::Array(elements) => elements.iter().map(Self::size_bytes).sum(),
+            Self::Object(members) => {
+                members.iter().map(|(key, value)| size_of::<String>() + key.len() + value.size_bytes()).sum()
+            }
+        };
+        size_of::<Self>() + contents
+    }
+
+    const fn rank(&self) -> u8 {
+        match self {
+            Self::Null => 0,
+            Self::String(_) => 1,
+            Self::Number(_) => 2,
+            Self::Bool(_) => 3,
+            Self::Array(_) => 4,
+            Self::Object(_) => 5,
+        }
+    }
+
+    /// Compares two values within arrays or objects. Larger containers are greater, whatever they contain.
+    fn cmp_nested(&self, other: &Self) -> Ordering {
+        fn sequences<T>(a: &[T], b: &[T], compare: impl Fn(&T, &T) -> Ordering) -> Ordering {
+            let difference = || a.iter().zip(b).map(|(a, b)| compare(a, b)).find(|order| order.is_ne());
+            a.len().cmp(&b.len()).then_with(|| difference().unwrap_or(Ordering::Equal))
+        }
+        match (self, other) {
+            (Self::String(a), Self::String(b)) => a.cmp(b),
+            (Self::Number(a), Self::Number(b)) => a.cmp(b),
+            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
+            (Self::Array(a), Self::Array(b)) => sequences(a, b, Self::cmp_nested),
+            (Self::Object(a), Self::Object(b)) => sequences(a, b, |a, b| a.0.cmp(&b.0).then_with(|| a.1.cmp_nested(&b.1))),
+            _ => self.rank().cmp(&other.rank()),
+        }
     }
 }
-impl std::fmt::Display for Json {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        todo!()
+
+impl Ord for Json {
+    fn cmp(&self, other: &Self) -> Ordering {
+        // At the top level, PostgreSQL sorts an empty array before everything else.
+        let is_empty_array = |value: &Self| matches!(value, Self::Array(elements) if elements.is_empty());
+        is_empty_array(other).cmp(&is_empty_array(self)).then_with(|| self.cmp_nested(other))
     }
+}
+
+impl PartialOrd for Json {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+fn deserialize<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    serde_json::from_str(text).map_err(|cause| {
+        error!(INVALID_TEXT_REPRESENTATION, "invalid input syntax for type json")
+            .with_detail(format!("The parser reports: {cause}."))
+    })
+}
+
+#[derive(Default)]
+struct Parser {
+    /// The approximate length of the numbers so far when written out. A short input such as `1e100000` is long.
+    number_bytes: usize,
+}
+
+impl Parser {
+    fn value(&mut self, raw: &RawValue, depth: usize) -> Result<Json> {
+        let text = raw.get();
+        Ok(match text.as_bytes().first() {
+            Some(b'[' | b'{') if depth == Json::DEPTH_MAX => return Err(too_deep()),
+            Some(b'[') => {
+                let elements = deserialize::<Vec<&RawValue>>(text)?.into_iter();
+                Json::Array(elements.map(|element| self.value(element, depth + 1)).collect::<Result<_>>()?)
+            }
+            Some(b'{') => self.object(text, depth)?,
+            Some(b'"') => Json::String(check_string(deserialize(text)?)?),
+            Some(b't') => Json::Bool(true),
+            Some(b'f') => Json::Bool(false),
+            Some(b'n') => Json::Null,
+            _ => Json::Number(self.number(text)?),
+        })
+    }
+
+    fn object(&mut self, text: &str, depth: usize) -> Result<Json> {
+        let mut members = Vec::new();
+        for (key, value) in deserialize::<BTreeMap<String, &RawValue>>(text)? {
+            members.push((check_string(key)?, self.value(value, depth + 1)?));
+        }
+        // The sort is stable, so keys of one length stay in the order of their bytes.
+        members.sort_by_key(|(key, _)| key.len());
+        Ok(Json::Object(members))
+    }
+
+    fn number(&mut self, text: &str) -> Result<Numeric> {
+        let number = Numeric::parse(text)?;
+        self.number_bytes += 2 * (number.size_bytes() - size_of::<Numeric>()) + number.scale().unwrap_or(0) as usize;
+        check_value_size(self.number_bytes)?;
+        Ok(number)
+    }
+}
+
+fn too_deep() -> SqlError {
+    error!(STATEMENT_TOO_COMPLEX, "jsonb value is nested more than {} levels deep", Json::DEPTH_MAX)
+}
+
+fn check_string(text: String) -> Result<String> {
+    if text.contains('\0') {
+        return Err(error!(UNTRANSLATABLE_CHARACTER, "unsupported Unicode escape sequence")
+            .with_detail("\\u0000 cannot be converted to text."));
+    }
+    Ok(text)
+}
+
+/// Writes the output of `jsonb`, such as `{"a": [1, null]}`.
+impl fmt::Display for Json {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = |position| if position == 0 { "" } else { ", " };
+        match self {
+            Self::Null => f.write_str("null"),
+            Self::String(text) => write_string(text, f),
+            Self::Number(number) => number.fmt(f),
+            Self::Bool(value) => value.fmt(f),
+            Self::Array(elements) => {
+                f.write_char('[')?;
+                for (position, element) in elements.iter().enumerate() {
+                    write!(f, "{}{element}", separator(position))?;
+                }
+                f.write_char(']')
+            }
+            Self::Object(members) => {
+                f.write_char('{')?;
+                for (position, (key, value)) in members.iter().enumerate() {
+                    f.write_str(separator(position))?;
+                    write_string(key, f)?;
+                    write!(f, ": {value}")?;
+                }
+                f.write_char('}')
+            }
+        }
+    }
+}
+
+fn write_string(text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    f.write_str(&serde_json::to_string(text).map_err(|_| fmt::Error)?)
 }

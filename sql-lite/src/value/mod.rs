@@ -1,9 +1,11 @@
 //! Types and values: their text and binary formats, casts and arithmetic, all as in PostgreSQL.
 
+mod array;
 mod binary;
 mod cast;
 pub(crate) mod datetime;
 mod datum;
+pub(crate) mod float;
 mod json;
 mod modifier;
 mod numeric;
@@ -16,7 +18,7 @@ pub(crate) use self::datetime::{Interval, TimeZone};
 pub(crate) use self::datum::{Array, Datum, Field, VALUE_BYTES_MAX, canonical_float, check_value_size};
 pub(crate) use self::json::Json;
 pub(crate) use self::modifier::with_modifiers;
-pub(crate) use self::numeric::Numeric;
+pub(crate) use self::numeric::{Numeric, Rounding};
 pub(crate) use self::text::{from_text, to_text, write_text};
 pub(crate) use self::types::{BaseType, Category, Type};
 use crate::error::Result;

@@ -1,16 +1,251 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::{Datum, FormatContext, Type};
-use crate::error::Result;
+//! PostgreSQL's text format, in which literals, `COPY` and most clients exchange values.
+//!
+//! This module handles the simple types, and passes the others on to their modules.
+
+use std::fmt::{Display, Write};
+use std::num::IntErrorKind;
+
+use super::{
+    BaseType, Datum, Field, FormatContext, Json, Numeric, Type, array, check_value_size, datetime, float, modifier,
+};
+use crate::error::{Result, SqlError, error};
+
+/// Maximum length of a `name`, in bytes. Longer input is truncated.
+pub(super) const NAME_BYTES_MAX: usize = 63;
+
 /// Parses PostgreSQL's text format, and applies the type's modifier as an assignment does.
 pub(crate) fn from_text(text: &str, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
-    todo!()
+    modifier::apply(parse(text, ty, context)?, ty, false)
 }
+
+/// Parses the text format. The caller applies the modifier, which here only gives the unit of a bare interval.
+pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
+    use BaseType as B;
+    Ok(match ty.base {
+        _ if ty.is_array => array::parse(text, Type { is_array: false, ..ty }, context)?,
+        B::Bool => parse_bool(text)?.into(),
+        B::Int2 | B::Int4 | B::Int8 => parse_int(text, ty.base)?.into(),
+        B::Float4 | B::Float8 => float::parse(text, ty.base)?.into(),
+        B::Numeric => Numeric::parse(text)?.into(),
+        B::Text | B::Varchar | B::Unknown => text.into(),
+        B::Bpchar => Datum::Bpchar(text.into()),
+        B::Name => truncate_name(text).into(),
+        B::Char => char_from_byte(char_to_byte(text)),
+        B::Bytea => Datum::Bytes(parse_bytea(text)?.into()),
+        B::Date | B::Time | B::Timestamp | B::Timestamptz | B::Interval => datetime::from_text(text, ty, context)?,
+        B::Uuid => Datum::Uuid(parse_uuid(text).ok_or_else(|| invalid_syntax(B::Uuid, text))?),
+        B::Json => Json::validate(text).map(|()| text.into())?,
+        B::Jsonb => Json::parse(text)?.into(),
+        B::Oid => parse_oid(text)?.into(),
+        B::Regclass | B::Regtype | B::Regproc | B::Regnamespace | B::Regrole => match text {
+            "-" => Datum::Int(0),
+            _ if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) => parse_oid(text)?.into(),
+            _ => context.object_oid(ty.base, text)?.into(),
+        },
+        B::Int2Vector => array::parse_vector(text, Type::INT2, context)?,
+        B::OidVector => array::parse_vector(text, Type::OID, context)?,
+        B::Record => return Err(anonymous_record()),
+        B::Void => "".into(),
+    })
+}
+
 /// Appends a value, which must not be NULL, in PostgreSQL's text format.
 pub(crate) fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, out: &mut String) -> Result<()> {
-    todo!()
+    match value {
+        Datum::Null => return Err(SqlError::internal("NULL has no text format")),
+        Datum::Bool(value) => out.push(if *value { 't' } else { 'f' }),
+        Datum::Int(0) if ty.base.is_reg() => out.push('-'),
+        Datum::Int(oid) if ty.base.is_reg() => match context.object_name(ty.base, *oid as u32) {
+            Some(name) => out.push_str(&name),
+            None => append(oid, out),
+        },
+        Datum::Int(value) => append(value, out),
+        Datum::Float(value) => float::write(*value, ty.base, context.extra_float_digits(), out),
+        Datum::Numeric(value) => append(value, out),
+        Datum::Text(value) | Datum::Bpchar(value) => out.push_str(value),
+        Datum::Bytes(bytes) => write_bytea(bytes, out),
+        Datum::Date(_) | Datum::Time(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
+            datetime::write_text(value, ty.base, context, out)?;
+        }
+        Datum::Uuid(bytes) => append(uuid::Uuid::from_bytes(*bytes), out),
+        Datum::Jsonb(value) => append(value, out),
+        Datum::Array(value) => array::write(value, ty, context, out)?,
+        Datum::Record(fields) => write_record(fields, context, out)?,
+    }
+    Ok(())
 }
+
 /// Returns what [`write_text`] appends.
 pub(crate) fn to_text(value: &Datum, ty: Type, context: &dyn FormatContext) -> Result<String> {
-    todo!()
+    let mut text = String::new();
+    write_text(value, ty, context, &mut text)?;
+    Ok(text)
+}
+
+fn append(value: impl Display, out: &mut String) {
+    // Writing to a string cannot fail.
+    let _ = write!(out, "{value}");
+}
+
+pub(super) fn invalid_syntax(ty: BaseType, text: &str) -> SqlError {
+    error!(INVALID_TEXT_REPRESENTATION, "invalid input syntax for type {}: \"{text}\"", ty.info().sql_name)
+}
+
+pub(super) fn anonymous_record() -> SqlError {
+    error!(FEATURE_NOT_SUPPORTED, "input of anonymous composite types is not implemented")
+}
+
+/// Returns whether C's `isspace` accepts `c`. Unlike `char::is_ascii_whitespace`, it includes the vertical tab.
+pub(super) const fn is_space(c: char) -> bool {
+    matches!(c, ' ' | '\t'..='\r')
+}
+
+pub(super) fn trim_space(text: &str) -> &str {
+    text.trim_matches(is_space)
+}
+
+fn truncate_name(text: &str) -> &str {
+    let end = (0..=NAME_BYTES_MAX).rfind(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
+}
+
+/// Accepts any unambiguous prefix of the words for true and false.
+fn parse_bool(text: &str) -> Result<bool> {
+    const WORDS: [[&str; 4]; 2] = [["false", "no", "off", "0"], ["true", "yes", "on", "1"]];
+    let prefix = trim_space(text);
+    let has_prefix = |word: &&str| word.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+    match WORDS.map(|words| words.iter().any(has_prefix)) {
+        [is_false, is_true] if is_false != is_true => Ok(is_true),
+        _ => Err(invalid_syntax(BaseType::Bool, text)),
+    }
+}
+
+fn parse_int(text: &str, ty: BaseType) -> Result<i64> {
+    let value = match trim_space(text).parse::<i64>() {
+        Ok(value) => Some(value),
+        Err(error) if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) => None,
+        Err(_) => return Err(invalid_syntax(ty, text)),
+    };
+    ty.check_range(value).map_err(|_| out_of_range(ty, text))
+}
+
+/// Accepts signed and unsigned 32-bit numbers. Negative ones wrap around.
+fn parse_oid(text: &str) -> Result<u32> {
+    let value = parse_int(text, BaseType::Oid)?;
+    u32::try_from(value)
+        .or_else(|_| i32::try_from(value).map(i32::cast_unsigned))
+        .map_err(|_| out_of_range(BaseType::Oid, text))
+}
+
+fn out_of_range(ty: BaseType, text: &str) -> SqlError {
+    error!(NUMERIC_VALUE_OUT_OF_RANGE, "value \"{text}\" is out of range for type {}", ty.info().sql_name)
+}
+
+/// Returns the `"char"` for a byte. Zero is empty, and a byte beyond ASCII is an octal escape.
+pub(super) fn char_from_byte(byte: u8) -> Datum {
+    match byte {
+        0 => "".into(),
+        1..=127 => char::from(byte).to_string().into(),
+        _ => format!("\\{byte:03o}").into(),
+    }
+}
+
+pub(super) fn char_to_byte(text: &str) -> u8 {
+    let escaped = text.as_bytes().strip_prefix(b"\\").and_then(parse_octal);
+    escaped.or(text.bytes().next()).unwrap_or(0)
+}
+
+/// Parses exactly three octal digits.
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    match digits {
+        [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7'] => Some((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0')),
+        _ => None,
+    }
+}
+
+/// Parses the hex format or the escape format (PostgreSQL manual, section 8.4).
+fn parse_bytea(text: &str) -> Result<Vec<u8>> {
+    if let Some(digits) = text.strip_prefix("\\x") {
+        return parse_hex(digits);
+    }
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    loop {
+        let (byte, length) = match rest {
+            [] => return Ok(bytes),
+            [b'\\', b'\\', ..] => (Some(b'\\'), 2),
+            [b'\\', digits @ ..] => (digits.get(..3).and_then(parse_octal), 4),
+            [byte, ..] => (Some(*byte), 1),
+        };
+        bytes.push(byte.ok_or_else(|| error!(INVALID_TEXT_REPRESENTATION, "invalid input syntax for type bytea"))?);
+        rest = &rest[length..];
+    }
+}
+
+fn parse_hex(text: &str) -> Result<Vec<u8>> {
+    let digit =
+        |c: char| c.to_digit(16).ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "invalid hexadecimal digit: \"{c}\""));
+    let odd_length = || error!(INVALID_PARAMETER_VALUE, "invalid hexadecimal data: odd number of digits");
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    let mut chars = text.chars();
+    while let Some(high) = chars.find(|c| !c.is_ascii_whitespace()) {
+        bytes.push((digit(high)? << 4 | digit(chars.next().ok_or_else(odd_length)?)?) as u8);
+    }
+    Ok(bytes)
+}
+
+fn write_bytea(bytes: &[u8], out: &mut String) {
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    out.push_str("\\x");
+    out.extend(bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]));
+}
+
+/// Accepts 32 hex digits, optionally in braces, with an optional hyphen between any two groups of four.
+fn parse_uuid(text: &str) -> Option<[u8; 16]> {
+    let mut rest = text.strip_prefix('{').and_then(|inner| inner.strip_suffix('}')).unwrap_or(text);
+    let mut value = 0_u128;
+    for position in 0..32 {
+        if position > 0 && position % 4 == 0 {
+            rest = rest.strip_prefix('-').unwrap_or(rest);
+        }
+        value = value << 4 | u128::from(rest.chars().next()?.to_digit(16)?);
+        rest = &rest[1..];
+    }
+    rest.is_empty().then_some(value.to_be_bytes())
+}
+
+/// Writes `(a,"b c",)`, in which NULL is empty.
+fn write_record(fields: &[Field], context: &dyn FormatContext, out: &mut String) -> Result<()> {
+    let start = out.len();
+    out.push('(');
+    for (position, field) in fields.iter().enumerate() {
+        if position > 0 {
+            out.push(',');
+        }
+        if field.value.is_null() {
+            continue;
+        }
+        let text = to_text(&field.value, field.ty, context)?;
+        if text.is_empty() || text.contains(|c| is_space(c) || matches!(c, '"' | '\\' | '(' | ')' | ',')) {
+            write_quoted(&text, |special| special, out);
+        } else {
+            out.push_str(&text);
+        }
+        // Each level of nesting doubles the quotes, so a small value can have a very long text.
+        check_value_size(out.len() - start)?;
+    }
+    out.push(')');
+    Ok(())
+}
+
+/// Writes `text` in double quotes. `escape` returns the character that precedes a quote or a backslash.
+pub(super) fn write_quoted(text: &str, escape: fn(char) -> char, out: &mut String) {
+    out.push('"');
+    for c in text.chars() {
+        if matches!(c, '"' | '\\') {
+            out.push(escape(c));
+        }
+        out.push(c);
+    }
+    out.push('"');
 }

@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::{Result, error};
+
 /// A group of types among which values are converted implicitly (PostgreSQL manual, section 10.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Category {
@@ -98,6 +100,23 @@ base_types! {
     Record RECORD = 2249, 2287, "record", "record", -1, Pseudo;
     Void VOID = 2278, 0, "void", "void", 4, Pseudo;
     Unknown UNKNOWN = 705, 0, "unknown", "unknown", -2, Unknown;
+}
+
+impl BaseType {
+    /// Returns whether this is one of the aliases of `oid` that are shown as the name of an object.
+    pub(crate) const fn is_reg(self) -> bool {
+        matches!(self, Self::Regclass | Self::Regtype | Self::Regproc | Self::Regnamespace | Self::Regrole)
+    }
+
+    /// Returns `value` if it fits this integer type. `None` stands for a result that does not even fit 64 bits.
+    pub(crate) fn check_range(self, value: Option<i64>) -> Result<i64> {
+        let fits = |value: &i64| match self {
+            Self::Int2 => i16::try_from(*value).is_ok(),
+            Self::Int4 => i32::try_from(*value).is_ok(),
+            _ => true,
+        };
+        value.filter(fits).ok_or_else(|| error!(NUMERIC_VALUE_OUT_OF_RANGE, "{} out of range", self.info().sql_name))
+    }
 }
 
 /// The type of a column or an expression. A quoted literal or a parameter is `UNKNOWN` until its context decides.

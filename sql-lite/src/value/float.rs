@@ -1,0 +1,78 @@
+//! The text format and the range checks of `real` and `double precision`. A `real` is held in an `f64`.
+
+use super::BaseType;
+use super::text::{invalid_syntax, trim_space};
+use crate::error::{Result, error};
+
+/// Parses a float of type `ty`. A number that would become infinite or zero is out of range.
+pub(super) fn parse(text: &str, ty: BaseType) -> Result<f64> {
+    let trimmed = trim_space(text);
+    let parsed = if ty == BaseType::Float4 { trimmed.parse::<f32>().map(f64::from) } else { trimmed.parse() };
+    let value = parsed.map_err(|_| invalid_syntax(ty, text))?;
+    let mut mantissa = trimmed.bytes().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
+    if (value.is_infinite() || value == 0.0) && mantissa.any(|byte| matches!(byte, b'1'..=b'9')) {
+        return Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "\"{text}\" is out of range for type {}", ty.info().sql_name));
+    }
+    Ok(value)
+}
+
+/// Appends a float of type `ty`. `extra_digits` is the setting `extra_float_digits`.
+pub(super) fn write(value: f64, ty: BaseType, extra_digits: i32, out: &mut String) {
+    if value.is_nan() {
+        return out.push_str("NaN");
+    }
+    if value.is_sign_negative() {
+        out.push('-');
+    }
+    if value.is_infinite() {
+        return out.push_str("Infinity");
+    }
+    let value = value.abs();
+    let exact_digits = if ty == BaseType::Float4 { f32::DIGITS } else { f64::DIGITS };
+    let precision = exact_digits.saturating_add_signed(extra_digits.min(0)).max(1) as usize;
+    let scientific = match ty {
+        _ if extra_digits <= 0 => format!("{value:.*e}", precision - 1),
+        BaseType::Float4 => format!("{:e}", value as f32),
+        _ => format!("{value:e}"),
+    };
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    write_digits(mantissa.replace('.', "").trim_end_matches('0'), exponent.parse().unwrap_or(0), precision, out);
+}
+
+/// Lays out significant digits, the first of which has the decimal `exponent`, as the format `%g` of C does.
+fn write_digits(digits: &str, exponent: isize, precision: usize, out: &mut String) {
+    let is_scientific = exponent < -4 || exponent >= precision as isize;
+    let integer_digits = if is_scientific { 1 } else { exponent + 1 };
+    if integer_digits <= 0 {
+        out.push_str("0.");
+        out.extend(std::iter::repeat_n('0', integer_digits.unsigned_abs()));
+        return out.push_str(digits);
+    }
+    let (integer, fraction) = digits.split_at(digits.len().min(integer_digits.unsigned_abs()));
+    out.extend(integer.chars().chain(std::iter::repeat('0')).take(integer_digits.unsigned_abs()));
+    if !fraction.is_empty() {
+        out.extend([".", fraction]);
+    }
+    if is_scientific {
+        out.push_str(&format!("e{exponent:+03}"));
+    }
+}
+
+/// Rounds a result to the type `ty`. Fails if it is infinite or zero although the exact result is not.
+pub(crate) fn check_range(value: f64, ty: BaseType, may_be_infinite: bool, may_be_zero: bool) -> Result<f64> {
+    let value = if ty == BaseType::Float4 { f64::from(value as f32) } else { value };
+    if value.is_infinite() && !may_be_infinite {
+        return Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow"));
+    }
+    if value == 0.0 && !may_be_zero {
+        return Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: underflow"));
+    }
+    Ok(value)
+}
+
+/// Rounds to the nearest value of the integer type `ty`, and ties to even.
+pub(crate) fn to_int(value: f64, ty: BaseType) -> Result<i64> {
+    let rounded = value.round_ties_even();
+    let limit = -(i64::MIN as f64);
+    ty.check_range((-limit..limit).contains(&rounded).then_some(rounded as i64))
+}

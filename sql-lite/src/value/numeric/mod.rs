@@ -1,0 +1,355 @@
+//! The type `numeric`: exact decimal numbers with PostgreSQL's limits, rounding and result scales.
+//!
+//! A finite value is an integer, the coefficient, divided by ten to the power of its scale. Every value is within the
+//! limits below, and every operation checks the size of its result before it builds a much larger number, so the cost
+//! of an operation is bounded. Ties are rounded away from zero.
+
+mod format;
+mod transcendental;
+
+use std::cmp::Ordering;
+
+use bigdecimal::num_bigint::{BigInt, Sign};
+use bigdecimal::{BigDecimal, Signed, ToPrimitive, Zero};
+
+use super::BaseType;
+use crate::error::{Result, SqlError, error};
+
+/// Maximum number of digits before the decimal point.
+const INTEGER_DIGITS_MAX: i64 = 131_072;
+/// Maximum number of digits after the decimal point.
+const SCALE_MAX: i64 = 16_383;
+/// An inexact result has about this many significant digits, so that it is no less accurate than a float.
+const INEXACT_DIGITS: i64 = 16;
+/// Maximum scale of an inexact result.
+const INEXACT_SCALE_MAX: i64 = 1000;
+/// PostgreSQL stores digits in groups of four. That shows in the binary format and in the scales of inexact results.
+const GROUP_DIGITS: i64 = 4;
+
+/// A `numeric` value. The variants are in ascending order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Numeric {
+    NegativeInfinity,
+    /// The scale is the number of digits shown after the decimal point. It is never negative.
+    Finite(BigDecimal),
+    Infinity,
+    NaN,
+}
+
+/// The direction in which [`Numeric::round`] drops digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rounding {
+    Nearest,
+    TowardZero,
+    Ceiling,
+    Floor,
+}
+
+impl Numeric {
+    /// Returns a finite value, or fails if it is too large.
+    fn finite(value: BigDecimal) -> Result<Self> {
+        // A digit takes more than three bits, so most values need no exact count.
+        let may_overflow = value.as_bigint_and_scale().0.bits() > 3 * INTEGER_DIGITS_MAX.unsigned_abs();
+        if may_overflow && exponent(&value) >= INTEGER_DIGITS_MAX {
+            return Err(overflow());
+        }
+        Ok(Self::Finite(value))
+    }
+
+    fn zero(scale: i64) -> Self {
+        Self::Finite(BigDecimal::new(BigInt::ZERO, scale))
+    }
+
+    /// Returns the infinity with `sign`, or NaN for the product of zero and infinity.
+    const fn infinity(sign: Sign) -> Self {
+        match sign {
+            Sign::Minus => Self::NegativeInfinity,
+            Sign::NoSign => Self::NaN,
+            Sign::Plus => Self::Infinity,
+        }
+    }
+
+    /// Returns the sign. Zero and NaN have none.
+    fn sign(&self) -> Sign {
+        match self {
+            Self::NegativeInfinity => Sign::Minus,
+            Self::Finite(value) => value.sign(),
+            Self::Infinity => Sign::Plus,
+            Self::NaN => Sign::NoSign,
+        }
+    }
+
+    pub(crate) fn is_zero(&self) -> bool {
+        matches!(self, Self::Finite(value) if value.is_zero())
+    }
+
+    /// Returns the number of digits shown after the decimal point, if the value is finite.
+    pub(crate) fn scale(&self) -> Option<i64> {
+        match self {
+            Self::Finite(value) => Some(scale(value)),
+            _ => None,
+        }
+    }
+
+    /// Estimates the memory of the value, in bytes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        let bits = match self {
+            Self::Finite(value) => value.as_bigint_and_scale().0.bits(),
+            _ => 0,
+        };
+        size_of::<Self>() + bits.div_ceil(8) as usize
+    }
+
+    pub(crate) fn neg(&self) -> Self {
+        match self {
+            Self::Finite(value) => Self::Finite(-value),
+            special => Self::infinity(-special.sign()),
+        }
+    }
+
+    pub(crate) fn abs(&self) -> Self {
+        if self.sign() == Sign::Minus { self.neg() } else { self.clone() }
+    }
+
+    /// Returns -1, 0, 1 or NaN.
+    pub(crate) fn signum(&self) -> Self {
+        match self.sign() {
+            _ if *self == Self::NaN => Self::NaN,
+            Sign::Minus => Self::from(-1),
+            Sign::NoSign => Self::from(0),
+            Sign::Plus => Self::from(1),
+        }
+    }
+
+    pub(crate) fn add(&self, other: &Self) -> Result<Self> {
+        match (self, other) {
+            (Self::Finite(a), Self::Finite(b)) => {
+                let (a, b, scale) = align(a, b);
+                Self::finite(BigDecimal::new(a + b, scale))
+            }
+            (Self::Finite(_), special) | (special, Self::Finite(_)) => Ok(special.clone()),
+            (a, b) => Ok(if a == b { a.clone() } else { Self::NaN }),
+        }
+    }
+
+    pub(crate) fn sub(&self, other: &Self) -> Result<Self> {
+        self.add(&other.neg())
+    }
+
+    pub(crate) fn mul(&self, other: &Self) -> Result<Self> {
+        let (Self::Finite(a), Self::Finite(b)) = (self, other) else {
+            return Ok(Self::infinity(self.sign() * other.sign()));
+        };
+        let product = multiply(a, b);
+        Self::finite(if scale(&product) > SCALE_MAX { rounded(&product, SCALE_MAX) } else { product })
+    }
+
+    pub(crate) fn div(&self, other: &Self) -> Result<Self> {
+        self.divide_with(other, |a, b| quotient(a, b, quotient_scale(a, b), Rounding::Nearest))
+    }
+
+    /// Returns the quotient, truncated to an integer.
+    pub(crate) fn div_trunc(&self, other: &Self) -> Result<Self> {
+        self.divide_with(other, |a, b| quotient(a, b, 0, Rounding::TowardZero))
+    }
+
+    fn divide_with(&self, other: &Self, finite: fn(&BigDecimal, &BigDecimal) -> BigDecimal) -> Result<Self> {
+        match (self, other) {
+            (Self::NaN, _) | (_, Self::NaN) => Ok(Self::NaN),
+            _ if other.is_zero() => Err(SqlError::division_by_zero()),
+            (Self::Finite(a), Self::Finite(b)) => Self::finite(finite(a, b)),
+            (Self::Finite(_), _) => Ok(Self::zero(0)),
+            (_, Self::Finite(_)) => Ok(Self::infinity(self.sign() * other.sign())),
+            _ => Ok(Self::NaN),
+        }
+    }
+
+    /// Returns the remainder, which has the sign of `self`.
+    pub(crate) fn rem(&self, other: &Self) -> Result<Self> {
+        match (self, other) {
+            (Self::NaN, _) | (_, Self::NaN) => Ok(Self::NaN),
+            _ if other.is_zero() => Err(SqlError::division_by_zero()),
+            (Self::Finite(a), Self::Finite(b)) => {
+                let (a, b, scale) = align(a, b);
+                Ok(Self::Finite(BigDecimal::new(a % b, scale)))
+            }
+            (Self::Finite(_), _) => Ok(self.clone()),
+            _ => Ok(Self::NaN),
+        }
+    }
+
+    /// Returns the greatest common divisor, by Euclid's algorithm.
+    pub(crate) fn gcd(&self, other: &Self) -> Result<Self> {
+        /// The algorithm takes quadratic time and cannot be cancelled. This is about 10,000 digits.
+        const BITS_MAX: u64 = 1 << 15;
+        let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return Ok(Self::NaN) };
+        let (mut a, mut b, scale) = align(a, b);
+        if a.bits().min(b.bits()) > BITS_MAX {
+            return Err(too_many_digits());
+        }
+        while !b.is_zero() {
+            a %= &b;
+            std::mem::swap(&mut a, &mut b);
+        }
+        Ok(Self::Finite(BigDecimal::new(a.abs(), scale)))
+    }
+
+    /// Returns the least common multiple.
+    pub(crate) fn lcm(&self, other: &Self) -> Result<Self> {
+        let divisor = self.gcd(other)?;
+        let Some(scale) = divisor.scale().filter(|_| !divisor.is_zero()) else { return Ok(divisor) };
+        self.div_trunc(&divisor)?.mul(other)?.abs().round(scale, Rounding::Nearest)
+    }
+
+    /// Rounds to `digits` after the decimal point, or before it if `digits` is negative.
+    pub(crate) fn round(&self, digits: i64, rounding: Rounding) -> Result<Self> {
+        let Self::Finite(value) = self else { return Ok(self.clone()) };
+        let digits = digits.clamp(-INTEGER_DIGITS_MAX - 1, SCALE_MAX);
+        let coefficient = coefficient_at(value, digits, rounding);
+        Self::finite(BigDecimal::new(shift_left(&coefficient, -digits), digits.max(0)))
+    }
+
+    /// Removes the zeros at the end of the fraction.
+    pub(crate) fn trim_scale(&self) -> Self {
+        let Self::Finite(value) = self else { return self.clone() };
+        Self::Finite(rounded(value, scale(&value.normalized()).max(0)))
+    }
+
+    /// Converts to `numeric(precision, scale)`.
+    pub(super) fn constrain(&self, precision: i64, scale: i64) -> Result<Self> {
+        let digits = precision - scale;
+        let result = self.round(scale, Rounding::Nearest)?;
+        let rule = match &result {
+            Self::NaN => return Ok(result),
+            Self::Finite(value) if value.is_zero() || exponent(value) < digits => return Ok(result),
+            Self::Finite(_) if digits == 0 => "must round to an absolute value less than 1".to_owned(),
+            Self::Finite(_) => format!("must round to an absolute value less than 10^{digits}"),
+            _ => "cannot hold an infinite value".to_owned(),
+        };
+        Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "numeric field overflow")
+            .with_detail(format!("A field with precision {precision}, scale {scale} {rule}.")))
+    }
+
+    /// Rounds to a value of the integer type `ty`.
+    pub(crate) fn to_int(&self, ty: BaseType) -> Result<i64> {
+        let name = ty.info().sql_name;
+        match self {
+            Self::Finite(value) => ty.check_range(coefficient_at(value, 0, Rounding::Nearest).to_i64()),
+            Self::NaN => Err(error!(FEATURE_NOT_SUPPORTED, "cannot convert NaN to {name}")),
+            _ => Err(error!(FEATURE_NOT_SUPPORTED, "cannot convert infinity to {name}")),
+        }
+    }
+
+    /// Returns the nearest float, or fails if the value is beyond the range of floats.
+    pub(crate) fn to_f64(&self) -> Result<f64> {
+        super::float::parse(&self.to_string(), BaseType::Float8)
+    }
+
+    /// Converts a float of type `ty`, keeping the digits that the type always represents exactly.
+    pub(crate) fn from_float(value: f64, ty: BaseType) -> Result<Self> {
+        let mut text = String::new();
+        super::float::write(value, ty, 0, &mut text);
+        Self::parse(&text)
+    }
+}
+
+impl From<i128> for Numeric {
+    fn from(value: i128) -> Self {
+        Self::Finite(value.into())
+    }
+}
+
+fn overflow() -> SqlError {
+    error!(NUMERIC_VALUE_OUT_OF_RANGE, "value overflows numeric format")
+}
+
+fn too_many_digits() -> SqlError {
+    error!(PROGRAM_LIMIT_EXCEEDED, "numeric argument has too many digits for this function")
+}
+
+fn scale(value: &BigDecimal) -> i64 {
+    value.fractional_digit_count()
+}
+
+/// Returns the power of ten of the first significant digit, or 0 for zero.
+fn exponent(value: &BigDecimal) -> i64 {
+    if value.is_zero() { 0 } else { value.digits() as i64 - scale(value) - 1 }
+}
+
+/// Returns ten to the power of `digits`, or 1 if `digits` is negative.
+fn power_of_ten(digits: i64) -> BigInt {
+    let digits = u32::try_from(digits).unwrap_or(0);
+    10_u64.checked_pow(digits).map_or_else(|| BigInt::from(10).pow(digits), BigInt::from)
+}
+
+/// Appends `digits` zeros, if that is positive.
+fn shift_left(value: &BigInt, digits: i64) -> BigInt {
+    if digits <= 0 || value.is_zero() { value.clone() } else { value * power_of_ten(digits) }
+}
+
+fn divide(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
+    let truncated = dividend / divisor;
+    let remainder = dividend - &truncated * divisor;
+    let direction = remainder.sign() * divisor.sign();
+    let away_from_zero = match rounding {
+        Rounding::Nearest => remainder.magnitude() * 2_u8 >= *divisor.magnitude(),
+        Rounding::TowardZero => false,
+        Rounding::Ceiling => direction == Sign::Plus,
+        Rounding::Floor => direction == Sign::Minus,
+    };
+    match direction {
+        Sign::Plus if away_from_zero => truncated + 1,
+        Sign::Minus if away_from_zero => truncated - 1,
+        _ => truncated,
+    }
+}
+
+/// Returns the coefficient that `value` has at the scale `target`.
+fn coefficient_at(value: &BigDecimal, target: i64, rounding: Rounding) -> BigInt {
+    let (coefficient, scale) = value.as_bigint_and_scale();
+    match target.cmp(&scale) {
+        Ordering::Less => divide(&coefficient, &power_of_ten(scale - target), rounding),
+        _ => shift_left(&coefficient, target - scale),
+    }
+}
+
+fn rounded(value: &BigDecimal, scale: i64) -> BigDecimal {
+    BigDecimal::new(coefficient_at(value, scale, Rounding::Nearest), scale)
+}
+
+/// Returns both coefficients at the larger of the scales, and that scale. `BigDecimal`'s own operators are avoided,
+/// because they do not keep the scale when an operand is zero or one.
+fn align(a: &BigDecimal, b: &BigDecimal) -> (BigInt, BigInt, i64) {
+    let scale = scale(a).max(scale(b));
+    (coefficient_at(a, scale, Rounding::Nearest), coefficient_at(b, scale, Rounding::Nearest), scale)
+}
+
+/// Returns the exact product, whose scale is the sum of the scales.
+fn multiply(a: &BigDecimal, b: &BigDecimal) -> BigDecimal {
+    let ((a, a_scale), (b, b_scale)) = (a.as_bigint_and_scale(), b.as_bigint_and_scale());
+    BigDecimal::new(&*a * &*b, a_scale + b_scale)
+}
+
+/// Divides by `b`, which must not be zero, with `scale` digits after the decimal point.
+fn quotient(a: &BigDecimal, b: &BigDecimal, scale: i64, rounding: Rounding) -> BigDecimal {
+    let ((a, a_scale), (b, b_scale)) = (a.as_bigint_and_scale(), b.as_bigint_and_scale());
+    let shift = scale + b_scale - a_scale;
+    BigDecimal::new(divide(&shift_left(&a, shift), &shift_left(&b, -shift), rounding), scale)
+}
+
+/// Returns the position of the first group of digits that is not zero, and the value of that group.
+fn leading_group(value: &BigDecimal) -> (i64, BigInt) {
+    let position = exponent(value).div_euclid(GROUP_DIGITS);
+    (position, coefficient_at(value, -position * GROUP_DIGITS, Rounding::TowardZero).abs())
+}
+
+fn quotient_scale(a: &BigDecimal, b: &BigDecimal) -> i64 {
+    let ((a_position, a_group), (b_position, b_group)) = (leading_group(a), leading_group(b));
+    let position = a_position - b_position - i64::from(a_group <= b_group);
+    inexact_scale(position * GROUP_DIGITS, &[a, b])
+}
+
+/// Returns the scale of an inexact result with the estimated `exponent`. It shows no fewer decimals than `operands`.
+fn inexact_scale(exponent: i64, operands: &[&BigDecimal]) -> i64 {
+    operands.iter().map(|operand| scale(operand)).fold(INEXACT_DIGITS - exponent, i64::max).clamp(0, INEXACT_SCALE_MAX)
+}
