@@ -9,6 +9,8 @@ pub(crate) mod float;
 mod json;
 mod modifier;
 mod numeric;
+#[cfg(test)]
+mod tests;
 mod text;
 mod types;
 

@@ -1,0 +1,90 @@
+//! Properties of the formats and casts across all types. The case files compare results with PostgreSQL's.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::error::SqlState;
+
+fn all_types() -> Vec<Type> {
+    BaseType::ALL.iter().flat_map(|base| [Type::new(*base), Type::new(*base).array()]).collect()
+}
+
+fn binary(value: &Datum, ty: Type) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write_binary(value, ty, &mut bytes).unwrap();
+    bytes
+}
+
+/// Checks that both formats restore the value, including what only shows in its text, such as the scale.
+fn assert_round_trip(value: &Datum, ty: Type) {
+    let text = to_text(value, ty, &DefaultFormat).unwrap();
+    for copy in [from_text(&text, ty, &DefaultFormat).unwrap(), from_binary(&binary(value, ty), ty).unwrap()] {
+        assert_eq!((&copy, &to_text(&copy, ty, &DefaultFormat).unwrap()), (value, &text));
+    }
+}
+
+#[test]
+fn binary_formats_are_those_of_postgresql() {
+    for (ty, text, expected) in [
+        (Type::NUMERIC, "-12345.6780", r"\x0003000140000004000109291a7c"),
+        (Type::NUMERIC, "0.00001", r"\x0001fffe0000000503e8"),
+        (Type::NUMERIC, "0.00", r"\x0000000000000002"),
+        (Type::INT2.array(), "{1,NULL}", r"\x0000000100000001000000150000000200000001000000020001ffffffff"),
+        (Type::JSONB, "[]", r"\x015b5d"),
+    ] {
+        let bytes = binary(&from_text(text, ty, &DefaultFormat).unwrap(), ty);
+        assert_eq!(to_text(&Datum::Bytes(bytes.into()), Type::BYTEA, &DefaultFormat).unwrap(), expected);
+    }
+}
+
+#[test]
+fn every_allowed_cast_is_implemented() {
+    for from in all_types() {
+        let samples = ["1", "{1}", "2020-01-01 10:00", "00000000000000000000000000000000"];
+        for value in samples.iter().filter_map(|text| from_text(text, from, &DefaultFormat).ok()) {
+            for to in all_types().into_iter().filter(|to| cast_context(from, *to).is_some()) {
+                match cast(value.clone(), from, to, true, &DefaultFormat) {
+                    Ok(result) => assert!(!is_noop_cast(from, to) || result == value, "{from} to {to}"),
+                    Err(error) => {
+                        let is_missing = [SqlState::CANNOT_COERCE, SqlState::INTERNAL_ERROR].contains(&error.state);
+                        assert!(!is_missing && !is_noop_cast(from, to), "{from} to {to}: {error}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn short_inputs_cannot_build_huge_values() {
+    let state = |text: &str, ty| from_text(text, ty, &DefaultFormat).unwrap_err().state;
+    assert_eq!(state("1e2000000000", Type::NUMERIC), SqlState::NUMERIC_VALUE_OUT_OF_RANGE);
+    assert_eq!(state(&format!("[{}0]", "1e-16000,".repeat(2000)), Type::JSONB), SqlState::PROGRAM_LIMIT_EXCEEDED);
+    assert_eq!(state(&("[".repeat(1000) + &"]".repeat(1000)), Type::JSONB), SqlState::STATEMENT_TOO_COMPLEX);
+    let long_strings = with_modifiers(Type::BPCHAR.array(), &[10_000_000]).unwrap();
+    assert_eq!(state("{a,a,a,a,a,a,a,a}", long_strings), SqlState::PROGRAM_LIMIT_EXCEEDED);
+}
+
+proptest! {
+    #[test]
+    fn numbers_survive_both_formats(float: f64, real: f32, decimal in "-?[0-9]{1,20}\\.[0-9]{0,20}e-?[0-9]{1,2}") {
+        assert_round_trip(&float.into(), Type::FLOAT8);
+        assert_round_trip(&f64::from(real).into(), Type::FLOAT4);
+        assert_round_trip(&Numeric::parse(&decimal).unwrap().into(), Type::NUMERIC);
+    }
+
+    #[test]
+    fn arrays_survive_both_formats(items in prop::collection::vec(prop::option::of(r#"[{}", \\aé]{0,4}|null"#), 0..4)) {
+        assert_round_trip(&Datum::array(items.into_iter().map(Datum::from).collect()), Type::TEXT.array());
+    }
+
+    #[test]
+    fn no_input_panics(text in r#"[-+{}\[\]:=", \\xe0-9.é]{0,12}"#, bytes in prop::collection::vec(any::<u8>(), 0..20)) {
+        for ty in all_types() {
+            let values = [from_text(&text, ty, &DefaultFormat), from_binary(&bytes, ty)];
+            for value in values.iter().flatten() {
+                to_text(value, ty, &DefaultFormat).unwrap();
+            }
+        }
+    }
+}
