@@ -27,7 +27,7 @@
 
 mod bind;
 mod catalog;
-pub mod codec;
+mod codec;
 mod context;
 mod ddl;
 mod error;
@@ -41,6 +41,8 @@ mod schema;
 mod session;
 mod value;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use codec::fuzz;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use parse::STACK_BYTES;
 pub use session::{

@@ -1,98 +1,86 @@
 //! The fuzz target `sql_keys` (docs/design/testing.md, "Fuzzing").
 //!
-//! The input is a sequence of encoded values. Its first byte has one bit per column, which is set if it is descending.
+//! The input is a sequence of values in the key encoding, or one in the value encoding. Its first byte has two bits for
+//! each of four columns, which give the column's order.
 
-use flotilla_types::Key;
+use super::key::{self, KeyReader, Order};
+use super::value::{self, ValueReader};
+use crate::value::{Datum, Interval, Numeric};
 
-use crate::codec::{Decimal, Decoder, Direction, FamilyId, IndexId, TableId, Value, decode_row_key, encode, row_key};
-
-/// Checks that only canonical encodings decode, and that they sort as their values do. Returns whether all of the input
-/// was valid.
+/// Checks that only canonical keys decode, that they sort as their values do, and that values round-trip. Returns
+/// whether all of the input was valid.
 ///
 /// # Panics
 /// Panics if the input violates one of these properties.
 #[must_use]
 pub fn check(input: &[u8]) -> bool {
-    let Some((descending, bytes)) = input.split_first() else { return false };
-    let (mut decoder, mut columns) = (Decoder::new(bytes), Vec::new());
-    let complete = (0..8).map(|column| direction(*descending, column)).any(|direction| {
-        let before = decoder.rest();
-        let Ok(value) = decoder.value(direction) else { return false };
-        assert_eq!(encoded(&value, direction), before[..before.len() - decoder.rest().len()], "{value:?}");
-        columns.push((value, direction));
-        decoder.rest().is_empty()
+    let Some((orders, bytes)) = input.split_first() else { return false };
+    let (mut reader, mut columns) = (KeyReader::new(bytes), Vec::new());
+    let complete = (0..4).map(|column| order(orders >> (2 * column))).any(|order| {
+        let before = reader.rest();
+        let Ok(value) = reader.value(order) else { return false };
+        assert_eq!(encoded_key(&value, order), before[..before.len() - reader.rest().len()], "{value:?}");
+        columns.push((value, order));
+        reader.rest().is_empty()
     });
     for (left, _) in &columns {
-        if let Value::Decimal(decimal) = left {
-            assert_eq!(decimal.to_string().parse().as_ref(), Ok(decimal));
-        }
-        columns.iter().for_each(|(right, direction)| check_order(left, right, *direction));
+        columns.iter().for_each(|(right, order)| check_order(left, right, *order));
     }
-    let (values, directions): (Vec<_>, Vec<_>) = columns.iter().cloned().unzip();
-    let key = row_key(TableId(7), IndexId(1), columns, FamilyId(0));
-    assert_eq!(decode_row_key(&key, &directions).map(|row| row.columns), Ok(values));
-    complete | check_row_key(&Key::new(bytes.to_vec()), direction(*descending, 0)) | check_decimal_text(bytes)
+    complete | value::decode(bytes).inspect(check_round_trip).is_ok()
 }
 
-fn check_order(left: &Value, right: &Value, direction: Direction) {
-    let expected = if direction == Direction::Asc { left.cmp(right) } else { right.cmp(left) };
-    let (first, second) = (encoded(left, direction), encoded(right, direction));
-    assert_eq!(first.cmp(&second), expected, "{left:?} and {right:?}, {direction:?}");
+pub(super) fn check_order(left: &Datum, right: &Datum, order: Order) {
+    let is_reversed = if left.is_null() || right.is_null() { order.nulls_first } else { order.descending };
+    let expected = if is_reversed { right.cmp(left) } else { left.cmp(right) };
+    let (first, second) = (encoded_key(left, order), encoded_key(right, order));
+    assert_eq!(first.cmp(&second), expected, "{left:?} and {right:?}, {order:?}");
     assert!(first == second || !second.starts_with(&first), "{left:?} is a prefix of {right:?}");
 }
 
-/// Decodes the key of a row with one column.
-fn check_row_key(key: &Key, direction: Direction) -> bool {
-    let Ok(row) = decode_row_key(key, &[direction]) else { return false };
-    assert_eq!(row_key(row.table, row.index, row.columns.into_iter().zip([direction]), row.family), *key);
-    true
+/// Checks that the value encoding restores `value` exactly, which equality does not show.
+pub(super) fn check_round_trip(value: &Datum) {
+    let field = encoded_field(value);
+    let decoded = ValueReader(&field).field().and_then(value::decode);
+    assert_eq!(format!("{decoded:?}"), format!("Ok({value:?})"));
 }
 
-fn check_decimal_text(text: &[u8]) -> bool {
-    let Ok(decimal) = String::from_utf8_lossy(text).parse::<Decimal>() else { return false };
-    let value = Value::Decimal(decimal);
-    assert_eq!(Decoder::new(&encoded(&value, Direction::Asc)).value(Direction::Asc), Ok(value));
-    true
+pub(super) const fn order(bits: u8) -> Order {
+    Order { descending: bits & 1 != 0, nulls_first: bits & 2 != 0 }
 }
 
-const fn direction(descending: u8, column: u8) -> Direction {
-    if (descending >> column) & 1 == 1 { Direction::Desc } else { Direction::Asc }
-}
-
-fn encoded(value: &Value, direction: Direction) -> Vec<u8> {
+pub(super) fn encoded_key(value: &Datum, order: Order) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(value, direction, &mut bytes);
+    assert_eq!(key::encode(value, order, &mut bytes), Ok(()));
     bytes
 }
 
-/// Returns two values of each type in both directions, a row key, and a decimal as text.
-#[must_use]
-pub fn seeds() -> Vec<Vec<u8>> {
-    let pairs = [
-        [Value::Null, Value::Bool(true)],
-        [Value::Int(-300), Value::Int(i64::MAX)],
-        [Value::Float(-1.5), Value::Float(f64::NAN)],
-        [Value::Decimal(Decimal::from(-12_345)), Value::Decimal(Decimal::from(1_000))],
-        [Value::Text("a\0é".to_owned()), Value::Text("a".to_owned())],
-        [Value::Bytes(vec![0, 1, 0xff]), Value::Bytes(vec![0])],
-        [Value::Date(-1), Value::Timestamp(1 << 50)],
-        [Value::Uuid([1; 16]), Value::Uuid([2; 16])],
-    ];
-    let seed = |[first, second]: &[Value; 2]| {
-        [vec![0b10], encoded(first, Direction::Asc), encoded(second, Direction::Desc)].concat()
-    };
-    let key = row_key(TableId(300), IndexId(1), [(Value::Int(5), Direction::Asc)], FamilyId(0));
-    pairs.iter().map(seed).chain([[&[0], key.as_bytes()].concat(), b"\0-12.50e-7".to_vec()]).collect()
+pub(super) fn encoded_field(value: &Datum) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    assert_eq!(value::write_field(value, &mut bytes), Ok(()));
+    bytes
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fuzz_seeds_are_valid() {
-        for seed in seeds() {
-            assert!(check(&seed), "{}", seed.escape_ascii());
-        }
-    }
+/// Returns values of each type as keys in both directions, and in the value encoding.
+#[must_use]
+pub fn seeds() -> Vec<Vec<u8>> {
+    let values = [
+        Datum::Bool(true),
+        Datum::Int(-300),
+        Datum::Float(-1.5),
+        Numeric::Finite((-12_345).into()).into(),
+        Datum::text("a\0é"),
+        Datum::Bpchar("a ".into()),
+        Datum::Bytes([0, 1, 0xff].into()),
+        Datum::Date(-1),
+        Datum::Time(1),
+        Datum::Timestamp(1 << 50),
+        Interval { months: 1, days: -2, micros: 3 }.into(),
+        Datum::Uuid([1; 16]),
+        Datum::array(vec![Datum::Int(1), Datum::Null]),
+    ];
+    let seeds = |value: &Datum| {
+        let keys = [vec![0b0100], encoded_key(value, order(0)), encoded_key(value, order(1))];
+        [keys.concat(), encoded_field(value)]
+    };
+    values.iter().flat_map(seeds).collect()
 }

@@ -1,17 +1,22 @@
 //! The encoding of rows and index entries as keys and values.
+//!
+//! `key` encodes values so that the bytes sort as the values do, `value` encodes them exactly, and `row` combines the
+//! two into the entries of an index. All of it is a stable on-disk format, of which `golden/` holds examples. Decoding
+//! never panics: bytes that no encoder produces fail with SQLSTATE XX001.
 
-mod decimal;
-mod decode;
-mod encode;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod key;
 mod row;
-mod table;
+#[cfg(test)]
+mod tests;
 mod value;
 
-pub use decimal::{Decimal, DecimalError};
-pub use decode::{Decoder, KeyError};
-pub use encode::encode;
-pub(crate) use row::*;
-pub use table::{FamilyId, IndexId, RowKey, TableId, decode_row_key, index_prefix, index_span, row_key, table_span};
-pub use value::{Direction, Value};
+pub(crate) use self::key::check_key_type;
+pub(crate) use self::row::{IndexCodec, RowDecoder, display_key, relation_span, storage_span};
+use crate::error::{SqlError, error};
+
+#[cold]
+fn corrupt(problem: &str) -> SqlError {
+    error!(DATA_CORRUPTED, "a stored row is corrupt: {problem}")
+}

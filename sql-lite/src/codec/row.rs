@@ -1,23 +1,60 @@
-//! STUB: the interface between descriptors and bytes.
-#![allow(unused_variables)]
+//! The layout of index entries. The rows of a table are the entries of its primary index.
+//!
+//! ```text
+//!                    key                                        value
+//!  primary index     08 table storage primary-key               01 00                 columns
+//!  unique entry      08 table storage key-columns               01 length primary-key columns
+//!  any other entry   08 table storage key-columns primary-key   01 00                 columns
+//! ```
+//!
+//! An entry of a unique index is *unique* unless it has a NULL that is distinct from other NULLs. Two rows that violate
+//! the index therefore have the same key. Table id 0 is reserved for the catalog.
+//!
+//! A value starts with the format version. Its columns are pairs of a column id and a field, in ascending order of id.
+//! They are the columns that the index covers, except those that can be restored exactly from the keys. A reader skips
+//! the ids of dropped columns, and takes an absent id as the column's `missing_value` or NULL, so neither adding nor
+//! dropping a column rewrites rows.
 
+use std::fmt::Write;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, keys};
+use smallvec::SmallVec;
 
-use crate::error::Result;
-use crate::schema::{Index, Oid, StorageId, Table};
-use crate::value::Datum;
+use super::corrupt;
+use super::key::{self, KeyReader, Order, is_lossy};
+use super::value::{self, ValueReader};
+use crate::error::{Result, SqlError};
+use crate::schema::{Column, Index, IndexKey, KeyPart, Oid, StorageId, Table};
+use crate::value::{Datum, DefaultFormat, Type, from_text, to_text};
+
+const FORMAT_VERSION: u8 = 1;
 
 /// Returns the span of all data of a table or sequence.
 pub(crate) fn relation_span(relation: Oid) -> KeySpan {
-    todo!()
+    prefix_span(id_prefix(&[relation.0]))
 }
 
 /// Returns the span of one index of a table, or of the counter of a sequence.
 pub(crate) fn storage_span(relation: Oid, storage: StorageId) -> KeySpan {
-    todo!()
+    prefix_span(id_prefix(&[relation.0, storage.0]))
+}
+
+fn id_prefix(ids: &[u32]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(32);
+    bytes.extend_from_slice(keys::SQL.as_bytes());
+    ids.iter().for_each(|id| key::encode_int((*id).into(), &mut bytes));
+    bytes
+}
+
+fn index_prefix(table: &Table, index: &Index) -> Vec<u8> {
+    id_prefix(&[table.header.id.0, index.storage.0])
+}
+
+fn prefix_span(prefix: Vec<u8>) -> KeySpan {
+    let start = Key::new(prefix);
+    KeySpan { end: start.prefix_end(), start }
 }
 
 /// Encodes and decodes the entries of one index. A *row* has one value for each of `Table::columns`.
@@ -27,50 +64,238 @@ pub(crate) struct IndexCodec<'a> {
 }
 
 impl<'a> IndexCodec<'a> {
-    pub(crate) fn new(table: &'a Table, index: &'a Index) -> Self {
+    pub(crate) const fn new(table: &'a Table, index: &'a Index) -> Self {
         Self { table, index }
     }
 
-    /// Returns the key of the only entry whose key columns equal `values`, or `None` if there can be several: if the
-    /// index is not unique, `values` is only a prefix, or one of them is a NULL that is distinct from other NULLs.
+    /// Returns whether at most one entry can have key columns that equal `values`. Several can if the index is not
+    /// unique, `values` is only a prefix, or one of them is a NULL that is distinct from other NULLs.
+    pub(crate) fn is_unique(&self, values: &[Datum]) -> bool {
+        self.index.unique
+            && values.len() == self.index.keys.len()
+            && (self.index.nulls_not_distinct || !values.iter().any(Datum::is_null))
+    }
+
+    /// Returns the key of the only entry whose key columns equal `values`, or `None` if there can be several.
     pub(crate) fn unique_key(&self, values: &[Datum]) -> Result<Option<Key>> {
-        todo!()
+        self.is_unique(values).then(|| self.key_prefix(values).map(Key::new)).transpose()
     }
 
     /// Returns the span of the entries whose first key columns equal `prefix` (in which NULL matches NULL), and whose
     /// next key column lies within the bounds. The bounds are in the order of values, whatever the direction of the
-    /// column is. If either is set, NULL is excluded. Returns `None` if the span is empty.
+    /// column is. If either is set, NULL is excluded. Returns `None` if the span is empty, as it is if a bound is NULL.
     pub(crate) fn span(&self, prefix: &[Datum], lower: Bound<&Datum>, upper: Bound<&Datum>) -> Result<Option<KeySpan>> {
-        todo!()
+        let bytes = self.key_prefix(prefix)?;
+        match (lower, upper) {
+            (Bound::Unbounded, Bound::Unbounded) => return Ok(Some(prefix_span(bytes))),
+            (Bound::Included(Datum::Null) | Bound::Excluded(Datum::Null), _)
+            | (_, Bound::Included(Datum::Null) | Bound::Excluded(Datum::Null)) => return Ok(None),
+            _ => {}
+        }
+        let column =
+            self.index.keys.get(prefix.len()).ok_or_else(|| SqlError::internal("a bound has no key column"))?;
+        let order = Order::of(column);
+        let entries_with = |value: &Datum| {
+            let mut bytes = bytes.clone();
+            key::encode(value, order, &mut bytes).map(|()| prefix_span(bytes))
+        };
+        let (first, last) = if order.descending { (upper, lower) } else { (lower, upper) };
+        let start = match first {
+            Bound::Included(value) => entries_with(value)?.start,
+            Bound::Excluded(value) => entries_with(value)?.end,
+            Bound::Unbounded if order.nulls_first => entries_with(&Datum::Null)?.end,
+            Bound::Unbounded => Key::new(bytes.clone()),
+        };
+        let end = match last {
+            Bound::Included(value) => entries_with(value)?.end,
+            Bound::Excluded(value) => entries_with(value)?.start,
+            Bound::Unbounded if order.nulls_first => prefix_span(bytes).end,
+            Bound::Unbounded => entries_with(&Datum::Null)?.start,
+        };
+        Ok((start < end).then_some(KeySpan { start, end }))
     }
 
     /// Returns the entry for `row`. `key_values` holds the values of the index's key columns and expressions.
     pub(crate) fn entry(&self, key_values: &[Datum], row: &[Datum]) -> Result<(Key, Bytes)> {
-        todo!()
+        let mut key = self.key_prefix(key_values)?;
+        let mut primary_key = Vec::new();
+        if !self.is_primary() {
+            self.write_primary_key(row, if self.is_unique(key_values) { &mut primary_key } else { &mut key })?;
+        }
+        let mut value = vec![FORMAT_VERSION];
+        value::write_varint(primary_key.len() as u64, &mut value);
+        value.extend(primary_key);
+        for (column, datum) in self.table.columns.iter().zip(row) {
+            let is_implied = datum.is_null() && column.missing_value.is_none();
+            if !is_implied && self.table.covers(self.index, column.id) && self.key_slot(column).is_none() {
+                value::write_varint(column.id.0.into(), &mut value);
+                value::write_field(datum, &mut value)?;
+            }
+        }
+        Ok((Key::new(key), value.into()))
+    }
+
+    /// Returns the primary index key of `row`.
+    pub(crate) fn row_key(&self, row: &[Datum]) -> Result<Key> {
+        let mut key = index_prefix(self.table, self.table.primary_index());
+        self.write_primary_key(row, &mut key)?;
+        Ok(Key::new(key))
     }
 
     /// Returns the primary index key of the row to which an entry of this index belongs.
     pub(crate) fn primary_key(&self, key: &Key, value: &[u8]) -> Result<Key> {
-        todo!()
+        if self.is_primary() {
+            return Ok(key.clone());
+        }
+        let (mut columns, _) = split_value(value)?;
+        if columns.is_empty() {
+            let mut reader = key_reader(key, &index_prefix(self.table, self.index))?;
+            self.index.keys.iter().try_for_each(|key| reader.value(Order::of(key)).map(drop))?;
+            columns = reader.rest();
+        }
+        let mut primary_key = index_prefix(self.table, self.table.primary_index());
+        primary_key.extend_from_slice(columns);
+        Ok(Key::new(primary_key))
     }
 
     /// Returns a decoder for the columns at `positions`, all of which the index must cover (see [`Table::covers`]).
     pub(crate) fn decoder(&self, positions: &[usize]) -> Result<RowDecoder> {
-        todo!()
+        let mut keys: Vec<_> = self.all_keys().map(|key| (Order::of(key), Outputs::new())).collect();
+        let mut fields: Vec<FieldDecoder> = Vec::new();
+        for (output, position) in positions.iter().enumerate() {
+            let column = self.table.columns.get(*position).filter(|column| self.table.covers(self.index, column.id));
+            let column = column.ok_or_else(|| SqlError::internal("an index does not cover a column"))?;
+            let id = column.id.0.into();
+            match (self.key_slot(column), fields.binary_search_by_key(&id, |field| field.id)) {
+                (Some(slot), _) => keys[slot].1.push(output),
+                (None, Ok(found)) => fields[found].outputs.push(output),
+                (None, Err(place)) => {
+                    let missing = column.missing_value.as_ref().map(|text| from_text(text, column.ty, &DefaultFormat));
+                    let missing = missing.transpose()?.unwrap_or_default();
+                    fields.insert(place, FieldDecoder { id, missing, outputs: Outputs::from_buf([output]) });
+                }
+            }
+        }
+        while keys.pop_if(|(_, outputs)| outputs.is_empty()).is_some() {}
+        Ok(RowDecoder { prefix: index_prefix(self.table, self.index), own_keys: self.index.keys.len(), keys, fields })
+    }
+
+    fn is_primary(&self) -> bool {
+        self.index.id == self.table.primary_index().id
+    }
+
+    /// Returns the keys of the index, followed by the primary key if this is a secondary index.
+    fn all_keys(&self) -> impl Iterator<Item = &'a IndexKey> {
+        let primary_key = if self.is_primary() { &[][..] } else { &self.table.primary_index().keys };
+        self.index.keys.iter().chain(primary_key)
+    }
+
+    /// Returns the position in `all_keys` from which `column` can be restored exactly, if there is one.
+    fn key_slot(&self, column: &Column) -> Option<usize> {
+        let slot = self.all_keys().position(|key| matches!(key.part, KeyPart::Column(id) if id == column.id));
+        slot.filter(|_| !is_lossy(column.ty))
+    }
+
+    fn key_prefix(&self, values: &[Datum]) -> Result<Vec<u8>> {
+        let mut bytes = index_prefix(self.table, self.index);
+        for (value, column) in values.iter().zip(&self.index.keys) {
+            key::encode(value, Order::of(column), &mut bytes)?;
+        }
+        Ok(bytes)
+    }
+
+    fn write_primary_key(&self, row: &[Datum], out: &mut Vec<u8>) -> Result<()> {
+        let primary = self.table.primary_index();
+        for (id, column) in primary.key_columns().zip(&primary.keys) {
+            key::encode(&row[self.table.position(id)?], Order::of(column), out)?;
+        }
+        Ok(())
     }
 }
 
-/// Decodes chosen columns from the entries of one index.
-pub(crate) struct RowDecoder {}
+fn key_reader<'a>(key: &'a Key, prefix: &[u8]) -> Result<KeyReader<'a>> {
+    key.as_bytes().strip_prefix(prefix).map(KeyReader::new).ok_or_else(|| corrupt("key outside its index"))
+}
+
+/// Splits a value into the primary key, which is empty unless the entry is a unique secondary one, and the columns.
+fn split_value(value: &[u8]) -> Result<(&[u8], ValueReader<'_>)> {
+    let [FORMAT_VERSION, rest @ ..] = value else { return Err(corrupt("unknown format version")) };
+    let mut reader = ValueReader(rest);
+    Ok((reader.field()?, reader))
+}
+
+/// The indexes into the requested positions that ask for one column.
+type Outputs = SmallVec<[usize; 1]>;
+
+/// Decodes chosen columns from the entries of one index. It reads no further than the last of them.
+pub(crate) struct RowDecoder {
+    prefix: Vec<u8>,
+    /// The number of key columns before the primary key of a secondary entry.
+    own_keys: usize,
+    keys: Vec<(Order, Outputs)>,
+    /// In ascending order of id.
+    fields: Vec<FieldDecoder>,
+}
+
+struct FieldDecoder {
+    id: u64,
+    missing: Datum,
+    outputs: Outputs,
+}
 
 impl RowDecoder {
     /// Calls `set(i, value)` once for each `i`, with the value of the column `positions[i]`.
-    pub(crate) fn decode(&self, key: &Key, value: &[u8], set: impl FnMut(usize, Datum)) -> Result<()> {
-        todo!()
+    pub(crate) fn decode(&self, key: &Key, value: &[u8], mut set: impl FnMut(usize, Datum)) -> Result<()> {
+        let mut emit = |outputs: &[usize], datum: Datum| {
+            if let Some((last, others)) = outputs.split_last() {
+                others.iter().for_each(|output| set(*output, datum.clone()));
+                set(*last, datum);
+            }
+        };
+        let (primary_key, mut columns) = split_value(value)?;
+        let mut reader = key_reader(key, &self.prefix)?;
+        for (slot, (order, outputs)) in self.keys.iter().enumerate() {
+            if slot == self.own_keys && !primary_key.is_empty() {
+                reader = KeyReader::new(primary_key);
+            }
+            emit(outputs, reader.value(*order)?);
+        }
+        let mut current = None;
+        for field in &self.fields {
+            while current.is_none_or(|(id, _)| id < field.id) && !columns.is_empty() {
+                current = Some((columns.varint()?, columns.field()?));
+            }
+            match current {
+                Some((id, contents)) if id == field.id => emit(&field.outputs, value::decode(contents)?),
+                _ => emit(&field.outputs, field.missing.clone()),
+            }
+        }
+        Ok(())
     }
 }
 
-/// Formats a key of `index` for people, such as `/42/"ann"`. The key may be a bound of a span.
+/// Formats a key of `index` for people, such as `/42/"ann"`. The key may be a bound of a span. Bytes that do not decode
+/// are shown in hexadecimal, and a key outside the index is empty.
 pub(crate) fn display_key(table: &Table, index: &Index, key: &Key) -> String {
-    todo!()
+    let mut text = String::new();
+    let mut rest = key.as_bytes().strip_prefix(&index_prefix(table, index)[..]).unwrap_or_default();
+    for column in IndexCodec::new(table, index).all_keys() {
+        let ty = match &column.part {
+            KeyPart::Column(id) => table.column(*id).map_or(Type::UNKNOWN, |column| column.ty),
+            KeyPart::Expression(_, ty) => *ty,
+        };
+        let mut reader = KeyReader::new(rest);
+        let shown = reader.value(Order::of(column)).and_then(|value| match &value {
+            Datum::Null => Ok("NULL".to_owned()),
+            Datum::Text(string) | Datum::Bpchar(string) => Ok(format!("{string:?}")),
+            _ => to_text(&value, ty, &DefaultFormat),
+        });
+        let Ok(shown) = shown else { break };
+        text.extend(["/", &shown]);
+        rest = reader.rest();
+    }
+    for (position, byte) in rest.iter().enumerate() {
+        let _ = write!(text, "{}{byte:02x}", if position == 0 { "/0x" } else { "" });
+    }
+    text
 }

@@ -1,98 +1,216 @@
-//! SQL values that can appear in keys, and their sort order.
+//! The exact encoding of values, for the columns that are stored in the value of an entry.
+//!
+//! A *field* is a length and that many bytes, so a reader can skip it without decoding it. NULL is the empty field. Any
+//! other starts with a tag:
+//!
+//! | tag | value | payload |
+//! |---|---|---|
+//! | `01` `02` | false, true | |
+//! | `03` `0c` `0d` `0e` | integer, date, time, timestamp | a signed varint |
+//! | `04` | float | 8 bytes, big-endian |
+//! | `05` | numeric | the scale as a signed varint, then the unscaled number in two's complement, big-endian |
+//! | `06` `07` `08` | numeric −∞, ∞, NaN | |
+//! | `09` `0a` `0b` `10` | text, `char(n)`, bytes, uuid | the bytes |
+//! | `0f` | interval | months, days and microseconds as signed varints |
+//! | `11` | jsonb | its text form |
+//! | `12` | array | the lower bound as a signed varint, then a field for each element |
+//!
+//! Lengths are varints (LEB128). Signed varints are zigzag-encoded.
 
-use std::cmp::Ordering;
+use std::sync::Arc;
 
-use crate::codec::Decimal;
+use bigdecimal::BigDecimal;
+use bigdecimal::num_bigint::BigInt;
 
-/// The sort direction of an index column.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Direction {
-    /// Ascending, with NULL first.
-    #[default]
-    Asc,
-    /// Descending, with NULL last.
-    Desc,
-}
+use super::corrupt;
+use super::key::EXPONENT_MAX;
+use crate::error::{Result, SqlError};
+use crate::value::{Array, Datum, Interval, Json, Numeric};
 
-/// The value of a column.
-#[derive(Debug, Clone)]
-pub enum Value {
-    /// SQL NULL. Sorts before all other values and equals itself, because keys need a total order.
-    Null,
-    /// `boolean`.
-    Bool(bool),
-    /// `smallint`, `integer`, `bigint`.
-    Int(i64),
-    /// `real`, `double precision`. As in PostgreSQL, NaN equals itself and sorts after all numbers. −0 equals 0 and
-    /// decodes as 0.
-    Float(f64),
-    /// `numeric`. 1.0 equals 1.00, and trailing zeros are not preserved.
-    Decimal(Decimal),
-    /// `text`, `varchar`. Ordered bytewise (collation "C").
-    Text(String),
-    /// `bytea`.
-    Bytes(Vec<u8>),
-    /// `date`, in days since 1970-01-01. `i32::MIN` and `i32::MAX` represent −infinity and infinity.
-    Date(i32),
-    /// `timestamp`, `timestamptz`, in microseconds since 1970-01-01 UTC. `i64::MIN` and `i64::MAX` represent −infinity
-    /// and infinity.
-    Timestamp(i64),
-    /// `uuid`.
-    Uuid([u8; 16]),
-}
+const FALSE: u8 = 0x01;
+const TRUE: u8 = 0x02;
+const INT: u8 = 0x03;
+const FLOAT: u8 = 0x04;
+const NUMERIC: u8 = 0x05;
+const NUMERIC_NEGATIVE_INFINITY: u8 = 0x06;
+const NUMERIC_INFINITY: u8 = 0x07;
+const NUMERIC_NAN: u8 = 0x08;
+const TEXT: u8 = 0x09;
+const BPCHAR: u8 = 0x0a;
+const BYTES: u8 = 0x0b;
+const DATE: u8 = 0x0c;
+const TIME: u8 = 0x0d;
+const TIMESTAMP: u8 = 0x0e;
+const INTERVAL: u8 = 0x0f;
+const UUID: u8 = 0x10;
+const JSONB: u8 = 0x11;
+const ARRAY: u8 = 0x12;
 
-impl Value {
-    /// Returns the sort position of the value's type, which makes the order total across types. In practice an index
-    /// column holds only one type and NULL.
-    const fn rank(&self) -> u8 {
-        match self {
-            Self::Null => 0,
-            Self::Bool(_) => 1,
-            Self::Int(_) => 2,
-            Self::Float(_) => 3,
-            Self::Decimal(_) => 4,
-            Self::Text(_) => 5,
-            Self::Bytes(_) => 6,
-            Self::Date(_) => 7,
-            Self::Timestamp(_) => 8,
-            Self::Uuid(_) => 9,
+/// Appends `value` as a field.
+pub(super) fn write_field(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
+    // Most lengths take one byte, so the contents are written in place, and moved only if the length is longer.
+    let start = out.len();
+    out.push(0);
+    match value {
+        Datum::Array(array) if array.elements.iter().all(|element| !matches!(element, Datum::Array(_))) => {
+            write_ints(ARRAY, &[array.lower_bound.into()], out);
+            array.elements.iter().try_for_each(|element| write_field(element, out))?;
+        }
+        scalar => write_scalar(scalar, out)?,
+    }
+    match out.len() - start - 1 {
+        length @ ..0x80 => out[start] = length as u8,
+        length => {
+            let mut prefix = Vec::new();
+            write_varint(length as u64, &mut prefix);
+            out.splice(start..=start, prefix);
         }
     }
+    Ok(())
 }
 
-impl Ord for Value {
-    fn cmp(&self, other: &Self) -> Ordering {
-        match (self, other) {
-            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
-            (Self::Int(a), Self::Int(b)) | (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
-            (Self::Float(a), Self::Float(b)) => compare_floats(*a, *b),
-            (Self::Decimal(a), Self::Decimal(b)) => a.cmp(b),
-            (Self::Text(a), Self::Text(b)) => a.as_bytes().cmp(b.as_bytes()),
-            (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
-            (Self::Date(a), Self::Date(b)) => a.cmp(b),
-            (Self::Uuid(a), Self::Uuid(b)) => a.cmp(b),
-            (a, b) => a.rank().cmp(&b.rank()),
+fn write_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
+    match value {
+        Datum::Null => {}
+        Datum::Bool(value) => out.push(if *value { TRUE } else { FALSE }),
+        Datum::Int(number) => write_ints(INT, &[*number], out),
+        Datum::Float(number) => write_bytes(FLOAT, &number.to_be_bytes(), out),
+        Datum::Numeric(number) => match &**number {
+            Numeric::NegativeInfinity => out.push(NUMERIC_NEGATIVE_INFINITY),
+            Numeric::Infinity => out.push(NUMERIC_INFINITY),
+            Numeric::NaN => out.push(NUMERIC_NAN),
+            Numeric::Finite(number) => {
+                let (unscaled, scale) = number.as_bigint_and_scale();
+                write_ints(NUMERIC, &[scale], out);
+                out.extend(unscaled.to_signed_bytes_be());
+            }
+        },
+        Datum::Text(text) => write_bytes(TEXT, text.as_bytes(), out),
+        Datum::Bpchar(text) => write_bytes(BPCHAR, text.as_bytes(), out),
+        Datum::Bytes(bytes) => write_bytes(BYTES, bytes, out),
+        Datum::Date(days) => write_ints(DATE, &[(*days).into()], out),
+        Datum::Time(micros) => write_ints(TIME, &[*micros], out),
+        Datum::Timestamp(micros) => write_ints(TIMESTAMP, &[*micros], out),
+        Datum::Interval(value) => write_ints(INTERVAL, &[value.months.into(), value.days.into(), value.micros], out),
+        Datum::Uuid(uuid) => write_bytes(UUID, uuid, out),
+        Datum::Jsonb(json) => {
+            // A value that was built by functions may be nested more deeply than the parser accepts.
+            let text = json.to_string();
+            Json::parse(&text)?;
+            write_bytes(JSONB, text.as_bytes(), out);
         }
+        Datum::Array(_) | Datum::Record(_) => return Err(SqlError::unsupported("storing a record or nested array")),
+    }
+    Ok(())
+}
+
+fn write_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
+    out.push(tag);
+    out.extend_from_slice(bytes);
+}
+
+fn write_ints(tag: u8, numbers: &[i64], out: &mut Vec<u8>) {
+    out.push(tag);
+    for number in numbers {
+        write_varint((number << 1 ^ number >> 63).cast_unsigned(), out);
     }
 }
 
-fn compare_floats(a: f64, b: f64) -> Ordering {
-    match (a.is_nan(), b.is_nan()) {
-        (false, false) => a.partial_cmp(&b).unwrap_or(Ordering::Equal),
-        (a, b) => a.cmp(&b),
+pub(super) fn write_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+/// The bytes of a value that have not been read yet.
+pub(super) struct ValueReader<'a>(pub(super) &'a [u8]);
+
+impl<'a> ValueReader<'a> {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn varint(&mut self) -> Result<u64> {
+        let mut number = 0;
+        for (index, byte) in self.0.iter().take(10).enumerate() {
+            number |= u64::from(byte & 0x7f) << (7 * index);
+            if *byte < 0x80 {
+                self.0 = &self.0[index + 1..];
+                return Ok(number);
+            }
+        }
+        Err(corrupt("invalid varint"))
+    }
+
+    /// Returns the contents of the next field.
+    #[inline]
+    pub(super) fn field(&mut self) -> Result<&'a [u8]> {
+        let length = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
+        self.0.split_off(..length).ok_or_else(|| corrupt("truncated value"))
+    }
+
+    fn int(&mut self) -> Result<i64> {
+        let zigzag = self.varint()?;
+        Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+    }
+
+    fn int32(&mut self) -> Result<i32> {
+        i32::try_from(self.int()?).map_err(|_| corrupt("integer out of range"))
+    }
+
+    fn rest(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.0)
+    }
+
+    fn rest_as_array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.rest().try_into().map_err(|_| corrupt("value of the wrong length"))
     }
 }
 
-impl PartialOrd for Value {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
+/// Decodes the contents of a field.
+pub(super) fn decode(contents: &[u8]) -> Result<Datum> {
+    let [ARRAY, payload @ ..] = contents else { return decode_scalar(contents) };
+    let mut reader = ValueReader(payload);
+    let mut array = Array { lower_bound: reader.int32()?, elements: Vec::new() };
+    while !reader.is_empty() {
+        array.elements.push(decode_scalar(reader.field()?)?);
     }
+    Ok(Datum::Array(Arc::new(array)))
 }
 
-impl PartialEq for Value {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
+fn decode_scalar(contents: &[u8]) -> Result<Datum> {
+    let Some((&tag, payload)) = contents.split_first() else { return Ok(Datum::Null) };
+    let mut reader = ValueReader(payload);
+    let value = match tag {
+        FALSE | TRUE => Datum::Bool(tag == TRUE),
+        INT => Datum::Int(reader.int()?),
+        FLOAT => Datum::Float(f64::from_be_bytes(reader.rest_as_array()?)),
+        NUMERIC => match reader.int()? {
+            scale if (-EXPONENT_MAX..=EXPONENT_MAX).contains(&scale) => {
+                Numeric::Finite(BigDecimal::new(BigInt::from_signed_bytes_be(reader.rest()), scale)).into()
+            }
+            _ => return Err(corrupt("scale out of range")),
+        },
+        NUMERIC_NEGATIVE_INFINITY => Numeric::NegativeInfinity.into(),
+        NUMERIC_INFINITY => Numeric::Infinity.into(),
+        NUMERIC_NAN => Numeric::NaN.into(),
+        TEXT => Datum::Text(text(reader.rest())?),
+        BPCHAR => Datum::Bpchar(text(reader.rest())?),
+        BYTES => Datum::Bytes(reader.rest().into()),
+        DATE => Datum::Date(reader.int32()?),
+        TIME => Datum::Time(reader.int()?),
+        TIMESTAMP => Datum::Timestamp(reader.int()?),
+        INTERVAL => Interval { months: reader.int32()?, days: reader.int32()?, micros: reader.int()? }.into(),
+        UUID => Datum::Uuid(reader.rest_as_array()?),
+        JSONB => Json::parse(&text(reader.rest())?).map_err(|_| corrupt("invalid jsonb"))?.into(),
+        _ => return Err(corrupt("unknown tag in a value")),
+    };
+    if reader.is_empty() { Ok(value) } else { Err(corrupt("value of the wrong length")) }
 }
 
-impl Eq for Value {}
+pub(super) fn text(bytes: &[u8]) -> Result<Arc<str>> {
+    str::from_utf8(bytes).map(Arc::from).map_err(|_| corrupt("text is not valid UTF-8"))
+}
