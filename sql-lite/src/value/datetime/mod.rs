@@ -1,64 +1,170 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
+//! The types `date`, `time`, `timestamp`, `timestamptz` and `interval` (PostgreSQL manual, section 8.5).
+//!
+//! The formats are those of `DateStyle = 'ISO, MDY'` and `IntervalStyle = 'postgres'`. Computations use [`Local`] and
+//! `i128` microseconds, which cannot overflow, and [`checked_timestamp`] and [`checked_date`] check the results.
+//!
+//! The functions here that take a `Datum` expect one of the five types, and not NULL.
+
+mod calendar;
+mod input;
+mod interval;
+mod interval_input;
+mod output;
+mod unit;
+mod zone;
+
+pub(crate) use self::calendar::{
+    DAY, Date, HOUR, JULIAN_DAY_OF_EPOCH, Local, MINUTE, MONTH_NAMES, SECOND, WEEKDAY_NAMES, checked_date,
+    checked_timestamp, is_finite_date, is_finite_timestamp,
+};
+pub(crate) use self::input::from_text;
+pub(crate) use self::interval::Interval;
+pub(crate) use self::output::{write_iso, write_offset, write_text};
+pub(crate) use self::unit::Unit;
+pub(crate) use self::zone::TimeZone;
 use super::{BaseType, Datum, FormatContext, Type};
-use crate::error::Result;
-/// An `interval`. Months and days are kept apart, because their length depends on the date and the time zone.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Interval {
-    pub(crate) months: i32,
-    pub(crate) days: i32,
-    pub(crate) micros: i64,
+use crate::error::{Result, SqlError, error};
+
+/// 2000-01-01, from which the binary formats count, in days since 1970-01-01.
+const BINARY_EPOCH_DAYS: i64 = 10_957;
+const BINARY_EPOCH_MICROS: i64 = BINARY_EPOCH_DAYS * DAY;
+
+fn not_temporal() -> SqlError {
+    SqlError::internal("a date, time or interval was expected")
 }
-impl Interval {
-    /// Returns the length by which intervals are compared, in which a month has 30 days and a day has 24 hours.
-    pub(crate) fn total_micros(self) -> i128 {
-        (i128::from(self.months) * 30 + i128::from(self.days)) * 86_400_000_000 + i128::from(self.micros)
-    }
-    pub(crate) fn add(self, other: Self) -> Result<Self> {
-        todo!()
-    }
-    pub(crate) fn div(self, divisor: f64) -> Result<Self> {
-        todo!()
-    }
-}
-/// A time zone. Cloning is cheap.
-#[derive(Debug, Clone)]
-pub(crate) struct TimeZone {}
-impl TimeZone {
-    pub(crate) fn utc() -> &'static Self {
-        &Self {}
-    }
-    /// Parses a value of the setting `TimeZone`.
-    pub(crate) fn parse(name: &str) -> Result<Self> {
-        todo!()
-    }
-    /// Returns the name that `SHOW TimeZone` prints.
-    pub(crate) fn name(&self) -> &str {
-        "UTC"
-    }
-}
-// In all of these, the types are among date, time, timestamp, timestamptz and interval, and values are not NULL.
-pub(crate) fn from_text(text: &str, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
-    todo!()
-}
-pub(crate) fn write_text(value: &Datum, ty: BaseType, context: &dyn FormatContext, out: &mut String) -> Result<()> {
-    todo!()
-}
-/// Appends the ISO 8601 form that JSON uses, without quotes.
-pub(crate) fn write_iso(value: &Datum, ty: BaseType, context: &dyn FormatContext, out: &mut String) -> Result<()> {
-    todo!()
-}
+
 pub(crate) fn from_binary(bytes: &[u8], ty: BaseType) -> Result<Datum> {
-    todo!()
+    fn exactly<const N: usize>(bytes: &[u8]) -> Result<[u8; N]> {
+        bytes.try_into().map_err(|_| error!(INVALID_BINARY_REPRESENTATION, "incorrect binary data format"))
+    }
+    Ok(match ty {
+        BaseType::Date => Datum::Date(match i32::from_be_bytes(exactly(bytes)?) {
+            days if is_finite_date(days) => checked_date(i64::from(days) + BINARY_EPOCH_DAYS)?,
+            infinite => infinite,
+        }),
+        BaseType::Time => match i64::from_be_bytes(exactly(bytes)?) {
+            time @ 0..=DAY => Datum::Time(time),
+            _ => return Err(error!(DATETIME_FIELD_OVERFLOW, "time out of range")),
+        },
+        BaseType::Timestamp | BaseType::Timestamptz => Datum::Timestamp(match i64::from_be_bytes(exactly(bytes)?) {
+            micros if is_finite_timestamp(micros) => {
+                checked_timestamp(i128::from(micros) + i128::from(BINARY_EPOCH_MICROS))?
+            }
+            infinite => infinite,
+        }),
+        BaseType::Interval => {
+            let bytes: [u8; 16] = exactly(bytes)?;
+            Datum::Interval(Interval {
+                micros: i64::from_be_bytes(exactly(&bytes[..8])?),
+                days: i32::from_be_bytes(exactly(&bytes[8..12])?),
+                months: i32::from_be_bytes(exactly(&bytes[12..])?),
+            })
+        }
+        _ => return Err(not_temporal()),
+    })
 }
+
 pub(crate) fn write_binary(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
-    todo!()
+    match *value {
+        Datum::Date(days) if is_finite_date(days) => out.extend((days - BINARY_EPOCH_DAYS as i32).to_be_bytes()),
+        Datum::Date(infinite) => out.extend(infinite.to_be_bytes()),
+        Datum::Timestamp(at) if is_finite_timestamp(at) => out.extend((at - BINARY_EPOCH_MICROS).to_be_bytes()),
+        Datum::Timestamp(micros) | Datum::Time(micros) => out.extend(micros.to_be_bytes()),
+        Datum::Interval(interval) => {
+            out.extend(interval.micros.to_be_bytes());
+            out.extend(interval.days.to_be_bytes());
+            out.extend(interval.months.to_be_bytes());
+        }
+        _ => return Err(not_temporal()),
+    }
+    Ok(())
 }
+
+/// Returns the zone in which values of `ty` are read and shown. A type without a time zone behaves as if in UTC.
+pub(crate) fn zone_of(ty: BaseType, context: &dyn FormatContext) -> &TimeZone {
+    if ty == BaseType::Timestamptz { context.time_zone() } else { TimeZone::utc() }
+}
+
 /// Converts between two of the types, without applying a modifier.
 pub(crate) fn cast(value: &Datum, from: BaseType, to: BaseType, context: &dyn FormatContext) -> Result<Datum> {
-    todo!()
+    let (source, target) = (zone_of(from, context), zone_of(to, context));
+    Ok(match (value, to) {
+        _ if from == to => value.clone(),
+        (&Datum::Date(days), BaseType::Timestamp | BaseType::Timestamptz) => Datum::Timestamp(midnight(days, target)?),
+        (&Datum::Timestamp(at), BaseType::Timestamp | BaseType::Timestamptz) => {
+            Datum::Timestamp(source.reinterpret(at, target)?)
+        }
+        (Datum::Timestamp(i64::MIN), BaseType::Date) => Datum::Date(i32::MIN),
+        (Datum::Timestamp(i64::MAX), BaseType::Date) => Datum::Date(i32::MAX),
+        (&Datum::Timestamp(at), BaseType::Date) => Datum::Date(checked_date(source.local(at).days)?),
+        (Datum::Timestamp(i64::MIN | i64::MAX), BaseType::Time) => Datum::Null,
+        (&Datum::Timestamp(at), BaseType::Time) => Datum::Time(source.local(at).time),
+        (&Datum::Time(micros), BaseType::Interval) => Datum::Interval(Interval::from_micros(micros)),
+        (Datum::Interval(interval), BaseType::Time) => Datum::Time(interval.micros.rem_euclid(DAY)),
+        _ => return Err(not_temporal()),
+    })
 }
+
+/// Returns the timestamp at which a date, which may be infinite, starts in `zone`.
+pub(crate) fn midnight(days: i32, zone: &TimeZone) -> Result<i64> {
+    match days {
+        i32::MIN => Ok(i64::MIN),
+        i32::MAX => Ok(i64::MAX),
+        _ => zone
+            .timestamp(Local { days: days.into(), time: 0 })
+            .map_err(|_| error!(DATETIME_FIELD_OVERFLOW, "date out of range for timestamp")),
+    }
+}
+
 /// Rounds to the precision, and for intervals truncates to the fields, that the modifier of `ty` gives.
 pub(crate) fn apply_modifier(value: Datum, ty: Type) -> Result<Datum> {
-    todo!()
+    if ty.modifier < 0 {
+        return Ok(value);
+    }
+    let precision = ty.modifier & 0xFFFF;
+    Ok(match value {
+        Datum::Time(time) => Datum::Time(round(time.into(), precision) as i64),
+        Datum::Timestamp(at) if is_finite_timestamp(at) => {
+            // PostgreSQL rounds halves away from its own epoch.
+            let epoch = i128::from(BINARY_EPOCH_MICROS);
+            Datum::Timestamp(checked_timestamp(round(i128::from(at) - epoch, precision) + epoch)?)
+        }
+        Datum::Interval(interval) => {
+            let Interval { months, days, micros } = match last_field(ty.modifier) {
+                Unit::Second => interval,
+                unit => interval.truncate(unit).unwrap_or(interval),
+            };
+            Datum::Interval(Interval::checked(months.into(), days.into(), round(micros.into(), precision))?)
+        }
+        other => other,
+    })
 }
+
+/// Rounds microseconds to `precision` fractional digits of a second, and halves away from zero.
+fn round(micros: i128, precision: i32) -> i128 {
+    let step = 10_i128.pow(6 - precision.clamp(0, 6).unsigned_abs());
+    (micros + micros.signum() * (step / 2)) / step * step
+}
+
+/// The bits of an interval's modifier that stand for its fields, from the smallest field to the largest.
+const FIELD_BITS: [(Unit, i32); 6] = [
+    (Unit::Second, 1 << 28),
+    (Unit::Minute, 1 << 27),
+    (Unit::Hour, 1 << 26),
+    (Unit::Day, 1 << 19),
+    (Unit::Month, 1 << 17),
+    (Unit::Year, 1 << 18),
+];
+
+/// Returns the fields that the modifier of an interval allows, from the smallest to the largest.
+fn fields(modifier: i32) -> impl Iterator<Item = Unit> {
+    FIELD_BITS.into_iter().filter(move |(_, bit)| modifier & bit != 0).map(|(unit, _)| unit)
+}
+
+/// Returns the smallest field of an interval type, such as the minute for `interval day to minute`.
+fn last_field(modifier: i32) -> Unit {
+    fields(modifier).next().unwrap_or(Unit::Second)
+}
+
+#[cfg(test)]
+mod tests;

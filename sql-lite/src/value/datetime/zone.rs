@@ -1,0 +1,173 @@
+//! Time zones: their names, and conversion between timestamps and local time.
+//!
+//! The rules come from the IANA database that is compiled into the binary, so they do not depend on the host.
+
+use std::sync::{Arc, LazyLock};
+
+use jiff::tz::{AmbiguousOffset, Offset};
+
+use super::calendar::CYCLE_DAYS;
+use super::{Local, SECOND, checked_timestamp, interval_input, is_finite_timestamp, write_offset};
+use crate::error::{Result, error};
+
+/// The bound on a fixed offset, in seconds.
+const OFFSET_LIMIT: i64 = 168 * 3600;
+
+/// Common abbreviations, with their offsets in minutes east of UTC, as in PostgreSQL's default set.
+#[rustfmt::skip]
+const ABBREVIATIONS: &[(&str, i64)] = &[
+    ("z", 0), ("zulu", 0), ("ut", 0), ("utc", 0), ("uct", 0), ("gmt", 0), ("wet", 0), ("bst", 60), ("cet", 60),
+    ("met", 60), ("mez", 60), ("wat", 60), ("cest", 120), ("mest", 120), ("mesz", 120), ("eet", 120), ("ist", 120),
+    ("sast", 120), ("eest", 180), ("eat", 180), ("idt", 180), ("msk", 180), ("pkt", 300), ("ict", 420), ("awst", 480),
+    ("hkt", 480), ("sgt", 480), ("jst", 540), ("kst", 540), ("acst", 570), ("aest", 600), ("acdt", 630), ("aedt", 660),
+    ("nzst", 720), ("nzdt", 780), ("ndt", -150), ("adt", -180), ("brt", -180), ("nst", -210), ("ast", -240),
+    ("edt", -240), ("est", -300), ("cdt", -300), ("cst", -360), ("mdt", -360), ("mst", -420), ("pdt", -420),
+    ("pst", -480), ("akdt", -480), ("akst", -540), ("hst", -600),
+];
+
+/// A time zone. Cloning is cheap.
+#[derive(Debug, Clone)]
+pub(crate) struct TimeZone {
+    name: Arc<str>,
+    rules: Rules,
+}
+
+#[derive(Debug, Clone)]
+enum Rules {
+    /// Seconds east of UTC.
+    Fixed(i64),
+    Varying(jiff::tz::TimeZone),
+}
+
+impl TimeZone {
+    pub(crate) fn utc() -> &'static Self {
+        static UTC: LazyLock<TimeZone> = LazyLock::new(|| TimeZone { name: "UTC".into(), rules: Rules::Fixed(0) });
+        &UTC
+    }
+
+    /// Returns the zone that is `offset` seconds east of UTC.
+    pub(crate) fn fixed(offset: i64) -> Self {
+        let mut east = String::new();
+        write_offset(offset, false, &mut east);
+        let west = if offset < 0 { east.replace('-', "+") } else { east.replace('+', "-") };
+        Self { name: format!("<{east}>{west}").into(), rules: Rules::Fixed(offset) }
+    }
+
+    /// Parses a value of the setting `TimeZone`: hours east of UTC, `INTERVAL '...'`, an IANA name or a POSIX rule.
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let lower = name.to_ascii_lowercase();
+        let seconds = match lower.strip_prefix("interval") {
+            Some(quoted) => interval_input::parse(quoted.trim().trim_matches('\''), -1)
+                .ok()
+                .filter(|interval| interval.months == 0 && interval.days == 0)
+                .map(|interval| (interval.micros / SECOND) as f64),
+            None => name.parse::<f64>().ok().map(|hours| hours * 3600.0),
+        };
+        let zone = match seconds {
+            Some(seconds) => (seconds.abs() < OFFSET_LIMIT as f64).then(|| Self::fixed(seconds as i64)),
+            None => Self::from_database(name).or_else(|| Self::from_posix(name)),
+        };
+        zone.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "invalid value for parameter \"TimeZone\": \"{name}\""))
+    }
+
+    /// Looks up a zone in a literal or in `AT TIME ZONE`: an abbreviation, an IANA name or a POSIX rule.
+    pub(crate) fn lookup(name: &str) -> Result<Self> {
+        if let Some((_, minutes)) = ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
+            return Ok(Self { name: name.to_ascii_uppercase().into(), rules: Rules::Fixed(minutes * 60) });
+        }
+        let zone = Self::from_database(name).or_else(|| Self::from_posix(name));
+        zone.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "time zone \"{name}\" not recognized"))
+    }
+
+    fn from_database(name: &str) -> Option<Self> {
+        if name.eq_ignore_ascii_case("utc") {
+            return Some(Self::utc().clone());
+        }
+        let zone = jiff::tz::TimeZone::get(name).ok()?;
+        Some(Self { name: zone.iana_name()?.into(), rules: Rules::Varying(zone) })
+    }
+
+    /// Parses a rule such as `UTC+3` or `CET-1CEST,M3.5.0,M10.5.0/3`, in which positive offsets are west of UTC.
+    fn from_posix(name: &str) -> Option<Self> {
+        let name = name.to_ascii_uppercase();
+        let offset = match name.strip_prefix('<') {
+            Some(quoted) => quoted.split_once('>')?.1,
+            None => name.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == '/'),
+        };
+        let rules = match parse_offset(offset).filter(|west| west.abs() < OFFSET_LIMIT) {
+            Some(west) => Rules::Fixed(-west),
+            None if name.contains(',') => Rules::Varying(jiff::tz::TimeZone::posix(&name).ok()?),
+            // Without dates, daylight saving time is that of the United States.
+            None => Rules::Varying(jiff::tz::TimeZone::posix(&format!("{name},M3.2.0,M11.1.0")).ok()?),
+        };
+        Some(Self { name: name.into(), rules })
+    }
+
+    /// Returns the name that `SHOW TimeZone` prints.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the abbreviation that is in use at a timestamp, such as `CEST`.
+    pub(crate) fn abbreviation(&self, at: i64) -> String {
+        match (&self.rules, self.name.strip_prefix('<')) {
+            (Rules::Varying(zone), _) => zone.to_offset_info(equivalent(at.into())).abbreviation().to_owned(),
+            (Rules::Fixed(_), Some(quoted)) => quoted.chars().take_while(|c| *c != '>').collect(),
+            (Rules::Fixed(_), None) => self.name.chars().take_while(char::is_ascii_alphabetic).collect(),
+        }
+    }
+
+    /// Returns the offset at a timestamp, in seconds east of UTC.
+    pub(crate) fn offset(&self, at: i64) -> i64 {
+        match &self.rules {
+            Rules::Fixed(offset) => *offset,
+            Rules::Varying(zone) => zone.to_offset(equivalent(at.into())).seconds().into(),
+        }
+    }
+
+    /// Returns the local time at a finite timestamp.
+    pub(crate) fn local(&self, at: i64) -> Local {
+        Local::at(at, self.offset(at))
+    }
+
+    /// Returns the timestamp at a local time. A time that a transition skips has the offset from before the transition,
+    /// and a time that it repeats has the offset from after it (PostgreSQL manual, appendix B.2).
+    pub(crate) fn timestamp(&self, local: Local) -> Result<i64> {
+        let offset = match &self.rules {
+            Rules::Fixed(offset) => *offset,
+            Rules::Varying(zone) => {
+                match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(equivalent(local.micros()))).offset() {
+                    AmbiguousOffset::Unambiguous { offset }
+                    | AmbiguousOffset::Gap { before: offset, .. }
+                    | AmbiguousOffset::Fold { after: offset, .. } => offset.seconds().into(),
+                }
+            }
+        };
+        checked_timestamp(local.micros() - i128::from(offset * SECOND))
+    }
+
+    /// Returns the timestamp at which the local time in `other` is what it is in this zone at `at`. Keeps infinities.
+    pub(crate) fn reinterpret(&self, at: i64, other: &Self) -> Result<i64> {
+        if is_finite_timestamp(at) { other.timestamp(self.local(at)) } else { Ok(at) }
+    }
+}
+
+/// Returns an instant within the years that `jiff` supports at which every zone has the same offset as at `micros`.
+/// Far in the past, offsets are constant. Far in the future, they repeat with the calendar every 400 years.
+fn equivalent(micros: i128) -> jiff::Timestamp {
+    const CYCLE: i128 = CYCLE_DAYS as i128 * 86_400;
+    let seconds = micros.div_euclid(SECOND.into());
+    let seconds = if seconds > 2 * CYCLE { CYCLE + seconds % CYCLE } else { seconds.max(-2 * CYCLE) };
+    jiff::Timestamp::from_second(seconds as i64).unwrap_or(jiff::Timestamp::UNIX_EPOCH)
+}
+
+/// Parses `[+-]hours[:minutes[:seconds]]` into seconds.
+pub(super) fn parse_offset(text: &str) -> Option<i64> {
+    let mut parts = text.strip_prefix(['+', '-']).unwrap_or(text).split(':');
+    let mut seconds = 0;
+    for (scale, part) in [3600, 60, 1].into_iter().zip(&mut parts) {
+        let value = part.parse::<u16>().ok().filter(|value| scale == 3600 || *value < 60)?;
+        seconds += i64::from(value) * scale;
+    }
+    parts.next().is_none().then_some(if text.starts_with('-') { -seconds } else { seconds })
+}
