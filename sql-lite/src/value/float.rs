@@ -30,13 +30,41 @@ pub(super) fn write(value: f64, ty: BaseType, extra_digits: i32, out: &mut Strin
     let value = value.abs();
     let exact_digits = if ty == BaseType::Float4 { f32::DIGITS } else { f64::DIGITS };
     let precision = exact_digits.saturating_add_signed(extra_digits.min(0)).max(1) as usize;
-    let scientific = match ty {
-        _ if extra_digits <= 0 => format!("{value:.*e}", precision - 1),
-        BaseType::Float4 => format!("{:e}", value as f32),
-        _ => format!("{value:e}"),
+    let (digits, exponent) =
+        if extra_digits > 0 { shortest_digits(value, ty) } else { split(&format!("{value:.*e}", precision - 1)) };
+    write_digits(&digits, exponent, precision, out);
+}
+
+/// Returns the significant digits of a number in scientific notation, and the exponent of the first.
+fn split(scientific: &str) -> (String, isize) {
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
+    (mantissa.trim_end_matches('0').replace('.', ""), exponent.parse().unwrap_or(0))
+}
+
+/// Returns the fewest digits that identify a float that is not negative, like [`split`].
+///
+/// PostgreSQL differs from Rust's formatter in two rare cases. Of two equally close results it takes the even one, and
+/// it never takes a result that lies exactly between two floats.
+fn shortest_digits(value: f64, ty: BaseType) -> (String, isize) {
+    let (text, gap, exact_digits) = match ty {
+        BaseType::Float4 => (format!("{:e}", value as f32), f64::from((value as f32).next_up()) - value, f32::DIGITS),
+        _ => (format!("{value:e}"), value.next_up() - value, f64::DIGITS),
     };
-    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
-    write_digits(mantissa.replace('.', "").trim_end_matches('0'), exponent.parse().unwrap_or(0), precision, out);
+    let shortest = split(&text);
+    if shortest.0.len() <= exact_digits as usize && gap <= 1.0 {
+        return shortest;
+    }
+    let is_midpoint = |(digits, exponent): &(String, isize)| {
+        let zeros = u32::try_from(exponent + 1 - digits.len() as isize).ok()?;
+        let integer = digits.parse::<u128>().ok()?.checked_mul(10_u128.checked_pow(zeros)?)?;
+        Some(gap > 1.0 && integer.abs_diff(value as u128) == (gap / 2.0) as u128)
+    };
+    (shortest.0.len()..=exact_digits as usize + 3)
+        .map(|length| format!("{value:.*e}", length - 1))
+        .filter(|text| parse(text, ty) == Ok(value))
+        .map(|text| split(&text))
+        .find(|candidate| is_midpoint(candidate) != Some(true))
+        .unwrap_or(shortest)
 }
 
 /// Lays out significant digits, the first of which has the decimal `exponent`, as the format `%g` of C does.

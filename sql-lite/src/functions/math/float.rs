@@ -2,6 +2,7 @@
 //!
 //! Operators on `real` compute in 64 bits and round afterwards, which gives the same results as computing in 32 bits.
 
+use std::f64::consts::LN_2;
 use std::sync::PoisonError;
 
 use rand::RngCore;
@@ -71,8 +72,18 @@ pub(super) fn checked(args: Args<'_>, function: fn(f64) -> f64) -> Result<Datum>
 pub(super) fn partial(args: Args<'_>, function: fn(f64) -> f64) -> Result<Datum> {
     let value = args[0].as_float()?;
     match function(value) {
-        result if result.is_nan() && !value.is_nan() => Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "input is out of range")),
+        result if result.is_nan() && !value.is_nan() => {
+            Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "input is out of range"))
+        }
         result => Ok(result.into()),
+    }
+}
+
+/// Applies `asinh` or `acosh`. The standard library overflows for the largest arguments, where both are `ln(2x)`.
+pub(super) fn inverse_hyperbolic(args: Args<'_>, function: fn(f64) -> f64) -> Result<Datum> {
+    match args[0].as_float()? {
+        value if function(value).is_infinite() => Ok((value.abs().ln() + LN_2).copysign(value).into()),
+        _ => partial(args, function),
     }
 }
 

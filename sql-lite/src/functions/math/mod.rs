@@ -179,8 +179,8 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "sinh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::sinh);
     "cosh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::cosh);
     "tanh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::tanh);
-    "asinh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::asinh);
-    "acosh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::acosh);
+    "asinh": [FLOAT8] -> FLOAT8 = |args| float::inverse_hyperbolic(args, f64::asinh);
+    "acosh": [FLOAT8] -> FLOAT8 = |args| float::inverse_hyperbolic(args, f64::acosh);
     "atanh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::atanh);
 
     + Function::scalar("random", &[], FLOAT8, float::random).volatile()
