@@ -1,7 +1,7 @@
 //! The text input of dates, times and timestamps (PostgreSQL manual, section 8.5.1 and appendix B.1).
 //!
 //! The text is a sequence of tokens in almost any order. Each token fills in a part of [`Fields`], and no part may be
-//! given twice. The numbers of the date are interpreted last, since their meaning depends on whether the month is named.
+//! given twice. The numbers of the date are interpreted last, since a named month changes their meaning.
 
 use smallvec::SmallVec;
 

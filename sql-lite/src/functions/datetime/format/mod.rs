@@ -58,7 +58,8 @@ const PATTERNS: &[(&str, Field, usize)] = {
         ("WW", WeekOfYear, 2), ("W", WeekOfMonth, 1),
         ("DAY", WeekdayName, 9), ("DY", ShortWeekdayName, 3), ("DDD", DayOfYear, 3), ("DD", Day, 2), ("D", Weekday, 1),
         ("HH24", Hour24, 2), ("HH12", Hour12, 2), ("HH", Hour12, 2), ("MI", Minute, 2),
-        ("SSSSS", SecondOfDay, 1), ("SSSS", SecondOfDay, 1), ("SS", Second, 2), ("MS", Fraction, 3), ("US", Fraction, 6),
+        ("SSSSS", SecondOfDay, 1), ("SSSS", SecondOfDay, 1), ("SS", Second, 2),
+        ("MS", Fraction, 3), ("US", Fraction, 6),
         ("FF1", Fraction, 1), ("FF2", Fraction, 2), ("FF3", Fraction, 3), ("FF4", Fraction, 4), ("FF5", Fraction, 5),
         ("FF6", Fraction, 6),
         ("AM", Meridiem, 2), ("PM", Meridiem, 2), ("A.M.", Meridiem, 4), ("P.M.", Meridiem, 4),
@@ -137,7 +138,7 @@ fn take_pattern<'a>(template: &mut &'a str) -> Option<Pattern<'a>> {
     Some(Pattern { field, spelling, width, is_padded, ordinal })
 }
 
-/// Removes `keyword` from the start of `text`, if it is there in upper or lower case, or capitalized if that is allowed.
+/// Removes `keyword` if `text` starts with it in upper case, lower case or, if allowed, capitalized.
 fn take_keyword<'a>(text: &mut &'a str, keyword: &str, may_be_capitalized: bool) -> Option<&'a str> {
     let (word, rest) = text.split_at_checked(keyword.len()).filter(|(word, _)| word.eq_ignore_ascii_case(keyword))?;
     let is_lower = word.bytes().skip(may_be_capitalized.into()).all(|byte| !byte.is_ascii_uppercase());
