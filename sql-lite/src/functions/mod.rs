@@ -10,6 +10,7 @@ mod array;
 mod catalog;
 mod datetime;
 mod json;
+mod limit;
 mod math;
 mod resolve;
 mod session;
@@ -33,10 +34,17 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
         catalog::FUNCTIONS,
         datetime::FUNCTIONS,
         json::FUNCTIONS,
+        json::PREDICATES,
+        json::build::FUNCTIONS,
+        json::modify::FUNCTIONS,
         math::FUNCTIONS,
         session::FUNCTIONS,
         session::ADVISORY_LOCKS,
         string::FUNCTIONS,
+        string::binary::FUNCTIONS,
+        string::format::FUNCTIONS,
+        string::like::FUNCTIONS,
+        string::regexp::FUNCTIONS,
     ]
     .into_iter()
     .flatten()

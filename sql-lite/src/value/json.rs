@@ -39,6 +39,19 @@ impl Json {
         deserialize::<&RawValue>(text).map(drop)
     }
 
+    /// Fails if a value that was built from others is nested more deeply than [`Self::DEPTH_MAX`].
+    pub(crate) fn check_depth(&self) -> Result<()> {
+        if self.depth() > Self::DEPTH_MAX { Err(too_deep()) } else { Ok(()) }
+    }
+
+    fn depth(&self) -> usize {
+        match self {
+            Self::Array(elements) => 1 + elements.iter().map(Self::depth).max().unwrap_or(0),
+            Self::Object(members) => 1 + members.iter().map(|(_, value)| value.depth()).max().unwrap_or(0),
+            _ => 0,
+        }
+    }
+
     /// Estimates the memory of the value, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         let contents = match self {
@@ -75,7 +88,9 @@ impl Json {
             (Self::Number(a), Self::Number(b)) => a.cmp(b),
             (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
             (Self::Array(a), Self::Array(b)) => sequences(a, b, Self::cmp_nested),
-            (Self::Object(a), Self::Object(b)) => sequences(a, b, |a, b| a.0.cmp(&b.0).then_with(|| a.1.cmp_nested(&b.1))),
+            (Self::Object(a), Self::Object(b)) => {
+                sequences(a, b, |a, b| a.0.cmp(&b.0).then_with(|| a.1.cmp_nested(&b.1)))
+            }
             _ => self.rank().cmp(&other.rank()),
         }
     }
