@@ -26,7 +26,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("array_lower", &[ARRAY, INT4], INT4, |args| measure(args, |range| range.start)),
     Function::scalar("array_upper", &[ARRAY, INT4], INT4, |args| measure(args, |range| range.end - 1)),
     Function::scalar("array_ndims", &[ARRAY], INT4, |args| measure(args, |_| 1)),
-    Function::scalar("array_dims", &[ARRAY], TEXT, |args| measure(args, |all| format!("[{}:{}]", all.start, all.end - 1))),
+    Function::scalar("array_dims", &[ARRAY], TEXT, dimensions),
     Function::scalar("cardinality", &[ARRAY], INT4, |args| Ok(Datum::Int(elements(&args[0])?.len() as i64))),
     Function::scalar("array_remove", &[ARRAY, ELEMENT], ARRAY, replace).called_on_null(),
     Function::scalar("array_replace", &[ARRAY, ELEMENT, ELEMENT], ARRAY, replace).called_on_null(),
@@ -128,6 +128,10 @@ fn subscripts(args: Args<'_>) -> Result<Range<i64>> {
 /// Returns a property of the subscripts, or NULL if there are none.
 fn measure<T: Into<Datum>>(args: Args<'_>, property: fn(Range<i64>) -> T) -> Result<Datum> {
     Ok(Some(subscripts(args)?).filter(|range| !range.is_empty()).map(property).into())
+}
+
+fn dimensions(args: Args<'_>) -> Result<Datum> {
+    measure(args, |range| format!("[{}:{}]", range.start, range.end - 1))
 }
 
 /// Replaces each occurrence of the second argument by the third, or removes it if there is no third.

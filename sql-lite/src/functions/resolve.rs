@@ -38,7 +38,7 @@ static OVERLOADS: LazyLock<BTreeMap<&str, Vec<&Function>>> = LazyLock::new(|| {
 
 /// Well-known functions of PostgreSQL. A call to one that has no overloads here is a missing feature and not a typo.
 const WELL_KNOWN: &str = "\
-    array_dims array_fill corr covar_pop covar_samp crypt current_query cursor_to_xml daterange digest enum_first \
+    array_fill corr covar_pop covar_samp crypt current_query cursor_to_xml daterange digest enum_first \
     enum_last enum_range gen_salt inet_client_addr inet_server_addr int4range int8range json_populate_record \
     json_populate_recordset json_to_record json_to_recordset jsonb_path_exists jsonb_path_match jsonb_path_query \
     jsonb_path_query_array jsonb_path_query_first jsonb_populate_record jsonb_populate_recordset jsonb_to_record \

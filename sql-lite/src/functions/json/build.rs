@@ -15,7 +15,8 @@ macro_rules! builders {
     ($($prefix:literal $ty:ident)*) => {
         &[
             $(
-                Function::scalar(concat!("to_", $prefix), &[ANY], $ty, |args| finish(&convert(args)?, Type::$ty)).stable(),
+                Function::scalar(concat!("to_", $prefix), &[ANY], $ty, |args| finish(&convert(args)?, Type::$ty))
+                    .stable(),
                 Function::scalar(concat!($prefix, "_build_array"), &[ANY], $ty, |args| build_array(args, Type::$ty))
                     .variadic()
                     .stable()
@@ -98,7 +99,11 @@ fn write_member(args: Args<'_>, position: usize, out: &mut String) -> Result<()>
     }
     let mut key = String::new();
     write_argument(args, position, &mut key)?;
-    if key.starts_with('"') { append(out, &key)? } else { write_string(&key, out)? }
+    if key.starts_with('"') {
+        append(out, &key)?
+    } else {
+        write_string(&key, out)?
+    }
     append(out, " : ")?;
     write_argument(args, position + 1, out)
 }

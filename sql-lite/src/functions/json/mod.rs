@@ -55,8 +55,8 @@ pub(super) const PREDICATES: &[Function] = &[
     Function::scalar("@>", &[JSONB, JSONB], BOOL, |args| contains(args[0].as_jsonb()?, args[1].as_jsonb()?)),
     Function::scalar("<@", &[JSONB, JSONB], BOOL, |args| contains(args[1].as_jsonb()?, args[0].as_jsonb()?)),
     Function::scalar("?", &[JSONB, TEXT], BOOL, has_key),
-    Function::scalar("?|", &[JSONB, TEXT_ARRAY], BOOL, |args| Ok((!keys(&args[0])?.is_disjoint(&strings(&args[1])?)).into())),
-    Function::scalar("?&", &[JSONB, TEXT_ARRAY], BOOL, |args| Ok(keys(&args[0])?.is_superset(&strings(&args[1])?).into())),
+    Function::scalar("?|", &[JSONB, TEXT_ARRAY], BOOL, has_any_key),
+    Function::scalar("?&", &[JSONB, TEXT_ARRAY], BOOL, has_all_keys),
 ];
 
 fn extract<'a>(part: Option<View<'a>>, convert: fn(View<'a>) -> Result<Datum>) -> Result<Datum> {
@@ -219,6 +219,14 @@ fn keys(value: &Datum) -> Result<HashSet<&str>> {
 fn strings(value: &Datum) -> Result<HashSet<&str>> {
     let values = if let Datum::Array(array) = value { &array.elements } else { std::slice::from_ref(value) };
     values.iter().filter(|value| !value.is_null()).map(Datum::as_str).collect()
+}
+
+fn has_any_key(args: Args<'_>) -> Result<Datum> {
+    Ok((!keys(&args[0])?.is_disjoint(&strings(&args[1])?)).into())
+}
+
+fn has_all_keys(args: Args<'_>) -> Result<Datum> {
+    Ok(keys(&args[0])?.is_superset(&strings(&args[1])?).into())
 }
 
 fn has_key(args: Args<'_>) -> Result<Datum> {
