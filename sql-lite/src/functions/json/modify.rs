@@ -5,7 +5,7 @@
 use super::build::write_string;
 use super::view::find_key;
 use super::{as_string, is_scalar, parse_index, strings};
-use crate::error::{Result, error};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Args, Function};
@@ -61,7 +61,9 @@ fn delete_element(args: Args<'_>) -> Result<Datum> {
     let mut json = args[0].as_jsonb()?.clone();
     match &mut json {
         Json::Array(elements) => Edit::Delete.apply_to_array(elements, args[1].as_int()?),
-        Json::Object(_) => return Err(error!(INVALID_PARAMETER_VALUE, "cannot delete from object using integer index")),
+        Json::Object(_) => {
+            return Err(error!(INVALID_PARAMETER_VALUE, "cannot delete from object using integer index"));
+        }
         _ => return Err(error!(INVALID_PARAMETER_VALUE, "cannot delete from scalar")),
     }
     Ok(json.into())
@@ -96,9 +98,10 @@ impl Edit<'_> {
             Json::Object(members) if is_last => return self.apply_to_object(members, step),
             Json::Object(members) => find_key(members, step).ok().map(|position| &mut members[position].1),
             Json::Array(elements) => {
-                let index = parse_index(step).ok_or_else(|| {
-                    error!(INVALID_TEXT_REPRESENTATION, "path element at position {number} is not an integer: \"{step}\"")
-                })?;
+                let Some(index) = parse_index(step) else {
+                    let message = format!("path element at position {number} is not an integer: \"{step}\"");
+                    return Err(SqlError::new(SqlState::INVALID_TEXT_REPRESENTATION, message));
+                };
                 if is_last {
                     self.apply_to_array(elements, index);
                     return Ok(());
@@ -130,7 +133,9 @@ impl Edit<'_> {
         match (self, find_index(elements, index)) {
             (Self::Delete, Ok(position)) => _ = elements.remove(position),
             (Self::Set { value, .. }, Ok(position)) => elements[position] = value.clone(),
-            (Self::Insert { value, after }, Ok(position)) => elements.insert(position + usize::from(after), value.clone()),
+            (Self::Insert { value, after }, Ok(position)) => {
+                elements.insert(position + usize::from(after), value.clone());
+            }
             (Self::Set { value, creates: true } | Self::Insert { value, .. }, Err(end)) => {
                 elements.insert(end, value.clone());
             }

@@ -107,7 +107,11 @@ fn sha(args: Args<'_>, algorithm: &'static Algorithm) -> Result<Datum> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }
 
 fn encode(args: Args<'_>) -> Result<Datum> {
@@ -140,7 +144,9 @@ fn escape(bytes: &[u8]) -> String {
     for byte in bytes {
         match byte {
             b'\\' => out.push_str(r"\\"),
-            0 | 128.. => out.extend([b'\\', b'0' + (byte >> 6), b'0' + (byte >> 3 & 7), b'0' + (byte & 7)].map(char::from)),
+            0 | 128.. => {
+                out.extend([b'\\', b'0' + (byte >> 6), b'0' + (byte >> 3 & 7), b'0' + (byte & 7)].map(char::from))
+            }
             _ => out.push(char::from(*byte)),
         }
     }
@@ -190,7 +196,8 @@ fn convert_to(args: Args<'_>) -> Result<Datum> {
 fn convert_from(args: Args<'_>) -> Result<Datum> {
     require_utf8(args[1].as_str()?)?;
     let bytes = args[0].as_bytes()?;
-    let invalid = |byte| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
+    let invalid =
+        |byte| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
     match str::from_utf8(bytes) {
         Ok(text) if text.contains('\0') => Err(invalid(0)),
         Ok(text) => Ok(text.into()),

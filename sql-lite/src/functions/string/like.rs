@@ -63,7 +63,9 @@ fn matches(mut input: &[u8], mut pattern: &[u8], mode: Mode) -> Result<bool> {
             (_, [b'%']) => return Ok(true),
             (_, [b'%', rest @ ..]) => *after_wildcard.insert((input, rest)),
             (_, [b'_', rest @ ..]) => (mode.skip_character(input), rest),
-            (_, [b'\\']) => return Err(error!(INVALID_ESCAPE_SEQUENCE, "LIKE pattern must not end with escape character")),
+            (_, [b'\\']) => {
+                return Err(error!(INVALID_ESCAPE_SEQUENCE, "LIKE pattern must not end with escape character"));
+            }
             ([actual, tail @ ..], [b'\\', byte, rest @ ..]) if mode.equal(*actual, *byte) => (tail, rest),
             ([actual, tail @ ..], [byte, rest @ ..]) if *byte != b'\\' && mode.equal(*actual, *byte) => (tail, rest),
             _ => match after_wildcard {

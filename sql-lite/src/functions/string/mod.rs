@@ -5,8 +5,8 @@
 pub(super) mod binary;
 pub(super) mod format;
 pub(super) mod like;
-pub(super) mod regexp;
 mod regex_syntax;
+pub(super) mod regexp;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
