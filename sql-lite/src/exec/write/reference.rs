@@ -1,0 +1,274 @@
+//! The look-ups in both directions of a foreign key. The *child* table has the key, and the *parent* is referenced.
+//!
+//! # Concurrency
+//!
+//! A writer of a child takes a shared lock on the parent's entry in the referenced index. A writer that removes that
+//! entry therefore either comes first, and the child's check fails, or waits for the child's transaction, and commits
+//! above it. In the second case its search for children must not miss the new child, which is newer than its snapshot:
+//!
+//! - SERIALIZABLE refreshes the search before it commits.
+//! - SNAPSHOT guards the spans of the search, with the same effect.
+//! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+
+use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait};
+
+use super::row::{index_codec, may_read, row_decoder, show, with_table};
+use super::{YIELD_ROWS, row_bytes};
+use crate::codec::{IndexCodec, storage_span};
+use crate::context::{Environment, Reservation, yield_now};
+use crate::error::{Result, SqlError, error};
+use crate::exec::ExecContext;
+use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
+use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
+
+/// Maximum number of spans that one search guards. Each costs a request at commit, so beyond this neighbours are merged.
+const GUARDS_MAX: usize = 64;
+
+/// The values of a foreign key's columns, none of them NULL, in the types of the parent.
+pub(super) type Values = Vec<Datum>;
+
+/// A foreign key with both of its tables.
+pub(super) struct Reference {
+    pub(super) key: ForeignKey,
+    pub(super) child: Arc<Table>,
+    pub(super) parent: Arc<Table>,
+    pub(super) columns: Vec<ColumnPair>,
+}
+
+/// The positions and types of a referencing column and of the column that it refers to.
+pub(super) struct ColumnPair {
+    pub(super) child: usize,
+    pub(super) child_type: Type,
+    pub(super) parent: usize,
+    pub(super) parent_type: Type,
+}
+
+impl Reference {
+    pub(super) fn new(child: &Arc<Table>, key: &ForeignKey, snapshot: &Snapshot) -> Result<Self> {
+        let is_self_reference = key.referenced_table == child.header.id;
+        let parent = if is_self_reference { Some(child) } else { snapshot.table(key.referenced_table) };
+        let parent = parent.ok_or_else(|| SqlError::internal(format!("the parent of {} is missing", key.name)))?;
+        let pair = |(from, to): (&ColumnId, &ColumnId)| {
+            let (from, to) = (child.position(*from)?, parent.position(*to)?);
+            let (child_type, parent_type) = (child.columns[from].ty, parent.columns[to].ty);
+            Ok(ColumnPair { child: from, child_type, parent: to, parent_type })
+        };
+        let columns = key.columns.iter().zip(&key.referenced_columns).map(pair).collect::<Result<_>>()?;
+        Ok(Self { key: key.clone(), child: child.clone(), parent: parent.clone(), columns })
+    }
+
+    /// Returns the values by which children refer to a parent row, or `None` if one is NULL.
+    pub(super) fn parent_values(&self, row: &[Datum]) -> Option<Values> {
+        self.columns.iter().map(|pair| Some(row[pair.parent].clone()).filter(|value| !value.is_null())).collect()
+    }
+
+    /// Returns the values that a child row refers to, or `None` if one is NULL.
+    pub(super) fn child_values(&self, row: &[Datum], env: &Environment) -> Result<Option<Values>> {
+        if self.columns.iter().any(|pair| row[pair.child].is_null()) {
+            return Ok(None);
+        }
+        let values = self.columns.iter().map(|pair| convert(&row[pair.child], pair.child_type, pair.parent_type, env));
+        values.collect::<Result<_>>().map(Some)
+    }
+
+    /// Returns for each of `values` whether a parent has them.
+    pub(super) async fn find_parents(
+        &self,
+        values: &[&Values],
+        lock: Option<Strength>,
+        context: &ExecContext,
+    ) -> Result<Vec<bool>> {
+        context.catalog.use_relation(self.parent.header.id, false).await?;
+        let invalid = || SqlError::internal(format!("{} refers to no unique index", self.key.name));
+        let index = self.parent.index(self.key.referenced_index).ok_or_else(invalid)?;
+        let order = leading_columns(index, &self.key.referenced_columns);
+        let mut keys = Vec::with_capacity(values.len());
+        for values in values {
+            let ordered: Vec<_> = order.iter().map(|at| values[*at].clone()).collect();
+            keys.push(IndexCodec::new(&self.parent, index).unique_key(&ordered)?.ok_or_else(invalid)?);
+        }
+        Ok(context.txn().get_many(keys, lock, Wait::Block).await?.iter().map(Option::is_some).collect())
+    }
+
+    /// Reads the child rows that exist among `keys` of the primary index.
+    pub(super) async fn read_children(
+        &self,
+        keys: Vec<Key>,
+        lock: Option<Strength>,
+        context: &ExecContext,
+    ) -> Result<Vec<Vec<Datum>>> {
+        let values = context.txn().get_many(keys.clone(), lock, Wait::Block).await?;
+        let decode = row_decoder(&self.child)?;
+        keys.iter().zip(values).filter_map(|(key, value)| Some(decode(key, &value?))).collect()
+    }
+
+    /// Returns the primary index keys of up to `limit` children that refer to any of `wanted`, each with its values.
+    /// The transaction must have written or locked the parents' entries.
+    pub(super) async fn find_children(
+        &self,
+        wanted: &BTreeSet<&Values>,
+        limit: usize,
+        memory: &mut Reservation,
+        context: &ExecContext,
+    ) -> Result<Vec<(Key, Values)>> {
+        let mut found = Vec::new();
+        if wanted.is_empty() {
+            return Ok(found);
+        }
+        context.catalog.use_relation(self.child.header.id, false).await?;
+        let (position, spans) = self.child_spans(wanted, &context.env)?;
+        protect_search(&spans, context).await?;
+        let codec = index_codec(&self.child, position);
+        let decoder = codec.decoder(&self.columns.iter().map(|pair| pair.child).collect::<Vec<_>>())?;
+        let mut row = vec![Datum::Null; self.child.columns.len()];
+        for span in spans {
+            let mut start = Some(span.start);
+            while let Some(from) = start {
+                let rest = KeySpan { start: from, end: span.end.clone() };
+                let chunk = context.txn().scan(rest, false, YIELD_ROWS as u64, Wait::Block).await?;
+                for entry in &chunk.rows {
+                    decoder.decode(&entry.key, &entry.value, |at, value| row[self.columns[at].child] = value)?;
+                    let values = self.child_values(&row, &context.env)?.filter(|values| wanted.contains(values));
+                    let Some(values) = values else { continue };
+                    let key = codec.primary_key(&entry.key, &entry.value)?.detached();
+                    memory.grow(key.as_bytes().len() + row_bytes(&values))?;
+                    found.push((key, values));
+                    if found.len() == limit {
+                        return Ok(found);
+                    }
+                }
+                start = chunk.resume;
+                yield_now().await;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the position of the child's index that narrows the search most, and the sorted spans to search in it.
+    fn child_spans(&self, wanted: &BTreeSet<&Values>, env: &Environment) -> Result<(usize, Vec<KeySpan>)> {
+        let table = &*self.child;
+        let is_usable = |index: &Index| {
+            let covers_key = self.key.columns.iter().all(|column| table.covers(index, *column));
+            index.state == IndexState::Public && index.predicate.is_none() && covers_key
+        };
+        let prefix = |index: &Index| -> Vec<_> {
+            let leading = leading_columns(index, &self.key.columns).into_iter();
+            leading.take_while(|at| self.columns[*at].is_searchable()).collect()
+        };
+        // The last maximum wins, so the reversal prefers the primary index.
+        let candidates = table.indexes.iter().enumerate().rev().filter(|(_, index)| is_usable(index));
+        let best = candidates.map(|(position, index)| (position, prefix(index))).max_by_key(|(_, prefix)| prefix.len());
+        let Some((position, prefix)) = best.filter(|(_, prefix)| !prefix.is_empty()) else {
+            return Ok((0, vec![storage_span(table.header.id, table.primary_index().storage)]));
+        };
+        let mut spans = Vec::new();
+        for values in wanted {
+            let to_child = |at: &usize| {
+                convert(&values[*at], self.columns[*at].parent_type, self.columns[*at].child_type, env).ok()
+            };
+            // No child refers to a value that its type cannot hold.
+            if let Some(prefix) = prefix.iter().map(to_child).collect::<Option<Vec<_>>>() {
+                spans.extend(index_codec(table, position).span(&prefix, Unbounded, Unbounded)?);
+            }
+        }
+        spans.sort_by(|left, right| left.start.cmp(&right.start));
+        spans.dedup();
+        Ok((position, spans))
+    }
+
+    /// Returns the error for a child whose parent does not exist.
+    pub(super) fn missing_parent(&self, values: &Values, env: &Environment) -> SqlError {
+        let key = self.describe(&self.child, |pair| pair.child, values, env);
+        self.invalid_child(format!("Key {key}is not present in table \"{}\".", self.parent.header.name), env)
+    }
+
+    pub(super) fn invalid_child(&self, detail: String, env: &Environment) -> SqlError {
+        let (child, name) = (&self.child.header.name, &self.key.name);
+        let error = error!(
+            FOREIGN_KEY_VIOLATION,
+            "insert or update on table \"{child}\" violates foreign key constraint \"{name}\""
+        );
+        self.with_fields(error.with_detail(detail), env)
+    }
+
+    /// Returns the error for a parent that was removed although it has a child.
+    pub(super) fn still_referenced(&self, values: &Values, env: &Environment) -> SqlError {
+        let (parent, child, name) = (&self.parent.header.name, &self.child.header.name, &self.key.name);
+        let key = self.describe(&self.parent, |pair| pair.parent, values, env);
+        let error = error!(
+            FOREIGN_KEY_VIOLATION,
+            "update or delete on table \"{parent}\" violates foreign key constraint \"{name}\" on table \"{child}\""
+        );
+        self.with_fields(error.with_detail(format!("Key {key}is still referenced from table \"{child}\".")), env)
+    }
+
+    fn with_fields(&self, error: SqlError, env: &Environment) -> SqlError {
+        with_table(error, &self.child, env).with(|fields| fields.constraint = Some(self.key.name.clone()))
+    }
+
+    /// Returns `(a, b)=(1, 2)` and a space, with the column names of `table`, or nothing if the user may not read it.
+    fn describe(
+        &self,
+        table: &Table,
+        position: fn(&ColumnPair) -> usize,
+        values: &Values,
+        env: &Environment,
+    ) -> String {
+        if !may_read(table, env) {
+            return String::new();
+        }
+        let names: Vec<_> = self.columns.iter().map(|pair| table.columns[position(pair)].name.as_str()).collect();
+        let values: Vec<_> =
+            self.columns.iter().zip(values).map(|(pair, it)| show(it, pair.parent_type, env)).collect();
+        format!("({})=({}) ", names.join(", "), values.join(", "))
+    }
+}
+
+impl ColumnPair {
+    /// Returns whether all child values that match a parent value are equal, so that one span of an index has them.
+    fn is_searchable(&self) -> bool {
+        let is_integer = matches!(self.child_type.base, BaseType::Int2 | BaseType::Int4 | BaseType::Int8);
+        let is_exact_number = is_integer && self.parent_type.base == BaseType::Numeric;
+        is_exact_number || share_values(self.child_type, self.parent_type)
+    }
+}
+
+/// Returns whether values of the two types can be compared without a cast, like `integer` and `bigint`.
+fn share_values(left: Type, right: Type) -> bool {
+    let (left, right) = (left.without_modifier(), right.without_modifier());
+    left == right || is_noop_cast(left, right) || is_noop_cast(right, left)
+}
+
+fn convert(value: &Datum, from: Type, to: Type, env: &Environment) -> Result<Datum> {
+    if share_values(from, to) {
+        Ok(value.clone())
+    } else {
+        cast(value.clone(), from, to.without_modifier(), false, env)
+    }
+}
+
+/// Returns the place in `columns` of each key of `index`, up to the first key that is not among them.
+fn leading_columns(index: &Index, columns: &[ColumnId]) -> Vec<usize> {
+    let place = |part: &KeyPart| columns.iter().position(|column| *part == KeyPart::Column(*column));
+    index.keys.iter().map_while(|key| place(&key.part)).collect()
+}
+
+/// Makes sure that a search of the sorted `spans` cannot miss a child that was committed after the snapshot.
+async fn protect_search(spans: &[KeySpan], context: &ExecContext) -> Result<()> {
+    let txn = context.txn();
+    match txn.isolation() {
+        Isolation::Serializable => {}
+        Isolation::ReadCommitted => txn.begin_statement().await?,
+        Isolation::Snapshot => {
+            let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
+            for group in spans.chunks(spans.len().div_ceil(GUARDS_MAX).max(1)) {
+                txn.guard(group[0].hull(&group[group.len() - 1]), read).await?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! What can be computed from one row: its generated columns, its index entries, and the errors that describe it.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use flotilla_types::Key;
+
+use crate::codec::IndexCodec;
+use crate::context::Environment;
+use crate::error::{Result, SqlError, error};
+use crate::exec::ExecContext;
+use crate::plan::BoundTable;
+use crate::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
+use crate::value::{Datum, Type, to_text};
+
+/// Maximum length of one value in the description of a failing row, in bytes.
+const SHOWN_BYTES_MAX: usize = 64;
+
+/// Computes the generated columns of `row`, and then checks it.
+pub(super) fn complete_row(target: &BoundTable, row: &mut [Datum], context: &ExecContext) -> Result<()> {
+    for (position, expr) in &target.generated {
+        row[*position] = expr.evaluate_on_row(row, &context.env)?;
+    }
+    check_row(target, row, context)
+}
+
+/// Checks the NOT NULL and CHECK constraints of a complete row.
+pub(crate) fn check_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Result<()> {
+    let (table, env) = (&*target.table, &context.env);
+    let relation = &table.header.name;
+    if let Some((_, column)) = table.visible_columns().find(|(at, column)| column.not_null && row[*at].is_null()) {
+        let name = &column.name;
+        let error = error!(
+            NOT_NULL_VIOLATION,
+            "null value in column \"{name}\" of relation \"{relation}\" violates not-null constraint"
+        );
+        return Err(with_failing_row(error, table, row, env).with(|fields| fields.column = Some(name.clone())));
+    }
+    // PostgreSQL reports the violated constraint with the lowest name.
+    let mut violated: Option<&str> = None;
+    for (check, expr) in table.checks.iter().zip(&target.checks) {
+        let could_be_first = violated.is_none_or(|name| check.name.as_str() < name);
+        if could_be_first && matches!(expr.evaluate_on_row(row, env)?, Datum::Bool(false)) {
+            violated = Some(&check.name);
+        }
+    }
+    let Some(name) = violated else { return Ok(()) };
+    let error = error!(CHECK_VIOLATION, "new row for relation \"{relation}\" violates check constraint \"{name}\"");
+    Err(with_failing_row(error, table, row, env).with(|fields| fields.constraint = Some(name.to_owned())))
+}
+
+/// Returns the values of the keys of the index at `position`, or `None` if a partial index excludes the row.
+pub(super) fn key_values(
+    target: &BoundTable,
+    position: usize,
+    row: &[Datum],
+    env: &Environment,
+) -> Result<Option<Vec<Datum>>> {
+    let index = &target.indexes[position];
+    if let Some(predicate) = &index.predicate
+        && !predicate.evaluate_on_row(row, env)?.is_true()
+    {
+        return Ok(None);
+    }
+    index.keys.iter().map(|key| key.evaluate_on_row(row, env)).collect::<Result<_>>().map(Some)
+}
+
+/// The entry of a row in an index.
+#[derive(PartialEq)]
+pub(super) struct Entry {
+    pub(super) key: Key,
+    pub(super) value: Bytes,
+    /// Whether another row could have an entry with the same key, which would violate the index.
+    pub(super) may_collide: bool,
+}
+
+impl Entry {
+    /// Returns the entry of `row` in the index at `position`, or `None` if a partial index excludes the row.
+    pub(super) fn of(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> Result<Option<Self>> {
+        let Some(values) = key_values(target, position, row, env)? else { return Ok(None) };
+        let codec = index_codec(&target.table, position);
+        let (key, value) = codec.entry(&values, row)?;
+        let is_row_id = position == 0 && has_row_id(&target.table);
+        Ok(Some(Self { key, value, may_collide: !is_row_id && codec.is_unique(&values) }))
+    }
+}
+
+/// Returns the entry of `row` in the index at `position`, or `None` if a partial index excludes the row.
+pub(crate) fn index_entry(
+    target: &BoundTable,
+    position: usize,
+    row: &[Datum],
+    env: &Environment,
+) -> Result<Option<(Key, Bytes)>> {
+    Ok(Entry::of(target, position, row, env)?.map(|entry| (entry.key, entry.value)))
+}
+
+pub(super) fn index_codec(table: &Table, position: usize) -> IndexCodec<'_> {
+    IndexCodec::new(table, &table.indexes[position])
+}
+
+/// Returns whether the first column is the hidden row id.
+pub(super) fn has_row_id(table: &Table) -> bool {
+    table.columns.first().is_some_and(|column| column.id == ColumnId::ROW_ID)
+}
+
+/// Returns a function that decodes all columns of an entry of the primary index.
+pub(super) fn row_decoder(table: &Table) -> Result<impl Fn(&Key, &[u8]) -> Result<Vec<Datum>> + use<>> {
+    let width = table.columns.len();
+    let decoder = index_codec(table, 0).decoder(&(0..width).collect::<Vec<_>>())?;
+    Ok(move |key: &Key, value: &[u8]| {
+        let mut row = vec![Datum::Null; width];
+        decoder.decode(key, value, |position, datum| row[position] = datum).map(|()| row)
+    })
+}
+
+/// Returns the error (23505) for `row` being a duplicate in the index at `position`.
+pub(crate) fn unique_violation(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> SqlError {
+    let table = &*target.table;
+    let name = &table.indexes[position].name;
+    let key = describe_key(target, position, row, env).ok().filter(|_| may_read(table, env));
+    let error = error!(UNIQUE_VIOLATION, "duplicate key value violates unique constraint \"{name}\"");
+    with_table(error, table, env).with(|fields| {
+        fields.constraint = Some(name.clone());
+        fields.detail = key.map(|key| format!("Key {key} already exists."));
+    })
+}
+
+/// Returns the names and values of the keys of an index, such as `(a, b)=(1, 2)`.
+fn describe_key(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> Result<String> {
+    let table = &*target.table;
+    let (mut names, mut values) = (Vec::new(), Vec::new());
+    for (key, expr) in table.indexes[position].keys.iter().zip(&target.indexes[position].keys) {
+        names.push(match &key.part {
+            KeyPart::Column(id) => quote_identifier(&table.column(*id)?.name),
+            KeyPart::Expression(stored, _) => Cow::Owned(stored.to_sql(table, |oid| oid.to_string())?),
+        });
+        values.push(show(&expr.evaluate_on_row(row, env)?, expr.ty, env));
+    }
+    Ok(format!("({})=({})", names.join(", "), values.join(", ")))
+}
+
+fn with_failing_row(error: SqlError, table: &Table, row: &[Datum], env: &Environment) -> SqlError {
+    let error = with_table(error, table, env);
+    if !may_read(table, env) {
+        return error;
+    }
+    let shorten = |text: String| match (0..=SHOWN_BYTES_MAX).rfind(|end| text.is_char_boundary(*end)) {
+        Some(end) if end < text.len() => format!("{}...", &text[..end]),
+        _ => text,
+    };
+    let values: Vec<_> = table.visible_columns().map(|(at, column)| shorten(show(&row[at], column.ty, env))).collect();
+    error.with_detail(format!("Failing row contains ({}).", values.join(", ")))
+}
+
+pub(super) fn with_table(error: SqlError, table: &Table, env: &Environment) -> SqlError {
+    error.with(|fields| {
+        fields.schema = env.schema_name(table.header.parent).map(str::to_owned);
+        fields.table = Some(table.header.name.clone());
+    })
+}
+
+/// Returns whether an error may show values of `table` to the user.
+pub(super) fn may_read(table: &Table, env: &Environment) -> bool {
+    env.has_privilege(&env.user, &table.header, Privilege::Select)
+}
+
+/// Formats a value for the detail of an error.
+pub(super) fn show(value: &Datum, ty: Type, env: &Environment) -> String {
+    if value.is_null() { "null".to_owned() } else { to_text(value, ty, env).unwrap_or_else(|_| "?".to_owned()) }
+}
