@@ -1,15 +1,302 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::{Expr, Vars};
+//! Formats expressions as PostgreSQL's `pg_get_expr` does: every operation is in parentheses, and every constant whose
+//! type would not follow from its spelling has a cast.
+
+use super::{Call, Comparison, Expr, ExprKind, Node, QuantifiedOp, SubqueryKind, Var, Vars};
 use crate::context::Environment;
-use crate::error::Result;
-use crate::schema::{StoredExpr, Table};
+use crate::error::{Result, SqlError, error};
+use crate::functions::Volatility;
+use crate::schema::{Fragment, Oid, StoredExpr, Table, quote_identifier, quote_literal};
+use crate::value::{BaseType, Datum, DefaultFormat, FormatContext, Type, to_text};
+
+/// Maximum length of the text, in bytes. Substituting nested `Let` variables can make it grow exponentially.
+const TEXT_BYTES_MAX: usize = 1 << 20;
+
+/// The functions that are called by a keyword without parentheses.
+const KEYWORD_FUNCTIONS: &[&str] = &[
+    "current_catalog",
+    "current_date",
+    "current_role",
+    "current_timestamp",
+    "current_user",
+    "localtime",
+    "localtimestamp",
+    "session_user",
+];
+
 /// Formats an expression for `EXPLAIN`, as PostgreSQL would.
 pub(crate) fn display_expr(expr: &Expr, vars: &Vars, env: &Environment) -> String {
-    todo!()
+    let mut printer = Printer::new(Target::Explain(vars), env);
+    if printer.expr(expr).is_err() {
+        printer.fragments.push(Fragment::Sql("...".to_owned()));
+    }
+    let text = |fragment| if let Fragment::Sql(text) = fragment { Some(text) } else { None };
+    printer.fragments.into_iter().filter_map(text).collect()
 }
+
 /// Converts an expression in which `Var(i)` is the column at position `i` of `table`. Binding the result yields an
 /// equivalent expression under any session settings. Top-level implicit casts are left out, as in PostgreSQL.
-pub(crate) fn to_stored(expr: &Expr, table: &Table) -> Result<StoredExpr> {
-    todo!()
+pub(crate) fn to_stored(mut expr: &Expr, table: &Table) -> Result<StoredExpr> {
+    while let ExprKind::Cast { input, explicit: false } = &expr.kind {
+        expr = input;
+    }
+    let mut printer = Printer::new(Target::Stored(table), &DefaultFormat);
+    printer.expr(expr)?;
+    Ok(StoredExpr(printer.fragments))
+}
+
+#[derive(Clone, Copy)]
+enum Target<'a> {
+    Explain(&'a Vars),
+    Stored(&'a Table),
+}
+
+struct Printer<'a> {
+    target: Target<'a>,
+    format: &'a dyn FormatContext,
+    /// The enclosing `Let` variables, whose values are printed in their place.
+    locals: Vec<(Var, &'a Expr)>,
+    fragments: Vec<Fragment>,
+    bytes: usize,
+}
+
+/// A piece of the text of an expression.
+enum Part<'a, 't> {
+    Text(&'t str),
+    Expr(&'a Expr),
+    /// Expressions with a separator between them.
+    List(&'a [Expr], &'t str),
+}
+
+impl<'a> Printer<'a> {
+    fn new(target: Target<'a>, format: &'a dyn FormatContext) -> Self {
+        Self { target, format, locals: Vec::new(), fragments: Vec::new(), bytes: 0 }
+    }
+
+    fn text(&mut self, text: &str) -> Result<()> {
+        self.bytes += text.len();
+        if self.bytes > TEXT_BYTES_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the expression is longer than {TEXT_BYTES_MAX} bytes"));
+        }
+        match self.fragments.last_mut() {
+            Some(Fragment::Sql(last)) => last.push_str(text),
+            _ => self.fragments.push(Fragment::Sql(text.to_owned())),
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, parts: &[Part<'a, '_>]) -> Result<()> {
+        for part in parts {
+            match *part {
+                Part::Text(text) => self.text(text)?,
+                Part::Expr(expr) => self.expr(expr)?,
+                Part::List(exprs, separator) => self.list(exprs, separator)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, exprs: impl IntoIterator<Item = &'a Expr>, separator: &str) -> Result<()> {
+        for (position, expr) in exprs.into_iter().enumerate() {
+            self.write(&[Part::Text(if position > 0 { separator } else { "" }), Part::Expr(expr)])?;
+        }
+        Ok(())
+    }
+
+    fn enclosed(&mut self, before: &str, expr: &'a Expr, after: &str) -> Result<()> {
+        self.write(&[Part::Text(before), Part::Expr(expr), Part::Text(after)])
+    }
+
+    fn infix(&mut self, left: &'a Expr, operator: &str, right: &'a Expr) -> Result<()> {
+        self.enclosed("(", left, &format!(" {operator} "))?;
+        self.enclosed("", right, ")")
+    }
+
+    fn function(&mut self, name: &str, args: &'a [Expr]) -> Result<()> {
+        self.write(&[Part::Text(name), Part::Text("("), Part::List(args, ", "), Part::Text(")")])
+    }
+
+    fn expr(&mut self, expr: &'a Expr) -> Result<()> {
+        use Part::{List, Text};
+        match &expr.kind {
+            ExprKind::Constant(value) => self.constant(value, expr.ty.without_modifier()),
+            ExprKind::Parameter(number) => self.text(&format!("${}", number + 1)),
+            ExprKind::Var(var) => self.var(*var),
+            ExprKind::Call(call) => self.call(call),
+            ExprKind::Cast { input, .. } => self.cast(input, expr.ty),
+            ExprKind::Compare { op, left, right } => self.infix(left, op.symbol(), right),
+            ExprKind::IsDistinct { left, right } => match truth_value(right) {
+                Some(value) => self.enclosed("(", left, &format!(" IS NOT {value})")),
+                None => self.infix(left, "IS DISTINCT FROM", right),
+            },
+            ExprKind::IsNull(input) => self.enclosed("(", input, " IS NULL)"),
+            ExprKind::Not(input) => self.negation(input),
+            ExprKind::And(args) => self.write(&[Text("("), List(args, " AND "), Text(")")]),
+            ExprKind::Or(args) => self.write(&[Text("("), List(args, " OR "), Text(")")]),
+            ExprKind::Quantified { op, all, left, array } => {
+                let operator = match op {
+                    QuantifiedOp::Compare(op) => op.symbol(),
+                    QuantifiedOp::Call(function) => function.name,
+                };
+                self.enclosed("(", left, &format!(" {operator} {} ", if *all { "ALL" } else { "ANY" }))?;
+                self.enclosed("(", array, "))")
+            }
+            ExprKind::Case { branches, otherwise } => {
+                self.text("CASE")?;
+                for (condition, result) in branches {
+                    self.write(&[Text(" WHEN "), Part::Expr(condition), Text(" THEN "), Part::Expr(result)])?;
+                }
+                self.enclosed(" ELSE ", otherwise, " END")
+            }
+            ExprKind::Coalesce(args) => self.function("COALESCE", args),
+            ExprKind::Let { var, value, body } => self.substitute(*var, value, body),
+            ExprKind::Extreme { greatest, args } => self.function(if *greatest { "GREATEST" } else { "LEAST" }, args),
+            ExprKind::Array(elements) if elements.is_empty() => self.text(&format!("ARRAY[]::{}", type_name(expr.ty))),
+            ExprKind::Array(elements) => self.write(&[Text("ARRAY["), List(elements, ", "), Text("]")]),
+            ExprKind::Subscript { array, index } => {
+                self.container(array)?;
+                self.enclosed("[", index, "]")
+            }
+            ExprKind::Slice { array, lower, upper } => {
+                self.container(array)?;
+                self.text("[")?;
+                self.list(lower.as_deref(), "")?;
+                self.text(":")?;
+                self.list(upper.as_deref(), "")?;
+                self.text("]")
+            }
+            ExprKind::Record(fields) => {
+                self.text("ROW(")?;
+                self.list(fields.iter().map(|(_, value)| value), ", ")?;
+                self.text(")")
+            }
+            ExprKind::Field { record, position } => self.enclosed("(", record, &format!(").f{}", position + 1)),
+            ExprKind::Subquery(subquery) => match (self.target, &subquery.kind) {
+                (Target::Stored(_), _) => Err(SqlError::unsupported("a subquery in a stored expression")),
+                (_, SubqueryKind::Exists) => self.text("EXISTS(SubPlan)"),
+                (_, SubqueryKind::Scalar(_)) => self.text("(SubPlan)"),
+                (_, SubqueryKind::Array(_)) => self.text("ARRAY(SubPlan)"),
+                (_, SubqueryKind::Any(test)) => self.enclosed("(ANY ", test, " FROM SubPlan)"),
+            },
+        }
+    }
+
+    fn var(&mut self, var: Var) -> Result<()> {
+        if let Some(depth) = self.locals.iter().rposition(|(local, _)| *local == var) {
+            // The value sees only the variables that enclose its own `Let`.
+            let inner = self.locals.split_off(depth);
+            let result = self.expr(inner[0].1);
+            self.locals.extend(inner);
+            return result;
+        }
+        match self.target {
+            Target::Explain(vars) => self.text(&vars.get(var).name),
+            Target::Stored(table) => {
+                let column = table.columns.get(var.0).ok_or_else(|| SqlError::internal("a variable is no column"))?;
+                self.fragments.push(Fragment::Column(column.id));
+                Ok(())
+            }
+        }
+    }
+
+    fn substitute(&mut self, var: Var, value: &'a Expr, body: &'a Expr) -> Result<()> {
+        if let Some(other) = nullif_operand(var, body) {
+            self.enclosed("NULLIF(", value, ", ")?;
+            return self.enclosed("", other, ")");
+        }
+        if matches!(self.target, Target::Stored(_)) && Node::Expr(value).volatility() == Volatility::Volatile {
+            return Err(SqlError::unsupported("a volatile operand of CASE, BETWEEN or IN in a stored expression"));
+        }
+        self.locals.push((var, value));
+        self.expr(body)?;
+        self.locals.pop();
+        Ok(())
+    }
+
+    fn negation(&mut self, input: &'a Expr) -> Result<()> {
+        match &input.kind {
+            ExprKind::IsNull(input) => self.enclosed("(", input, " IS NOT NULL)"),
+            ExprKind::IsDistinct { left, right } => match truth_value(right) {
+                Some(value) => self.enclosed("(", left, &format!(" IS {value})")),
+                None => self.enclosed("(NOT ", input, ")"),
+            },
+            _ => self.enclosed("(NOT ", input, ")"),
+        }
+    }
+
+    /// Writes an array that is subscripted.
+    fn container(&mut self, array: &'a Expr) -> Result<()> {
+        match array.kind {
+            ExprKind::Var(var) if self.locals.is_empty() => self.var(var),
+            _ => self.enclosed("(", array, ")"),
+        }
+    }
+
+    fn call(&mut self, call: &'a Call) -> Result<()> {
+        let name = call.function.name;
+        match &call.args[..] {
+            [left, right] if call.function.is_operator() => self.infix(left, name, right),
+            [operand] if call.function.is_operator() => self.enclosed(&format!("({name} "), operand, ")"),
+            [] if KEYWORD_FUNCTIONS.contains(&name) => self.text(&name.to_ascii_uppercase()),
+            [Expr { kind: ExprKind::Constant(Datum::Text(field)), .. }, source] if name == "extract" => {
+                self.enclosed(&format!("EXTRACT({} FROM ", quote_identifier(field)), source, ")")
+            }
+            args => self.function(&quote_identifier(name), args),
+        }
+    }
+
+    fn cast(&mut self, input: &'a Expr, ty: Type) -> Result<()> {
+        match &input.kind {
+            ExprKind::Constant(value) if ty.modifier >= 0 && input.ty == ty.without_modifier() => {
+                self.labelled_constant(value, input.ty, ty)
+            }
+            _ => self.enclosed("(", input, &format!(")::{}", type_name(ty))),
+        }
+    }
+
+    fn constant(&mut self, value: &Datum, ty: Type) -> Result<()> {
+        match (value, ty.base, self.target) {
+            (Datum::Bool(value), ..) => self.text(&value.to_string()),
+            (Datum::Int(value @ 0..), BaseType::Int4, _) => self.text(&value.to_string()),
+            (Datum::Int(oid), BaseType::Regclass, Target::Stored(_)) => {
+                self.fragments.push(Fragment::Relation(Oid(u32::try_from(*oid).map_err(SqlError::internal)?)));
+                Ok(())
+            }
+            (Datum::Numeric(number), ..) => match number.to_string() {
+                text if text.starts_with(|c: char| c.is_ascii_digit()) && text.contains('.') => self.text(&text),
+                _ => self.labelled_constant(value, ty, ty),
+            },
+            _ => self.labelled_constant(value, ty, ty),
+        }
+    }
+
+    /// Writes a value of type `ty` as a string with a cast to `label`.
+    fn labelled_constant(&mut self, value: &Datum, ty: Type, label: Type) -> Result<()> {
+        match value {
+            Datum::Null => self.text("NULL")?,
+            value => self.text(&quote_literal(&to_text(value, ty, self.format)?))?,
+        }
+        if label == Type::UNKNOWN { Ok(()) } else { self.text(&format!("::{}", type_name(label))) }
+    }
+}
+
+/// Returns the name of a type in a cast, where `character` would mean `character(1)`.
+fn type_name(ty: Type) -> String {
+    match ty {
+        Type { base: BaseType::Bpchar, modifier: -1, is_array } => if is_array { "bpchar[]" } else { "bpchar" }.into(),
+        ty => ty.to_string(),
+    }
+}
+
+fn truth_value(expr: &Expr) -> Option<&'static str> {
+    let ExprKind::Constant(Datum::Bool(value)) = expr.kind else { return None };
+    Some(if value { "TRUE" } else { "FALSE" })
+}
+
+/// Returns `other` if `body` is `CASE WHEN var = other THEN NULL ELSE var END`.
+fn nullif_operand(var: Var, body: &Expr) -> Option<&Expr> {
+    let ExprKind::Case { branches, otherwise } = &body.kind else { return None };
+    let [(condition, result)] = &branches[..] else { return None };
+    let ExprKind::Compare { op: Comparison::Equal, left, right } = &condition.kind else { return None };
+    let is_var = |expr: &Expr| expr.kind == ExprKind::Var(var);
+    (is_var(left) && is_var(otherwise) && result.kind == ExprKind::Constant(Datum::Null)).then_some(right)
 }

@@ -126,6 +126,12 @@ impl Scan {
         let ranges = vec![KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded }];
         Self { table, alias, columns, index: 0, ranges, reverse: false, lock: None, wait: Wait::Block }
     }
+
+    /// Returns whether the index has all columns that the scan reads.
+    pub(crate) fn is_covering(&self) -> bool {
+        let (table, index) = (&self.table, &self.table.indexes[self.index]);
+        self.columns.iter().all(|(position, _)| table.covers(index, table.columns[*position].id))
+    }
 }
 
 /// A part of an index. Its expressions are evaluated when the scan starts, so they may use parameters and the variables

@@ -1,0 +1,223 @@
+//! The state that all operators of a statement share, and the evaluation of expressions that have to wait.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+
+use super::cte::{self, Ctes};
+use super::rows::Rows;
+use super::subquery::{self, Subqueries};
+use crate::context::{Environment, MemoryBudget, yield_now};
+use crate::error::{Result, SqlError, SqlState};
+use crate::exec::ExecContext;
+use crate::exec::write::StatementWrites;
+use crate::plan::{Expr, ExprKind, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
+use crate::schema::{Oid, Table};
+use crate::value::Datum;
+
+/// The number of rows, summed over all operators, after which other tasks may run.
+const ROWS_PER_YIELD: u32 = 1024;
+
+pub(in crate::exec) struct Runtime<'p> {
+    pub(super) context: &'p ExecContext,
+    parameters: &'p [Datum],
+    slots: Vec<Datum>,
+    pub(super) subqueries: Subqueries<'p>,
+    pub(super) ctes: Ctes<'p>,
+    /// The virtual tables that have been computed.
+    pub(super) virtual_tables: BTreeMap<Oid, Rows>,
+    writes: Option<StatementWrites>,
+    /// Set for `EXPLAIN ANALYZE`.
+    pub(in crate::exec) profile: Option<Profile>,
+    rows_since_yield: u32,
+}
+
+/// The statistics of the plan nodes, by their address.
+#[derive(Default)]
+pub(in crate::exec) struct Profile(BTreeMap<usize, Statistics>);
+
+/// What a plan node did, summed over all its starts.
+#[derive(Default)]
+pub(in crate::exec) struct Statistics {
+    pub(in crate::exec) loops: u64,
+    pub(in crate::exec) rows: u64,
+    /// Includes the time of the inputs.
+    pub(in crate::exec) time: Duration,
+    /// Excludes the round trips of the inputs.
+    pub(in crate::exec) round_trips: u64,
+    /// The spans of a scan's first start.
+    pub(in crate::exec) spans: Option<String>,
+}
+
+impl Profile {
+    pub(in crate::exec) fn get(&self, plan: &Plan) -> Option<&Statistics> {
+        self.0.get(&std::ptr::from_ref(plan).addr())
+    }
+}
+
+impl<'p> Runtime<'p> {
+    pub(in crate::exec) fn new(statement: &Statement, parameters: &'p [Datum], context: &'p ExecContext) -> Self {
+        Self {
+            context,
+            parameters,
+            slots: vec![Datum::Null; statement.vars.count()],
+            subqueries: Subqueries::default(),
+            ctes: Ctes::default(),
+            virtual_tables: BTreeMap::new(),
+            writes: None,
+            profile: None,
+            rows_since_yield: 0,
+        }
+    }
+
+    pub(super) const fn env(&self) -> &'p Environment {
+        &self.context.env
+    }
+
+    pub(super) const fn memory(&self) -> &'p MemoryBudget {
+        &self.context.memory
+    }
+
+    pub(super) fn writes(&mut self) -> &mut StatementWrites {
+        self.writes.get_or_insert_with(|| StatementWrites::new(self.context))
+    }
+
+    /// Completes a statement whose `plan` has yielded its last row: runs the rest of the CTEs that modify data, and then
+    /// writes all changes.
+    pub(in crate::exec) async fn finish(&mut self, plan: &'p Plan) -> Result<()> {
+        cte::complete_modifications(plan, self).await?;
+        match self.writes.take() {
+            Some(writes) => writes.finish().await,
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn get(&self, var: Var) -> &Datum {
+        &self.slots[var.0]
+    }
+
+    pub(super) fn set(&mut self, var: Var, value: Datum) {
+        self.slots[var.0] = value;
+    }
+
+    pub(in crate::exec) fn values(&self, vars: &[Var]) -> impl Iterator<Item = Datum> {
+        vars.iter().map(|var| self.get(*var).clone())
+    }
+
+    pub(super) fn load(&mut self, vars: &[Var], row: &[Datum]) {
+        for (var, value) in vars.iter().zip(row) {
+            self.set(*var, value.clone());
+        }
+    }
+
+    pub(super) fn copy(&mut self, from: &[Var], to: &[Var]) {
+        for (from, to) in from.iter().zip(to) {
+            self.set(*to, self.get(*from).clone());
+        }
+    }
+
+    pub(super) fn set_null(&mut self, vars: &[Var]) {
+        for var in vars {
+            self.set(*var, Datum::Null);
+        }
+    }
+
+    /// Counts one row of work, and lets other tasks run if it is time to.
+    pub(super) async fn tick(&mut self) {
+        self.rows_since_yield += 1;
+        if self.rows_since_yield >= ROWS_PER_YIELD {
+            self.rows_since_yield = 0;
+            yield_now().await;
+        }
+    }
+
+    /// Evaluates an expression on the current slots.
+    pub(super) async fn eval(&mut self, expr: &'p Expr) -> Result<Datum> {
+        if let ExprKind::Var(var) = expr.kind {
+            return Ok(self.get(var).clone());
+        }
+        let mut results = Results::default();
+        loop {
+            let inputs = Inputs { slots: &self.slots, parameters: self.parameters, env: self.env() };
+            let request = match expr.evaluate(inputs, &mut results) {
+                Ok(value) => return Ok(value),
+                Err(Interrupt::Error(error)) => return Err(error),
+                Err(Interrupt::Request(request)) => request,
+            };
+            let node = request.node;
+            results.insert(node, self.compute(*request).await?);
+        }
+    }
+
+    /// Evaluates `exprs`, and replaces the contents of `values` with the results.
+    pub(super) async fn eval_into(&mut self, exprs: &'p [Expr], values: &mut Vec<Datum>) -> Result<()> {
+        values.clear();
+        for expr in exprs {
+            values.push(self.eval(expr).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns whether a condition is absent or true.
+    pub(super) async fn holds(&mut self, condition: Option<&'p Expr>) -> Result<bool> {
+        match condition {
+            Some(condition) => Ok(self.eval(condition).await?.is_true()),
+            None => Ok(true),
+        }
+    }
+
+    /// The future is boxed because subqueries evaluate expressions in turn, and to keep that of `eval` small.
+    fn compute(&mut self, request: Request<'p>) -> BoxFuture<'_, Result<Datum>> {
+        for (var, value) in request.locals {
+            self.set(var, value);
+        }
+        match request.work {
+            Work::Subquery(subquery) => Box::pin(subquery::evaluate(request.node, subquery, self)),
+            Work::Effect(effect, args) => self.context.effects.call(effect, args, self.context),
+        }
+    }
+
+    /// Updates the statistics of `plan`, if they are collected.
+    pub(in crate::exec) fn record(&mut self, plan: &Plan, update: impl FnOnce(&mut Statistics)) {
+        if let Some(profile) = &mut self.profile {
+            update(profile.0.entry(std::ptr::from_ref(plan).addr()).or_default());
+        }
+    }
+
+    pub(super) fn start_timer(&self) -> Option<Duration> {
+        self.profile.as_ref().map(|_| self.env().clock.mono())
+    }
+
+    /// Records a request for a row of `plan`. `start` is the result of `start_timer` before it.
+    pub(super) fn record_call(&mut self, plan: &Plan, start: Option<Duration>, has_row: bool) {
+        let Some(start) = start else { return };
+        let time = self.env().clock.mono().saturating_sub(start);
+        self.record(plan, |statistics| {
+            statistics.time += time;
+            statistics.rows += u64::from(has_row);
+        });
+    }
+
+    /// Runs a KV request for `table`, and attributes its round trips to `plan`.
+    pub(super) async fn request<T>(
+        &mut self,
+        plan: &Plan,
+        table: &Table,
+        request: BoxFuture<'_, Result<T>>,
+    ) -> Result<T> {
+        let txn = self.context.txn();
+        let before = txn.round_trips();
+        let response = request.await.map_err(|error| name_relation(error, &table.header.name))?;
+        self.record(plan, |statistics| statistics.round_trips += txn.round_trips() - before);
+        Ok(response)
+    }
+}
+
+/// Completes the message of a failed `NOWAIT`, for which the transaction does not know the table.
+fn name_relation(error: SqlError, table: &str) -> SqlError {
+    if error.state != SqlState::LOCK_NOT_AVAILABLE || !error.message.ends_with("on row") {
+        return error;
+    }
+    error.with(|fields| fields.message += &format!(" in relation \"{table}\""))
+}

@@ -1,0 +1,225 @@
+//! The operators that keep no rows.
+
+use super::{Demand, Node, Operator, Runtime};
+use crate::error::{Result, SqlError, error};
+use crate::functions::{Args, Body, RowSet};
+use crate::plan::{Call, Expr, Var};
+use crate::value::Datum;
+
+pub(super) struct Values<'p> {
+    vars: &'p [Var],
+    rows: &'p [Vec<Expr>],
+    position: usize,
+}
+
+impl<'p> Values<'p> {
+    pub(super) const fn new(vars: &'p [Var], rows: &'p [Vec<Expr>]) -> Self {
+        Self { vars, rows, position: 0 }
+    }
+}
+
+impl<'p> Operator<'p> for Values<'p> {
+    fn open(&mut self, _: &mut Runtime<'p>, _: Demand) {
+        self.position = 0;
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        let Some(row) = self.rows.get(self.position) else { return Ok(false) };
+        self.position += 1;
+        for (var, expr) in self.vars.iter().zip(row) {
+            let value = runtime.eval(expr).await?;
+            runtime.set(*var, value);
+        }
+        Ok(true)
+    }
+}
+
+pub(super) struct Filter<'p> {
+    pub(super) input: Node<'p>,
+    pub(super) predicate: &'p Expr,
+}
+
+impl<'p> Operator<'p> for Filter<'p> {
+    fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.input.open(runtime, demand.loosened());
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        while self.input.next(runtime).await? {
+            if runtime.eval(self.predicate).await?.is_true() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+pub(super) struct Compute<'p> {
+    pub(super) input: Node<'p>,
+    pub(super) exprs: &'p [(Var, Expr)],
+}
+
+impl<'p> Operator<'p> for Compute<'p> {
+    fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.input.open(runtime, demand);
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        if !self.input.next(runtime).await? {
+            return Ok(false);
+        }
+        for (var, expr) in self.exprs {
+            let value = runtime.eval(expr).await?;
+            runtime.set(*var, value);
+        }
+        Ok(true)
+    }
+}
+
+pub(super) struct ProjectSet<'p> {
+    input: Node<'p>,
+    calls: &'p [(Var, Call)],
+    ordinality: Option<Var>,
+    /// The remaining rows of each call for the current input row.
+    sets: Vec<std::iter::Fuse<RowSet>>,
+    count: i64,
+}
+
+impl<'p> ProjectSet<'p> {
+    pub(super) const fn new(input: Node<'p>, calls: &'p [(Var, Call)], ordinality: Option<Var>) -> Self {
+        Self { input, calls, ordinality, sets: Vec::new(), count: 0 }
+    }
+
+    async fn start_calls(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        self.sets.clear();
+        self.count = 0;
+        let mut values = Vec::new();
+        for (_, call) in self.calls {
+            runtime.eval_into(&call.args, &mut values).await?;
+            let args = Args { values: &values, types: &call.types, env: runtime.env() };
+            let is_skipped = call.function.is_strict && values.iter().any(Datum::is_null);
+            let set: RowSet = match call.function.body {
+                Body::Set(_) if is_skipped => Box::new(std::iter::empty()),
+                Body::Set(body) => body(args)?,
+                // A scalar function in `FROM` yields exactly one row.
+                Body::Scalar(_) | Body::Effect(_) if is_skipped => Box::new(std::iter::once(Ok(Datum::Null))),
+                Body::Scalar(body) => Box::new(std::iter::once(body(args))),
+                Body::Effect(effect) => {
+                    let context = runtime.context;
+                    Box::new(std::iter::once(context.effects.call(effect, values.clone(), context).await))
+                }
+                _ => return Err(SqlError::internal(format!("{} does not return a set", call.function.name))),
+            };
+            self.sets.push(set.fuse());
+        }
+        Ok(())
+    }
+}
+
+impl<'p> Operator<'p> for ProjectSet<'p> {
+    fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.sets.clear();
+        self.input.open(runtime, demand.loosened());
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        loop {
+            let mut has_row = false;
+            for ((var, _), set) in self.calls.iter().zip(&mut self.sets) {
+                let value = set.next().transpose()?;
+                has_row |= value.is_some();
+                runtime.set(*var, value.unwrap_or_default());
+            }
+            if has_row {
+                self.count += 1;
+                if let Some(var) = self.ordinality {
+                    runtime.set(var, self.count.into());
+                }
+                return Ok(true);
+            }
+            if !self.input.next(runtime).await? {
+                return Ok(false);
+            }
+            self.start_calls(runtime).await?;
+        }
+    }
+}
+
+pub(super) struct Limit<'p> {
+    input: Node<'p>,
+    offset: Option<&'p Expr>,
+    count: Option<&'p Expr>,
+    ties: &'p [Var],
+    demand: Demand,
+    /// The number of rows left before the limit, or `None` before the first row.
+    remaining: Option<usize>,
+    /// The values of `ties` in the row that reached the limit.
+    last: Option<Vec<Datum>>,
+}
+
+impl<'p> Limit<'p> {
+    pub(super) const fn new(
+        input: Node<'p>,
+        offset: Option<&'p Expr>,
+        count: Option<&'p Expr>,
+        ties: &'p [Var],
+    ) -> Self {
+        Self { input, offset, count, ties, demand: Demand::All, remaining: None, last: None }
+    }
+
+    /// Opens the input and skips the offset. Returns the limit.
+    async fn start(&mut self, runtime: &mut Runtime<'p>) -> Result<usize> {
+        let negative_offset = || error!(INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE, "OFFSET must not be negative");
+        let negative_count = || error!(INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, "LIMIT must not be negative");
+        let offset = row_count(self.offset, negative_offset, runtime).await?.unwrap_or(0);
+        let count = row_count(self.count, negative_count, runtime).await?;
+        let demand = match (count, self.demand.rows()) {
+            (Some(0), _) => return Ok(0),
+            (Some(count), _) if self.ties.is_empty() => Demand::AtMost(count.saturating_add(offset)),
+            (Some(rows), _) | (None, Some(rows)) => Demand::About(rows.saturating_add(offset)),
+            (None, None) => Demand::All,
+        };
+        self.input.open(runtime, demand);
+        for _ in 0..offset {
+            if !self.input.next(runtime).await? {
+                break;
+            }
+        }
+        Ok(count.unwrap_or(usize::MAX))
+    }
+}
+
+async fn row_count<'p>(
+    expr: Option<&'p Expr>,
+    negative: fn() -> SqlError,
+    runtime: &mut Runtime<'p>,
+) -> Result<Option<usize>> {
+    let Some(expr) = expr else { return Ok(None) };
+    match runtime.eval(expr).await? {
+        Datum::Null => Ok(None),
+        value => usize::try_from(value.as_int()?).map(Some).map_err(|_| negative()),
+    }
+}
+
+impl<'p> Operator<'p> for Limit<'p> {
+    fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
+        (self.demand, self.remaining, self.last) = (demand, None, None);
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        let remaining = match self.remaining {
+            Some(remaining) => remaining,
+            None => self.start(runtime).await?,
+        };
+        if remaining == 0 {
+            let Some(last) = &self.last else { return Ok(false) };
+            return Ok(self.input.next(runtime).await? && runtime.values(self.ties).eq(last.iter().cloned()));
+        }
+        self.remaining = Some(remaining - 1);
+        let has_row = self.input.next(runtime).await?;
+        if remaining == 1 && !self.ties.is_empty() {
+            self.last = Some(runtime.values(self.ties).collect());
+        }
+        Ok(has_row)
+    }
+}

@@ -1,0 +1,171 @@
+//! Evaluates the ranges of a scan to spans of keys.
+
+use std::ops::Bound;
+
+use flotilla_types::KeySpan;
+
+use super::Runtime;
+use crate::codec::{IndexCodec, display_key};
+use crate::error::{Result, error};
+use crate::plan::{Expr, KeyRange, KeyValues, Scan};
+use crate::value::Datum;
+
+/// Maximum size of the cross product of several lists of key values. Beyond it, the later keys are left to the filter.
+const COMBINATIONS_MAX: usize = 1 << 16;
+/// Maximum number of spans that `EXPLAIN` lists for one scan.
+const DESCRIBED_SPANS_MAX: usize = 8;
+
+/// Returns disjoint spans in the order in which the scan reads them. A lookup of a unique key is a point span.
+pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
+    let codec = IndexCodec::new(&scan.table, &scan.table.indexes[scan.index]);
+    let mut memory = runtime.memory().reserve();
+    let mut spans = Vec::new();
+    for range in &scan.ranges {
+        let Some(values) = RangeValues::evaluate(range, runtime).await? else { continue };
+        if scan.lock.is_some() && values.prefix.len() < range.prefix.len() {
+            return Err(error!(
+                PROGRAM_LIMIT_EXCEEDED,
+                "cannot lock more than {COMBINATIONS_MAX} combinations of keys"
+            ));
+        }
+        for number in 0..values.combinations {
+            if let Some(span) = values.span(number, &codec)? {
+                // A single span is too small to matter, and is the common case.
+                memory.grow(if spans.is_empty() { 0 } else { span_bytes(&span) })?;
+                spans.push(span);
+            }
+            runtime.tick().await;
+        }
+    }
+    merge(&mut spans);
+    if scan.reverse {
+        spans.reverse();
+    }
+    Ok(spans)
+}
+
+pub(super) fn span_bytes(span: &KeySpan) -> usize {
+    size_of::<KeySpan>() + span.start.as_bytes().len() + span.end.as_bytes().len()
+}
+
+/// A [`KeyRange`] whose expressions have been evaluated.
+struct RangeValues {
+    /// The alternatives for each of the first keys.
+    prefix: Vec<Vec<Datum>>,
+    /// The size of the cross product of `prefix`.
+    combinations: usize,
+    lower: Bound<Datum>,
+    upper: Bound<Datum>,
+}
+
+impl RangeValues {
+    /// Returns `None` if no key can be in the range.
+    async fn evaluate<'p>(range: &'p KeyRange, runtime: &mut Runtime<'p>) -> Result<Option<Self>> {
+        let mut result = Self { prefix: Vec::new(), combinations: 1, lower: Bound::Unbounded, upper: Bound::Unbounded };
+        for key in &range.prefix {
+            let values = alternatives(key, runtime).await?;
+            if values.is_empty() {
+                return Ok(None);
+            }
+            let combinations = result.combinations.saturating_mul(values.len());
+            if combinations > COMBINATIONS_MAX.max(values.len()).max(result.combinations) {
+                return Ok(Some(result));
+            }
+            result.combinations = combinations;
+            result.prefix.push(values);
+        }
+        result.lower = bound(&range.lower, runtime).await?;
+        result.upper = bound(&range.upper, runtime).await?;
+        let is_null = |bound: &_| matches!(bound, Bound::Included(Datum::Null) | Bound::Excluded(Datum::Null));
+        Ok(Some(result).filter(|result| !is_null(&result.lower) && !is_null(&result.upper)))
+    }
+
+    /// Returns the span for one element of the cross product.
+    fn span(&self, mut number: usize, codec: &IndexCodec<'_>) -> Result<Option<KeySpan>> {
+        let mut prefix = Vec::with_capacity(self.prefix.len());
+        for values in &self.prefix {
+            prefix.push(values[number % values.len()].clone());
+            number /= values.len();
+        }
+        match codec.unique_key(&prefix)? {
+            Some(key) => Ok(Some(KeySpan::point(key))),
+            None => codec.span(&prefix, self.lower.as_ref(), self.upper.as_ref()),
+        }
+    }
+}
+
+async fn alternatives<'p>(key: &'p KeyValues, runtime: &mut Runtime<'p>) -> Result<Vec<Datum>> {
+    let mut values = match key {
+        KeyValues::Null => return Ok(vec![Datum::Null]),
+        KeyValues::Equal(value) => vec![runtime.eval(value).await?],
+        KeyValues::AnyOf(array) => match runtime.eval(array).await? {
+            Datum::Null => Vec::new(),
+            array => array.as_array()?.elements.clone(),
+        },
+    };
+    values.retain(|value| !value.is_null());
+    Ok(values)
+}
+
+async fn bound<'p>(bound: &'p Bound<Expr>, runtime: &mut Runtime<'p>) -> Result<Bound<Datum>> {
+    Ok(match bound {
+        Bound::Included(expr) => Bound::Included(runtime.eval(expr).await?),
+        Bound::Excluded(expr) => Bound::Excluded(runtime.eval(expr).await?),
+        Bound::Unbounded => Bound::Unbounded,
+    })
+}
+
+/// Sorts spans, and replaces those that overlap with their union.
+fn merge(spans: &mut Vec<KeySpan>) {
+    spans.sort_unstable();
+    spans.dedup_by(|next, kept| {
+        let overlaps = next.start < kept.end;
+        if overlaps && next.end > kept.end {
+            kept.end = next.end.clone();
+        }
+        overlaps
+    });
+}
+
+/// Formats the spans of a scan for `EXPLAIN`.
+pub(in crate::exec) fn describe_spans(scan: &Scan, spans: &[KeySpan]) -> String {
+    let index = &scan.table.indexes[scan.index];
+    let whole = IndexCodec::new(&scan.table, index).span(&[], Bound::Unbounded, Bound::Unbounded).ok().flatten();
+    let key = |key| display_key(&scan.table, index, key);
+    let mut parts = Vec::new();
+    for span in spans.iter().take(DESCRIBED_SPANS_MAX) {
+        parts.push(match span {
+            span if whole.as_ref() == Some(span) => "all".to_owned(),
+            span if span.is_point() => key(&span.start),
+            span => format!("[{}, {})", key(&span.start), key(&span.end)),
+        });
+    }
+    if spans.len() > parts.len() {
+        parts.push(format!("and {} more", spans.len() - parts.len()));
+    }
+    if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::Key;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn merged_spans_contain_each_key_once(bounds in prop::collection::vec((0..20_u8, 1..6_u8), 0..8)) {
+            let key = |byte| Key::new(vec![byte]);
+            let span = |(start, length): &(u8, u8)| KeySpan { start: key(*start), end: key(start + length) };
+            let spans: Vec<_> = bounds.iter().map(span).collect();
+            let mut merged = spans.clone();
+            merge(&mut merged);
+            prop_assert!(merged.is_sorted());
+            for key in (0..26).map(key) {
+                let expected = usize::from(spans.iter().any(|span| span.contains(&key)));
+                prop_assert_eq!(merged.iter().filter(|span| span.contains(&key)).count(), expected);
+            }
+        }
+    }
+}
