@@ -25,7 +25,7 @@ use crate::exec::ExecContext;
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
 use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
 
-/// Maximum number of spans that one search guards. Each costs a request at commit, so beyond this neighbours are merged.
+/// Maximum number of spans that one search guards. Each costs a request at commit, so any more are merged.
 const GUARDS_MAX: usize = 64;
 
 /// The values of a foreign key's columns, none of them NULL, in the types of the parent.
