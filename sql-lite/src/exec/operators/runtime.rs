@@ -83,8 +83,8 @@ impl<'p> Runtime<'p> {
         self.writes.get_or_insert_with(|| StatementWrites::new(self.context))
     }
 
-    /// Completes a statement whose `plan` has yielded its last row: runs the rest of the CTEs that modify data, and then
-    /// writes all changes.
+    /// Completes a statement whose `plan` has yielded its last row: runs the rest of the CTEs that modify data, and
+    /// then writes all changes.
     pub(in crate::exec) async fn finish(&mut self, plan: &'p Plan) -> Result<()> {
         cte::complete_modifications(plan, self).await?;
         match self.writes.take() {

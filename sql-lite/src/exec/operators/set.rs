@@ -77,7 +77,7 @@ impl<'p> SetOperation<'p> {
         Ok(false)
     }
 
-    /// Returns the next row of the first input that has a match in the second one for `INTERSECT`, or none for `EXCEPT`.
+    /// Returns the next row of the first input that has a match in the second for `INTERSECT`, or none for `EXCEPT`.
     async fn next_filtered(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         let (input, columns) = &mut self.inputs[1];
         while input.next(runtime).await? {

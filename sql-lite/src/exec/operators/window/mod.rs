@@ -1,8 +1,8 @@
 //! Window functions.
 //!
-//! The input is sorted in memory. For each partition, the arguments of all rows are evaluated first, and the results are
-//! computed as the rows are pulled. An aggregate continues from the previous row's state while the frame only grows at
-//! its end, as the default frame does. Otherwise it is computed again for each row.
+//! The input is sorted in memory. For each partition, the arguments of all rows are evaluated first, and the results
+//! are computed as the rows are pulled. An aggregate continues from the previous row's state while the frame only grows
+//! at its end, as the default frame does. Otherwise it is computed again for each row.
 
 mod frame;
 mod function;
