@@ -61,7 +61,7 @@ const NULL_HIGH: u8 = 0xf0;
 
 /// The offset added to each digit pair, so that pairs sort after `END`.
 const PAIR_BASE: u8 = 0x02;
-/// Maximum magnitude of the exponent or scale of a stored `numeric`. The type has at most 131,072 digits before the point.
+/// Maximum magnitude of the exponent or scale of a stored `numeric`. The type allows 131,072 digits.
 pub(super) const EXPONENT_MAX: i64 = 1 << 18;
 const DAY_MICROS: i128 = 86_400_000_000;
 

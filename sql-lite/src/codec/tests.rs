@@ -148,18 +148,20 @@ proptest! {
         let span = IndexCodec::new(&table, index).span(&[], lower.as_ref(), upper.as_ref()).unwrap();
         let (key, _) = entry(&table, index, &row(value.clone()));
         let range = (lower, upper);
-        let expected = if value.is_null() { range == (Bound::Unbounded, Bound::Unbounded) } else { range.contains(&value) };
+        let is_unbounded = range == (Bound::Unbounded, Bound::Unbounded);
+        let expected = if value.is_null() { is_unbounded } else { range.contains(&value) };
         prop_assert_eq!(span.is_some_and(|span| span.contains(&key)), expected);
     }
 
     #[test]
-    fn entries_restore_the_covered_columns(value in small_integers(), bits in 0_u8..4, wanted in vec(0_usize..4, 0..6)) {
+    fn entries_restore_their_columns(value in small_integers(), bits in 0_u8..4, wanted in vec(0_usize..4, 0..6)) {
         let (table, row) = (table(bits), row(value));
         for index in &table.indexes {
             let codec = IndexCodec::new(&table, index);
             let (key, value) = entry(&table, index, &row);
             prop_assert_eq!(codec.primary_key(&key, &value).unwrap(), entry(&table, table.primary_index(), &row).0);
-            let positions: Vec<_> = wanted.iter().copied().filter(|at| table.covers(index, table.columns[*at].id)).collect();
+            let mut positions = wanted.clone();
+            positions.retain(|at| table.covers(index, table.columns[*at].id));
             let mut decoded = vec![Datum::Bool(false); positions.len()];
             codec.decoder(&positions).unwrap().decode(&key, &value, |at, datum| decoded[at] = datum).unwrap();
             let expected: Vec<_> = positions.iter().map(|at| &row[*at]).collect();

@@ -47,7 +47,8 @@ proptest! {
         rows in vec(vec(proptest::option::of("[\\\\.N\",\t\r\né]{0,4}"), 2), 0..4),
         width in 1_usize..3, piece in 1_usize..9,
     ) {
-        let rows: Vec<Vec<Datum>> = rows.into_iter().map(|row| row.into_iter().take(width).map(Datum::from).collect()).collect();
+        let rows = rows.into_iter().map(|row| row.into_iter().take(width).map(Datum::from).collect());
+        let rows: Vec<Vec<Datum>> = rows.collect();
         let env = Environment::for_test();
         for clause in FORMATS {
             let encoder = CopyEncoder::new(options(clause).unwrap(), columns(width));

@@ -4,6 +4,7 @@
 //! they are when it runs. So it does not matter what has happened to the rows since the check was recorded, and the
 //! same check serves the end of a statement and the commit.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -119,10 +120,10 @@ impl Checks {
     pub(super) fn add_child(&mut self, reference: &Reference, row: &[Datum], env: &Environment) -> Result<()> {
         let Some(values) = required_parent(reference, row, env)? else { return Ok(()) };
         let referenced = &mut self.by_key.entry(KeyId::of(reference)).or_default().referenced;
-        if !referenced.contains_key(&values) {
+        if let Entry::Vacant(entry) = referenced.entry(values) {
             let key = index_codec(&reference.child, 0).row_key(row)?;
-            self.memory.grow(row_bytes(&values) + key.as_bytes().len())?;
-            referenced.insert(values, key);
+            self.memory.grow(row_bytes(entry.key()) + key.as_bytes().len())?;
+            entry.insert(key);
         }
         Ok(())
     }

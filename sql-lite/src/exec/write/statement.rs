@@ -82,8 +82,8 @@ impl StatementWrites {
         self.conflicts.prefetch(target, &keys, &self.context).await
     }
 
-    /// Returns the arbiter keys of a row that is proposed for insertion. As in PostgreSQL, the row must be valid even if
-    /// it conflicts.
+    /// Returns the arbiter keys of a row that is proposed for insertion. As in PostgreSQL, the row must be valid even
+    /// if it conflicts.
     fn proposed_keys(&self, target: &BoundTable, arbiters: &[usize], row: &[Datum]) -> Result<Vec<(usize, Key)>> {
         let mut row = row.to_vec();
         if has_row_id(&target.table) {
