@@ -1,10 +1,82 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
+//! A rule-based optimizer. There are no table statistics, so choices rest on the shape of conditions and indexes.
+//!
+//! The passes run in this order:
+//!
+//! 1. `pushdown` moves each condition as far down as it can go, and turns `EXISTS` and `IN` into semi joins.
+//! 2. `prune` removes the columns that nothing uses.
+//! 3. `physical` orders the joins and chooses their methods (`joins`), and chooses an index for each scan (`access`).
+//!
+//! Every pass keeps the results, so `SET enable_optimizer = off` gives a reference to compare with.
+
+mod access;
+mod joins;
+mod physical;
+mod prune;
+mod pushdown;
+
+use std::collections::BTreeSet;
+
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::Statement;
-/// Rewrites the plan so that it runs faster. The result may be cached, so it must not depend on the values of
-/// parameters or of stable functions.
-pub(crate) fn optimize(statement: Statement, env: &Environment) -> Result<Statement> {
+use crate::functions::Volatility;
+use crate::plan::{Expr, ExprKind, Node, Plan, Statement, Var};
+
+/// Rewrites the plan so that it runs faster. The result does not depend on the values of parameters or of stable
+/// functions, so it can be cached.
+pub(crate) fn optimize(mut statement: Statement, env: &Environment) -> Result<Statement> {
+    let mut plan = pushdown::push_down(statement.plan, Vec::new());
+    prune::prune(&mut plan, statement.output.iter().flatten().map(|column| column.var));
+    statement.plan = physical::Planner { env }.plan(plan)?;
     Ok(statement)
+}
+
+type VarSet = BTreeSet<Var>;
+
+fn take(plan: &mut Plan) -> Plan {
+    std::mem::replace(plan, Plan::one_row())
+}
+
+fn outputs(plan: &Plan) -> VarSet {
+    plan.output_vars().into_iter().collect()
+}
+
+fn uses_any(expr: &Expr, vars: &VarSet) -> bool {
+    !Node::Expr(expr).free_vars().is_disjoint(vars)
+}
+
+fn is_volatile(expr: &Expr) -> bool {
+    Node::Expr(expr).volatility() == Volatility::Volatile
+}
+
+fn has_subquery(expr: &Expr) -> bool {
+    Node::Expr(expr).descendants().any(|node| matches!(node, Node::Plan(_)))
+}
+
+/// Splits a condition at its `AND`s.
+fn conjuncts(condition: impl IntoIterator<Item = Expr>) -> Vec<Expr> {
+    let split = |expr: Expr| match expr.kind {
+        ExprKind::And(args) => conjuncts(args),
+        _ => vec![expr],
+    };
+    condition.into_iter().flat_map(split).collect()
+}
+
+/// Adds a filter, unless there are no conditions. Subqueries are expensive, so they are tested last.
+fn filter(input: Plan, mut conditions: Vec<Expr>) -> Plan {
+    conditions.sort_by_cached_key(has_subquery);
+    match Expr::and(conditions) {
+        Some(predicate) => Plan::Filter { input: Box::new(input), predicate },
+        None => input,
+    }
+}
+
+/// Calls `change` for the plan of each subquery in the expressions of `plan` itself.
+fn for_each_subquery(plan: &mut Plan, change: &mut impl FnMut(&mut Plan)) {
+    fn visit(expr: &mut Expr, change: &mut impl FnMut(&mut Plan)) {
+        if let ExprKind::Subquery(subquery) = &mut expr.kind {
+            change(&mut subquery.plan);
+        }
+        expr.operands_mut().into_iter().for_each(|operand| visit(operand, change));
+    }
+    plan.exprs_mut().into_iter().for_each(|expr| visit(expr, change));
 }

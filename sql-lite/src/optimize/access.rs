@@ -1,0 +1,272 @@
+//! Chooses the index through which a table is read, and derives key ranges from conditions.
+//!
+//! A range may contain more rows than the conditions allow, but never fewer. The caller keeps the conditions.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::{VarSet, conjuncts, has_subquery, is_volatile, uses_any};
+use crate::bind::bind_table;
+use crate::context::Environment;
+use crate::error::Result;
+use crate::plan::{BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, QuantifiedOp, Scan, SortKey, Var};
+use crate::schema::{Index, IndexState, KeyPart, Table};
+use crate::value::{Datum, Type, is_noop_cast};
+
+/// The assumed number of rows of every table, and the shares of them that kinds of condition select.
+pub(super) const TABLE_ROWS: f64 = 10_000.0;
+const EQUALITY_SELECTIVITY: f64 = 0.005;
+const BOUND_SELECTIVITY: f64 = 0.2;
+/// The assumed number of values in an array, if it is not a literal.
+const ARRAY_LENGTH: f64 = 10.0;
+/// The cost of fetching a row from the primary index, relative to scanning an entry.
+const FETCH_COST: f64 = 3.0;
+/// The factor by which the cost falls if the index has the wanted order, with and without a `LIMIT`.
+const LIMITED_ORDER_GAIN: f64 = 20.0;
+const ORDER_GAIN: f64 = 1.5;
+/// Maximum number of branches of an `OR` that become ranges.
+const BRANCHES_MAX: usize = 256;
+
+/// The order in which a scan's rows are wanted.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Order<'a> {
+    pub(super) keys: &'a [SortKey],
+    pub(super) is_limited: bool,
+}
+
+/// A way to read a table.
+pub(super) struct Access {
+    pub(super) scan: Scan,
+    /// The estimated number of index entries in the ranges.
+    pub(super) rows: f64,
+    /// Whether the scan yields the wanted order.
+    pub(super) is_ordered: bool,
+    cost: f64,
+}
+
+/// Returns the cheapest way to read the rows of `scan` that satisfy `conditions`.
+pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &Environment) -> Result<Access> {
+    let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
+    let mut best = Access { scan: scan.clone(), rows: TABLE_ROWS, is_ordered: false, cost: f64::INFINITY };
+    for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
+        let keys: Vec<_> = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
+        // A partial index is used only if the query repeats each part of its predicate.
+        let is_implied = |part| in_scan(part, scan).is_some_and(|part| conditions.contains(&part));
+        if index.state != IndexState::Public || !conjuncts(bound.predicate).into_iter().all(is_implied) {
+            continue;
+        }
+        let matcher = Matcher { index, keys: &keys, own: &own };
+        let ranges = matcher.ranges(conditions);
+        let rows = matcher.estimate(&ranges) * if index.predicate.is_some() { BOUND_SELECTIVITY } else { 1.0 };
+        let reverse = matcher.direction(&ranges, order.keys);
+        let covers = scan.columns.iter().all(|(column, _)| scan.table.covers(index, scan.table.columns[*column].id));
+        let gain = match reverse {
+            Some(_) if order.is_limited => LIMITED_ORDER_GAIN,
+            Some(_) => ORDER_GAIN,
+            None => 1.0,
+        };
+        let cost = rows * if covers { 1.0 } else { FETCH_COST } / gain;
+        if cost < best.cost {
+            let scan = Scan { index: position, ranges, reverse: reverse == Some(true), ..scan.clone() };
+            best = Access { scan, rows, is_ordered: reverse.is_some(), cost };
+        }
+    }
+    Ok(best)
+}
+
+/// Returns the keys and predicates of all indexes. Binding is skipped unless one of them has an expression.
+fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex>> {
+    let is_plain = |index: &Index| index.predicate.is_none() && index.key_columns().count() == index.keys.len();
+    if !table.indexes.iter().all(is_plain) {
+        return Ok(bind_table(table, env)?.indexes);
+    }
+    let column = |id| table.position(id).map(|position| Expr::var(Var(position), table.columns[position].ty));
+    let bind = |index: &Index| Ok(BoundIndex { keys: index.key_columns().map(column).collect::<Result<_>>()?, predicate: None });
+    table.indexes.iter().map(bind).collect()
+}
+
+/// Rewrites an expression on a table's columns to use the variables of `scan`. Fails if the scan lacks a column.
+fn in_scan(mut expr: Expr, scan: &Scan) -> Option<Expr> {
+    fn rewrite(expr: &mut Expr, scan: &Scan) -> Option<()> {
+        if let ExprKind::Var(var) = &mut expr.kind {
+            *var = scan.columns.iter().find(|(position, _)| *position == var.0)?.1;
+        }
+        expr.operands_mut().into_iter().try_for_each(|operand| rewrite(operand, scan))
+    }
+    rewrite(&mut expr, scan).map(|()| expr)
+}
+
+/// Removes the casts that change no value, such as from `varchar` to `text`.
+pub(super) fn without_noop_casts(mut expr: &Expr) -> &Expr {
+    while let ExprKind::Cast { input, .. } = &expr.kind
+        && is_noop_cast(input.ty, expr.ty)
+    {
+        expr = input;
+    }
+    expr
+}
+
+/// Matches conditions with the keys of one index.
+struct Matcher<'a> {
+    index: &'a Index,
+    /// The expression of each key, or `None` if the query does not use its columns.
+    keys: &'a [Option<Expr>],
+    /// The variables of the scan, which a bound must not use.
+    own: &'a VarSet,
+}
+
+impl Matcher<'_> {
+    fn ranges(&self, conditions: &[Expr]) -> Vec<KeyRange> {
+        let conditions: Vec<_> = conditions.iter().collect();
+        let mut best = vec![self.range(&conditions)];
+        for condition in &conditions {
+            if let ExprKind::Or(branches) = &condition.kind
+                && branches.len() <= BRANCHES_MAX
+            {
+                let range = |branch: &Expr| match &branch.kind {
+                    ExprKind::And(parts) => self.range(&parts.iter().chain(conditions.iter().copied()).collect::<Vec<_>>()),
+                    _ => self.range(&[&[branch], &conditions[..]].concat()),
+                };
+                let ranges: Vec<_> = branches.iter().map(range).collect();
+                if self.estimate(&ranges) < self.estimate(&best) {
+                    best = ranges;
+                }
+            }
+        }
+        best
+    }
+
+    /// Returns the range for a conjunction.
+    fn range(&self, conditions: &[&Expr]) -> KeyRange {
+        let mut range = KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded };
+        for key in self.keys.iter().map_while(Option::as_ref) {
+            let values = conditions.iter().filter_map(|condition| self.values(key, condition));
+            if let Some(values) = values.min_by_key(|values| matches!(values, KeyValues::AnyOf(_))) {
+                range.prefix.push(values);
+                continue;
+            }
+            for (op, value) in conditions.iter().filter_map(|condition| self.comparison(key, condition)) {
+                match op {
+                    Comparison::Greater => range.lower = Bound::Excluded(value.clone()),
+                    Comparison::GreaterOrEqual => range.lower = Bound::Included(value.clone()),
+                    Comparison::Less => range.upper = Bound::Excluded(value.clone()),
+                    Comparison::LessOrEqual => range.upper = Bound::Included(value.clone()),
+                    Comparison::Equal | Comparison::NotEqual => {}
+                }
+            }
+            if let Some(prefix) = conditions.iter().find_map(|condition| like_prefix(key, condition)) {
+                range.upper = successor(&prefix).map_or(range.upper, |end| Bound::Excluded(Expr::constant(end, Type::TEXT)));
+                range.lower = Bound::Included(Expr::constant(prefix, Type::TEXT));
+            }
+            break;
+        }
+        range
+    }
+
+    /// Returns the values to which `condition` restricts `key`.
+    fn values(&self, key: &Expr, condition: &Expr) -> Option<KeyValues> {
+        match &condition.kind {
+            ExprKind::IsNull(operand) if is_key(key, operand) => Some(KeyValues::Null),
+            ExprKind::Quantified { op: QuantifiedOp::Compare(Comparison::Equal), all: false, left, array }
+                if is_key(key, left) && self.is_bound(array) =>
+            {
+                Some(KeyValues::AnyOf((**array).clone()))
+            }
+            _ if key.ty == Type::BOOL && is_key(key, condition) => Some(KeyValues::Equal(Expr::constant(true, Type::BOOL))),
+            _ => match self.comparison(key, condition)? {
+                (Comparison::Equal, value) => Some(KeyValues::Equal(value.clone())),
+                _ => None,
+            },
+        }
+    }
+
+    /// Returns `op` and `value` if `condition` means `key op value`.
+    fn comparison<'e>(&self, key: &Expr, condition: &'e Expr) -> Option<(Comparison, &'e Expr)> {
+        let ExprKind::Compare { op, left, right } = &condition.kind else { return None };
+        if is_key(key, left) && self.is_bound(right) {
+            return Some((*op, right));
+        }
+        let mirrored = match op {
+            Comparison::Less => Comparison::Greater,
+            Comparison::LessOrEqual => Comparison::GreaterOrEqual,
+            Comparison::Greater => Comparison::Less,
+            Comparison::GreaterOrEqual => Comparison::LessOrEqual,
+            Comparison::Equal | Comparison::NotEqual => *op,
+        };
+        (is_key(key, right) && self.is_bound(left)).then_some((mirrored, left))
+    }
+
+    /// Returns whether `expr` can be evaluated before the scan starts. A subquery cannot be copied into the range,
+    /// because its variables must stay unique.
+    fn is_bound(&self, expr: &Expr) -> bool {
+        !uses_any(expr, self.own) && !is_volatile(expr) && !has_subquery(expr)
+    }
+
+    fn estimate(&self, ranges: &[KeyRange]) -> f64 {
+        let estimate = |range: &KeyRange| {
+            let count = |values: &KeyValues| match values {
+                KeyValues::AnyOf(Expr { kind: ExprKind::Array(elements), .. }) => elements.len() as f64,
+                KeyValues::AnyOf(_) => ARRAY_LENGTH,
+                KeyValues::Equal(_) | KeyValues::Null => 1.0,
+            };
+            let bounds = [&range.lower, &range.upper].into_iter().filter(|bound| **bound != Bound::Unbounded);
+            let rows = match range.prefix.len() {
+                _ if is_point(self.index, range) => 1.0,
+                0 => TABLE_ROWS,
+                // Columns are often correlated, so each further one counts for little.
+                keys => TABLE_ROWS * EQUALITY_SELECTIVITY / keys as f64,
+            };
+            let rows = bounds.fold(rows, |rows, _| rows * BOUND_SELECTIVITY);
+            let values: f64 = range.prefix.iter().map(count).product();
+            // However many values there are, reading them is better than reading the whole index.
+            if range.prefix.is_empty() { rows } else { (rows * values).min(TABLE_ROWS / (2.0 * FETCH_COST)) }
+        };
+        ranges.iter().map(estimate).sum()
+    }
+
+    /// Returns whether the scan must be reversed to yield `order`, or `None` if the index does not have that order.
+    fn direction(&self, ranges: &[KeyRange], order: &[SortKey]) -> Option<bool> {
+        let is_fixed = |position: usize| match ranges {
+            [range] => matches!(range.prefix.get(position), Some(KeyValues::Equal(_) | KeyValues::Null)),
+            _ => false,
+        };
+        let is_var = |position: usize, var| self.keys[position].as_ref().is_some_and(|key| key.kind == ExprKind::Var(var));
+        let (fixed, varying): (Vec<_>, Vec<_>) = (0..self.keys.len()).partition(|position| is_fixed(*position));
+        let (mut varying, mut reverse) = (varying.into_iter(), None);
+        order.first()?;
+        for wanted in order.iter().filter(|wanted| !fixed.iter().any(|position| is_var(*position, wanted.var))) {
+            let key = &self.index.keys[varying.next().filter(|position| is_var(*position, wanted.var))?];
+            let is_reversed = key.descending != wanted.descending;
+            let has_null_order = (key.nulls_first != wanted.nulls_first) == is_reversed;
+            if !has_null_order || *reverse.get_or_insert(is_reversed) != is_reversed || !matches!(key.part, KeyPart::Column(_)) {
+                return None;
+            }
+        }
+        Some(reverse.unwrap_or(false))
+    }
+}
+
+/// Returns whether the range consists of single entries of a unique index.
+pub(super) fn is_point(index: &Index, range: &KeyRange) -> bool {
+    index.unique && range.prefix.len() == index.keys.len() && !range.prefix.contains(&KeyValues::Null)
+}
+
+fn is_key(key: &Expr, operand: &Expr) -> bool {
+    without_noop_casts(key).kind == without_noop_casts(operand).kind
+}
+
+/// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'`.
+fn like_prefix(key: &Expr, condition: &Expr) -> Option<String> {
+    let ExprKind::Call(call) = &condition.kind else { return None };
+    let [operand, Expr { kind: ExprKind::Constant(Datum::Text(pattern)), .. }] = &call.args[..] else { return None };
+    let applies = call.function.name == "~~" && operand.ty.without_modifier() == Type::TEXT && is_key(key, operand);
+    let prefix = pattern.split(['%', '_', '\\']).next()?;
+    (applies && !prefix.is_empty()).then(|| prefix.to_owned())
+}
+
+/// Returns a string above all that start with `prefix`. UTF-8 sorts like its code points.
+fn successor(prefix: &str) -> Option<String> {
+    let mut characters = prefix.chars();
+    let next = char::from_u32(u32::from(characters.next_back()?) + 1)?;
+    Some(format!("{}{next}", characters.as_str()))
+}

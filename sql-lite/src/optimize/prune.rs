@@ -1,0 +1,50 @@
+//! Removes the columns and expressions that nothing uses. Variables are unique in a statement, so one set of all used
+//! variables is enough.
+
+use super::{VarSet, for_each_subquery, is_volatile, take};
+use crate::plan::{ExprKind, Node, Plan, SubqueryKind, Var};
+
+/// Maximum number of rounds. Removing an expression can make its inputs unused, which the next round finds.
+const ROUNDS_MAX: usize = 4;
+
+pub(super) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone) {
+    let mut previous = None;
+    for _ in 0..ROUNDS_MAX {
+        let used: VarSet = used_vars(plan).chain(output.clone()).collect();
+        if previous.replace(used.len()) == Some(used.len()) {
+            return;
+        }
+        remove_unused(plan, &used);
+    }
+}
+
+fn used_vars(plan: &Plan) -> impl Iterator<Item = Var> {
+    Node::Plan(plan).descendants().flat_map(|node| match node {
+        Node::Plan(plan) => plan.used_vars(),
+        Node::Expr(expr) => match &expr.kind {
+            ExprKind::Var(var) => vec![*var],
+            ExprKind::Subquery(subquery) => match subquery.kind {
+                SubqueryKind::Scalar(var) | SubqueryKind::Array(var) => vec![var],
+                SubqueryKind::Exists | SubqueryKind::Any(_) => Vec::new(),
+            },
+            _ => Vec::new(),
+        },
+    })
+}
+
+fn remove_unused(plan: &mut Plan, used: &VarSet) {
+    match plan {
+        Plan::Scan(scan) => scan.columns.retain(|(_, var)| used.contains(var)),
+        Plan::VirtualScan { columns, .. } => columns.retain(|(_, var)| used.contains(var)),
+        Plan::Compute { input, exprs } => {
+            exprs.retain(|(var, expr)| used.contains(var) || is_volatile(expr));
+            if exprs.is_empty() {
+                *plan = take(input);
+                return remove_unused(plan, used);
+            }
+        }
+        _ => {}
+    }
+    for_each_subquery(plan, &mut |subquery| remove_unused(subquery, used));
+    plan.inputs_mut().into_iter().for_each(|input| remove_unused(input, used));
+}

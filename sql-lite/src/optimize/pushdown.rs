@@ -1,0 +1,138 @@
+//! Moves conditions towards the scans.
+//!
+//! The conditions of a group of inner joins end up in one filter above it, unless they concern only one of its inputs.
+//! The join planner distributes them. A volatile condition never moves, because that would change how often it runs.
+
+use super::{VarSet, conjuncts, filter, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
+use crate::functions::Volatility;
+use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var};
+
+/// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
+pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>) -> Plan {
+    match plan {
+        Plan::Filter { input, predicate } => {
+            let (volatile, movable): (Vec<_>, _) = conjuncts([predicate]).into_iter().partition(is_volatile);
+            if volatile.is_empty() {
+                return push_down(*input, movable.into_iter().chain(conditions).collect());
+            }
+            return finish(finish(push_down(*input, movable), volatile), conditions);
+        }
+        Plan::Join(join) => return push_into_join(*join, conditions),
+        _ => {}
+    }
+    for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
+    let mut below = Vec::new();
+    if let Some(blocked) = blocked_vars(&plan) {
+        if let Plan::Compute { exprs, .. } = &plan {
+            conditions.iter_mut().for_each(|condition| inline_copies(condition, exprs));
+        }
+        (conditions, below) = conditions.into_iter().partition(|condition| uses_any(condition, &blocked));
+    }
+    // The conditions belong to the last input. The others are the bodies of CTEs, or there are no conditions.
+    for input in plan.inputs_mut().into_iter().rev() {
+        *input = push_down(take(input), std::mem::take(&mut below));
+    }
+    finish(plan, conditions)
+}
+
+/// Returns the variables that a condition must not use if it is to move below `plan`, or `None` if none may move.
+fn blocked_vars(plan: &Plan) -> Option<VarSet> {
+    match plan {
+        Plan::Compute { exprs, .. } if exprs.iter().any(|(_, expr)| is_volatile(expr)) => None,
+        Plan::Aggregate { group_by, .. } if group_by.is_empty() => None,
+        Plan::Compute { .. } | Plan::Aggregate { .. } | Plan::Sort { .. } | Plan::With { .. } => {
+            Some(plan.produced_vars().into_iter().collect())
+        }
+        _ => None,
+    }
+}
+
+/// Replaces the variables that only copy another one.
+fn inline_copies(expr: &mut Expr, computed: &[(Var, Expr)]) {
+    if let ExprKind::Var(var) = expr.kind
+        && let Some((_, source)) = computed.iter().find(|(output, _)| *output == var)
+        && matches!(source.kind, ExprKind::Var(_))
+    {
+        expr.kind = source.kind.clone();
+    }
+    expr.operands_mut().into_iter().for_each(|operand| inline_copies(operand, computed));
+}
+
+fn push_into_join(mut join: Join, conditions: Vec<Expr>) -> Plan {
+    let (left_vars, right_vars) = (outputs(&join.left), outputs(&join.right));
+    let (mut left, mut right, mut above) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut on, movable): (Vec<_>, Vec<_>) = conjuncts(join.condition.take()).into_iter().partition(is_volatile);
+    let mut conditions = conditions;
+    for condition in movable {
+        match join.kind {
+            JoinKind::Inner => conditions.push(condition),
+            JoinKind::Left | JoinKind::Semi | JoinKind::Anti if !uses_any(&condition, &left_vars) => right.push(condition),
+            _ => on.push(condition),
+        }
+    }
+    for condition in conditions {
+        match join.kind {
+            JoinKind::Full => above.push(condition),
+            _ if !uses_any(&condition, &right_vars) => left.push(condition),
+            JoinKind::Inner if !uses_any(&condition, &left_vars) => right.push(condition),
+            _ => above.push(condition),
+        }
+    }
+    let (left, right) = (push_down(join.left, left), push_down(join.right, right));
+    let mut plan = Plan::Join(Box::new(Join { left, right, condition: Expr::and(on), ..join }));
+    for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
+    finish(plan, above)
+}
+
+/// Applies conditions that cannot move below `plan`, whose own conditions have been moved.
+fn finish(plan: Plan, conditions: Vec<Expr>) -> Plan {
+    let (mut rest, mut joins) = (Vec::new(), Vec::new());
+    for condition in conditions {
+        match semi_join(&condition, &plan) {
+            Some(join) => joins.push(join),
+            None => rest.push(condition),
+        }
+    }
+    let is_filtered = !rest.is_empty();
+    let mut plan = filter(plan, rest);
+    if is_filtered {
+        for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
+    }
+    joins.into_iter().fold(plan, |left, join| Plan::Join(Box::new(Join { left, ..join })))
+}
+
+/// Converts `EXISTS`, `NOT EXISTS` or `IN` into a join whose left side is still to be set. That is possible if only the
+/// subquery's own filter refers to `outer`. `NOT IN` is not converted, because a NULL makes its result unknown.
+fn semi_join(condition: &Expr, outer: &Plan) -> Option<Join> {
+    let (kind, subquery) = match &condition.kind {
+        ExprKind::Subquery(subquery) => (JoinKind::Semi, subquery),
+        ExprKind::Not(operand) => match &operand.kind {
+            ExprKind::Subquery(subquery) if subquery.kind == SubqueryKind::Exists => (JoinKind::Anti, subquery),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let outer_vars = outputs(outer);
+    let is_correlated = |plan: &Plan| !Node::Plan(plan).free_vars().is_disjoint(&outer_vars);
+    if Node::Expr(condition).volatility() == Volatility::Volatile {
+        return None;
+    }
+    let (right, on) = match &subquery.kind {
+        SubqueryKind::Any(test) if !is_correlated(&subquery.plan) => (&subquery.plan, vec![test.clone()]),
+        SubqueryKind::Exists if is_correlated(&subquery.plan) => {
+            let mut plan = &subquery.plan;
+            while let Plan::Compute { input, .. } = plan {
+                plan = input;
+            }
+            let Plan::Filter { input, predicate } = plan else { return None };
+            (&**input, conjuncts([predicate.clone()]))
+        }
+        _ => return None,
+    };
+    if is_correlated(right) || on.iter().any(has_subquery) {
+        return None;
+    }
+    let (on, own): (Vec<_>, _) = on.into_iter().partition(|condition| uses_any(condition, &outer_vars));
+    let (left, right) = (Plan::one_row(), push_down(right.clone(), own));
+    Some(Join { kind, left, right, condition: Expr::and(on), method: JoinMethod::NestedLoop })
+}
