@@ -43,6 +43,7 @@ mod lock;
 pub mod microbench;
 pub mod observability;
 pub mod peer;
+mod pg;
 pub mod ports;
 mod rate_limit;
 pub mod rpc;

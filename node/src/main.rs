@@ -173,6 +173,7 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
             clients = %node.client_address(),
             peers = %node.peer_address(),
             http = node.http_address().map(tracing::field::display),
+            sql = node.sql_address().map(tracing::field::display),
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
         );
@@ -202,6 +203,7 @@ fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
         tracing::info!(
             clients = %gateway.client_address(),
             http = gateway.http_address().map(tracing::field::display),
+            sql = gateway.sql_address().map(tracing::field::display),
             version = env!("CARGO_PKG_VERSION"),
             "gateway is listening"
         );

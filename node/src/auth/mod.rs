@@ -25,6 +25,7 @@ mod http;
 mod operation;
 mod principal;
 mod rules;
+mod throttle;
 
 pub(crate) use self::authenticator::Accepted;
 pub use self::authenticator::Authenticator;
@@ -32,3 +33,4 @@ pub(crate) use self::denial::Denial;
 pub(crate) use self::http::check_http;
 pub(crate) use self::operation::Operation;
 pub(crate) use self::principal::Principal;
+pub(crate) use self::throttle::{Source, Throttle};

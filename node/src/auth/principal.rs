@@ -16,8 +16,11 @@ use tonic::{Request, Status};
 use super::audit;
 use super::denial::{Denial, Missing};
 use super::operation::Operation;
+use crate::listener::ConnectionInfo;
 use crate::system::CatalogCache;
 
+/// Takes the place of the path of a request in the audit log, for SQL connections.
+const SQL_PATH: &str = "sql";
 /// The gRPC metadata key that holds the user name of a forwarded request. It is read only on the peer port.
 const FORWARDED_USER: &str = "flotilla-user";
 /// A certificate is valid throughout its last second (RFC 5280, 4.1.2.5). Streams stop accepting operations
@@ -59,6 +62,27 @@ impl Principal {
         catalog: &Arc<CatalogCache>,
     ) -> Self {
         Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog) }))
+    }
+
+    /// Returns the principal of a SQL connection that has a certificate, or needs no credential.
+    pub(crate) fn of_sql_connection(connection: &ConnectionInfo, catalog: &Arc<CatalogCache>) -> Self {
+        let credential = connection.certificate.as_ref().map_or(Credential::None, |certificate| {
+            audit::certificate_login(&certificate.subject, connection.remote);
+            Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after }
+        });
+        Self::new(credential, connection.remote, SQL_PATH, catalog)
+    }
+
+    /// Returns the principal of a SQL connection that has proved the password with this `generation`. It is treated like
+    /// a stream that was opened with a token, whose expiry does not matter any more.
+    pub(crate) fn of_sql_password(
+        user: &str,
+        generation: u64,
+        remote: SocketAddr,
+        catalog: &Arc<CatalogCache>,
+    ) -> Self {
+        let claims = Claims { user: user.to_owned(), generation, expires: SystemTime::now() };
+        Self::new(Credential::Token(claims), remote, SQL_PATH, catalog)
     }
 
     /// Returns the principal of `request`. Fails if the request was not authenticated, which is a bug: its entry in

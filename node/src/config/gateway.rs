@@ -39,6 +39,9 @@ pub struct GatewayArgs {
     /// Address under which clients know this gateway, as `flotilla status` reports it. Default: the --listen address.
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub advertise: Option<String>,
+    /// Address on which to serve SQL with the PostgreSQL protocol, such as 127.0.0.1:5432. Default: no SQL.
+    #[arg(long, env = "FLOTILLA_SQL_LISTEN", value_name = "ADDR", help_heading = "Network")]
+    pub sql_listen: Option<String>,
     /// Address of the HTTP server for /metrics, /healthz and /readyz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
@@ -72,6 +75,8 @@ pub struct GatewayConfig {
     pub advertise: Option<String>,
     /// Address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<String>,
+    /// Address of the SQL server. `None` disables it.
+    pub sql_listen: Option<String>,
     /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
     /// Failure domains of this gateway, largest first.
@@ -103,6 +108,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             listen: args.listen,
             advertise: args.advertise,
             http: Some(args.http),
+            sql_listen: args.sql_listen,
             profiling: args.process.profiling,
             locality: args.locality,
             memory,
@@ -129,6 +135,7 @@ impl GatewayConfig {
             listen: any.clone(),
             advertise: None,
             http: Some(any),
+            sql_listen: None,
             profiling: false,
             locality: Locality::default(),
             memory: MemoryBudget::for_gateway(4 << 30),
@@ -152,6 +159,7 @@ impl GatewayConfig {
         check_serving(self.max_offset, &self.txn, &self.admission)?;
         check_address("listen", &self.listen, 0)?;
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
+        self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;
         self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.join.iter().try_for_each(|given| check_address("join", given, 1))
     }

@@ -1,7 +1,7 @@
 //! The memory budget of a process, and its division among the components that hold memory.
 //!
 //! Each component gets a fixed fraction of the budget and enforces its own limit, by evicting or by rejecting work.
-//! Except for the block cache, the shares stop growing at sizes beyond which they gain nothing, all of which a budget
+//! Except for the block cache and SQL, the shares stop growing at sizes beyond which they gain nothing, all of which a budget
 //! of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
 //!
 //! - the program, thread stacks and the allocator's free pages;
@@ -42,6 +42,10 @@ pub struct MemoryArgs {
     /// 256MiB.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub request_memory: Option<ByteSize>,
+    /// Maximum memory held by all SQL statements, for sorts, joins, aggregates and pending writes. A statement that
+    /// needs more fails. Default: 1/16 of --memory.
+    #[arg(long, env = "FLOTILLA_SQL_MEMORY", value_name = "SIZE", help_heading = "Memory")]
+    pub sql_memory: Option<ByteSize>,
 }
 
 /// The reason why the memory options cannot be satisfied.
@@ -107,6 +111,8 @@ pub struct MemoryBudget {
     pub requests: usize,
     /// The writes that open transactions buffer until their commits.
     pub write_buffers: usize,
+    /// The rows that SQL statements and portals hold.
+    pub sql: usize,
     /// One send queue or response queue to one peer.
     pub peer_queue: usize,
 }
@@ -146,7 +152,8 @@ impl MemoryArgs {
     }
 
     fn with_overrides(&self, derived: MemoryBudget) -> Result<MemoryBudget, MemoryError> {
-        let budget = MemoryBudget { requests: self.request_memory.map_or(derived.requests, bytes), ..derived };
+        let requests = self.request_memory.map_or(derived.requests, bytes);
+        let budget = MemoryBudget { requests, sql: self.sql_memory.map_or(derived.sql, bytes), ..derived };
         let headroom = (budget.total / 4).min(HEADROOM_AMPLE);
         if budget.headroom() < headroom {
             return Err(MemoryError::Exceeded { assigned: budget.assigned(), headroom, budget: budget.total });
@@ -170,6 +177,7 @@ impl MemoryBudget {
             read_results: (total / 64).min(64 * MIB),
             requests: (total / 16).min(256 * MIB),
             write_buffers: (total / 64).min(64 * MIB),
+            sql: total / 16,
             // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
             peer_queue: (total / 16).min(64 * MIB),
         }
@@ -203,7 +211,7 @@ impl MemoryBudget {
         self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 9] {
+    const fn shares(&self) -> [(&'static str, usize); 10] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
@@ -213,6 +221,7 @@ impl MemoryBudget {
             ("requests", self.requests),
             ("network_buffers", self.requests),
             ("write_buffers", self.write_buffers),
+            ("sql", self.sql),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }
@@ -276,7 +285,11 @@ mod tests {
 
     /// Returns the budget for `--memory`, `--cache` and `--request-memory` under a limit. All sizes are in MiB.
     fn budget(limit: usize, [memory, cache, requests]: [Option<u64>; 3]) -> Result<MemoryBudget, MemoryError> {
-        let args = MemoryArgs { memory: memory.map(ByteSize::mib), request_memory: requests.map(ByteSize::mib) };
+        let args = MemoryArgs {
+            memory: memory.map(ByteSize::mib),
+            request_memory: requests.map(ByteSize::mib),
+            sql_memory: None,
+        };
         args.node_budget_within(cache.map(ByteSize::mib), limit * MIB)
     }
 
@@ -285,18 +298,18 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 32, 88]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 64, 176]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 128, 55_776]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 16, 32, 72]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 32, 64, 144]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 4096, 128, 51_680]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
-        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 39 * MIB);
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 35 * MIB);
     }
 
     #[test]
     fn explicit_sizes_override_shares_within_the_budget() {
-        let fits = budget(512, [None, Some(90), Some(40)]).unwrap();
-        assert_eq!((fits.block_cache, fits.requests), (90 * MIB, 40 * MIB));
-        assert!(budget(65_536, [None, Some(60_000), None]).is_ok());
+        let fits = budget(512, [None, Some(70), Some(36)]).unwrap();
+        assert_eq!((fits.block_cache, fits.requests), (70 * MIB, 36 * MIB));
+        assert!(budget(65_536, [None, Some(56_000), None]).is_ok());
         assert!(matches!(budget(512, [None, Some(256), None]), Err(MemoryError::Exceeded { .. })));
         assert!(matches!(budget(512, [None, None, Some(1 << 30)]), Err(MemoryError::Exceeded { .. })));
         assert!(matches!(budget(128, [None; 3]), Err(MemoryError::TooSmall { .. })));

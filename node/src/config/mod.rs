@@ -71,6 +71,9 @@ pub struct StartArgs {
     /// Address that other nodes should use to reach this node. Default: the --peer-listen address.
     #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub peer_advertise: Option<String>,
+    /// Address on which to serve SQL with the PostgreSQL protocol, such as 127.0.0.1:5432. Default: no SQL.
+    #[arg(long, env = "FLOTILLA_SQL_LISTEN", value_name = "ADDR", help_heading = "Network")]
+    pub sql_listen: Option<String>,
     /// Address of the HTTP server for /metrics, /healthz and /readyz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
@@ -211,6 +214,8 @@ pub struct NodeConfig {
     pub peer_advertise: Option<String>,
     /// Address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<String>,
+    /// Address of the SQL server. `None` disables it.
+    pub sql_listen: Option<String>,
     /// Advertised address of the HTTP server. `None` advertises the bound `http` address.
     pub http_advertise: Option<String>,
     /// Whether the HTTP server offers CPU profiles.
@@ -365,6 +370,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             peer_listen: args.peer_listen,
             peer_advertise: args.peer_advertise,
             http: Some(args.http),
+            sql_listen: args.sql_listen,
             http_advertise: args.http_advertise,
             profiling: args.process.profiling,
             join: join_addresses(&args.join),
@@ -414,6 +420,7 @@ impl NodeConfig {
             peer_listen: any.clone(),
             peer_advertise: None,
             http: Some(any),
+            sql_listen: None,
             http_advertise: None,
             profiling: false,
             join: Vec::new(),
@@ -471,6 +478,7 @@ impl NodeConfig {
         check_address("listen", &self.listen, 0)?;
         check_address("peer-listen", &self.peer_listen, 0)?;
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
+        self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;
         self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.peer_advertise.iter().try_for_each(|given| check_address("peer-advertise", given, 1))?;
         self.http_advertise.iter().try_for_each(|given| check_address("http-advertise", given, 1))?;

@@ -55,11 +55,12 @@ pub(super) const fn datacenter(n: usize) -> &'static str {
     DATACENTERS[n % DATACENTERS.len()]
 }
 
-/// The client, peer and HTTP addresses of one node.
+/// The client, peer, HTTP and SQL addresses of one node.
 struct Ports {
     client: String,
     peer: String,
     http: String,
+    sql: String,
 }
 
 /// The node processes of the demo.
@@ -96,6 +97,10 @@ impl Children {
         self.ports.iter().map(|ports| ports.http.as_str()).collect()
     }
 
+    pub(super) fn sql_addresses(&self) -> Vec<&str> {
+        self.ports.iter().map(|ports| ports.sql.as_str()).collect()
+    }
+
     fn log(&self, n: usize) -> PathBuf {
         self.dir.join(format!("node{}.log", n + 1))
     }
@@ -113,6 +118,7 @@ impl Children {
             .arg("--store")
             .arg(self.dir.join(format!("node{}", n + 1)))
             .args(["--listen", &ports.client, "--peer-listen", &ports.peer, "--http", &ports.http])
+            .args(["--sql-listen", &ports.sql])
             .args(["--join", &peers.join(","), "--locality", datacenter(n)])
             .stdin(Stdio::piped())
             .stdout(log)
@@ -216,11 +222,16 @@ impl Children {
 /// an error.
 fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
     let listeners: Vec<TcpListener> =
-        (0..count * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+        (0..count * 4).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let addresses: Vec<String> =
         listeners.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect::<std::io::Result<_>>()?;
-    let node = |chunk: &[String]| Ports { client: chunk[0].clone(), peer: chunk[1].clone(), http: chunk[2].clone() };
-    Ok(addresses.chunks_exact(3).map(node).collect())
+    let node = |chunk: &[String]| Ports {
+        client: chunk[0].clone(),
+        peer: chunk[1].clone(),
+        http: chunk[2].clone(),
+        sql: chunk[3].clone(),
+    };
+    Ok(addresses.chunks_exact(4).map(node).collect())
 }
 
 /// Returns whether `/readyz` responds with status 200.

@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use super::connection::{Connection, ConnectionInfo, Control};
 use super::mismatch::{TLS_FIRST_BYTE, close_after_client, explain_in_text, explain_to_grpc_client};
+use super::postgres::negotiate;
 use super::rejections::{LOG_INTERVAL, Reason, Rejections};
 use super::slots::{Slot, Slots};
 use super::stream::Stream;
@@ -40,7 +41,7 @@ const HTTP2_FIRST_BYTE: u8 = b'P';
 pub struct Listener {
     socket: TcpListener,
     address: SocketAddr,
-    slots: Slots,
+    slots: Arc<Slots>,
     acceptor: Arc<Acceptor>,
 }
 
@@ -48,20 +49,12 @@ impl Listener {
     pub(super) async fn bind(
         address: &str,
         port: Port,
-        limit: usize,
+        slots: Arc<Slots>,
         tls: Option<Arc<Tls>>,
         handshake_timeout: Duration,
     ) -> io::Result<Self> {
         let socket = listen(address).await?;
-        let name = match port {
-            Port::Client => "client",
-            Port::Peer => "peer",
-            Port::Http => "http",
-        };
-        metrics::gauge!("flotilla_connections_limit", "port" => name).set(limit as f64);
-        let unauthenticated_max = if tls.is_some() { UNAUTHENTICATED_MAX } else { limit };
-        let slots = Slots::new(limit, unauthenticated_max, metrics::gauge!("flotilla_connections", "port" => name));
-        let (rejections, closing) = (Arc::new(Rejections::new(name)), CancellationToken::new());
+        let (rejections, closing) = (Arc::new(Rejections::new(label(port))), CancellationToken::new());
         let acceptor = Arc::new(Acceptor { port, tls, handshake_timeout, rejections, closing });
         Ok(Self { address: socket.local_addr()?, socket, slots, acceptor })
     }
@@ -182,7 +175,7 @@ impl Acceptor {
 
     async fn open(
         &self,
-        socket: TcpStream,
+        mut socket: TcpStream,
         remote: SocketAddr,
         slot: &Arc<Slot>,
         handshake_done: &Arc<AtomicBool>,
@@ -192,7 +185,13 @@ impl Acceptor {
         if configured.is_err() || !matches!(socket.peek(&mut first).await, Ok(1..)) {
             return Err(Rejection::Disconnected);
         }
-        let (transport, trust, is_raft) = match (&self.tls, first[0] == TLS_FIRST_BYTE) {
+        let uses_tls = match self.port {
+            Port::Sql => negotiate(&mut socket, self.tls.is_some()).await.map_err(|_| Rejection::Disconnected)?,
+            _ => first[0] == TLS_FIRST_BYTE,
+        };
+        let (transport, trust, is_raft) = match (&self.tls, uses_tls) {
+            // Cancel requests arrive in plaintext. The SQL server rejects everything else on such a connection.
+            (Some(_), false) if self.port == Port::Sql => (Either::Left(socket), None, false),
             (Some(tls), true) => {
                 let accepted = tls.accept(self.port, socket, Arc::clone(slot) as _).await;
                 let Established { stream, trust } = accepted.map_err(Rejection::Tls)?;
@@ -254,6 +253,23 @@ impl Acceptor {
             }
         }
     }
+}
+
+/// Returns the value of the `port` label in metrics.
+const fn label(port: Port) -> &'static str {
+    match port {
+        Port::Client => "client",
+        Port::Peer => "peer",
+        Port::Http => "http",
+        Port::Sql => "sql",
+    }
+}
+
+/// Creates the slots for up to `limit` connections of a port.
+pub(super) fn slots(port: Port, limit: usize, has_tls: bool) -> Arc<Slots> {
+    metrics::gauge!("flotilla_connections_limit", "port" => label(port)).set(limit as f64);
+    let unauthenticated_max = if has_tls { UNAUTHENTICATED_MAX } else { limit };
+    Arc::new(Slots::new(limit, unauthenticated_max, metrics::gauge!("flotilla_connections", "port" => label(port))))
 }
 
 /// Listens on the first address of `address` that can be bound.

@@ -20,7 +20,8 @@ pub struct ConnectionInfo {
     pub remote: SocketAddr,
     /// The certificate that the other end presented, verified against the CA bundle of the port.
     pub certificate: Option<CertificateInfo>,
-    /// Whether the connection uses TLS. It is false only with `--insecure`.
+    /// Whether the port requires TLS. It is false only with `--insecure`. The SQL port also passes on plaintext
+    /// connections, so its server must check [`Stream::is_encrypted`].
     pub secure: bool,
     pub(super) authentication: Arc<Authentication>,
     pub(super) certificate_used: AtomicBool,

@@ -27,6 +27,7 @@ mod dial;
 pub mod http1;
 pub mod http2;
 mod mismatch;
+mod postgres;
 mod rejections;
 mod slots;
 mod stream;
@@ -81,6 +82,8 @@ pub struct Sockets {
     /// `None` with `--insecure`.
     tls: Option<Arc<Tls>>,
     budget: FileBudget,
+    /// The client port and the SQL port share one limit.
+    client_slots: Arc<slots::Slots>,
     handshake_timeout: Duration,
     dialer: Dialer,
 }
@@ -113,7 +116,8 @@ impl Sockets {
             None => {}
         }
         let dialer = Dialer::new(tls.clone(), budget.dialled);
-        Ok(Self { tls, budget, handshake_timeout: limits.handshake_timeout, dialer })
+        let client_slots = accept::slots(Port::Client, budget.clients, tls.is_some());
+        Ok(Self { tls, budget, client_slots, handshake_timeout: limits.handshake_timeout, dialer })
     }
 
     /// Binds `address` as the given port. Call it once for each port, because the listener takes the port's whole share
@@ -122,12 +126,12 @@ impl Sockets {
     /// # Errors
     /// Fails if the address cannot be resolved or bound.
     pub async fn bind(&self, port: Port, address: &str) -> io::Result<Listener> {
-        let limit = match port {
-            Port::Client => self.budget.clients,
-            Port::Peer => self.budget.peers,
-            Port::Http => self.budget.http,
+        let slots = match port {
+            Port::Client | Port::Sql => Arc::clone(&self.client_slots),
+            Port::Peer => accept::slots(port, self.budget.peers, self.tls.is_some()),
+            Port::Http => accept::slots(port, self.budget.http, self.tls.is_some()),
         };
-        Listener::bind(address, port, limit, self.tls.clone(), self.handshake_timeout).await
+        Listener::bind(address, port, slots, self.tls.clone(), self.handshake_timeout).await
     }
 
     /// Returns the dialer for connections to the peer ports of nodes.

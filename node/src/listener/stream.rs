@@ -43,6 +43,12 @@ impl Stream {
         Self { transport, trust, write_timeout, write_timer: None, _reservation: reservation }
     }
 
+    /// Returns whether the stream uses TLS.
+    #[must_use]
+    pub const fn is_encrypted(&self) -> bool {
+        matches!(self.transport, Either::Right(_))
+    }
+
     /// Returns whether the latest write or flush had to wait for the other end to read.
     pub(super) fn is_write_blocked(&self) -> bool {
         self.write_timer.is_some()

@@ -40,6 +40,7 @@ const WRONG_CLOCK_MAX: Duration = Duration::from_secs(60);
 pub struct Gateway {
     client: SocketAddr,
     http: Option<SocketAddr>,
+    sql: Option<SocketAddr>,
     context: Arc<NodeState>,
     servers: Servers,
     /// The task that finds the cluster and then owns the background work until shutdown.
@@ -61,7 +62,9 @@ impl Gateway {
         config.validate()?;
         let budget = FileBudget::for_gateway(open_file_limit())?;
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let listeners = Listeners::bind(&sockets, &config.listen, config.http.as_deref()).await?;
+        let listeners =
+            Listeners::bind(&sockets, &config.listen, config.http.as_deref(), config.sql_listen.as_deref()).await?;
+        let sql = listeners.sql_address();
         let (client, http) = listeners.addresses();
         sockets.log_warnings(&config.advertise);
         let contact = contact(&config, client, http);
@@ -73,13 +76,14 @@ impl Gateway {
             Role::Gateway(contact.client_address.clone()),
             sockets.certificate_status(),
         );
-        let (servers, _) =
-            listeners.serve(Arc::clone(&context) as _, config.admission, metrics, config.profiling).await?;
+        let (servers, _) = listeners
+            .serve(Arc::clone(&context) as _, config.admission, config.memory.sql, metrics, config.profiling)
+            .await?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
         let lifecycle = Lifecycle { config, contact, clock, context: Arc::clone(&context), peers: Arc::clone(&peers) };
         let lifecycle = tokio::spawn(lifecycle.run(fenced, failed.clone(), stop_lifecycle.clone()));
-        Ok(Self { client, http, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
+        Ok(Self { client, http, sql, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
     }
 
     /// Returns the bound address for clients.
@@ -92,6 +96,12 @@ impl Gateway {
     #[must_use]
     pub const fn http_address(&self) -> Option<SocketAddr> {
         self.http
+    }
+
+    /// Returns the bound address of the SQL server, if it is enabled.
+    #[must_use]
+    pub const fn sql_address(&self) -> Option<SocketAddr> {
+        self.sql
     }
 
     /// Returns the reason why the gateway is not ready, or `None` if it is. `/readyz` reports the same.

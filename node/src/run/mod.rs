@@ -65,6 +65,9 @@ pub enum NodeError {
     /// TLS could not be set up. Exit code 2 if the certificates are the cause, and 1 otherwise.
     #[error(transparent)]
     Sockets(#[from] SocketsError),
+    /// The threads for SQL could not be started. Exit code 1.
+    #[error("cannot start the SQL threads: {0}")]
+    SqlThreads(io::Error),
     /// A listen address could not be bound. Exit code 1.
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Listen {
@@ -117,7 +120,8 @@ impl NodeError {
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
-            Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Task(_) | Self::Thread(_) => 1,
+            Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Task(_) => 1,
+            Self::Thread(_) | Self::SqlThreads(_) => 1,
             Self::Clock(_) => 6,
             Self::Removed(_) => 7,
         }
@@ -140,6 +144,7 @@ pub struct Node {
     /// The bound client address and peer address, in that order.
     addresses: [SocketAddr; 2],
     http: Option<SocketAddr>,
+    sql: Option<SocketAddr>,
     context: Arc<NodeState>,
     init_handler: Arc<InitHandler>,
     progress: watch::Receiver<Progress>,
@@ -162,7 +167,9 @@ impl Node {
         config.validate()?;
         let budget = FileBudget::for_node(open_file_limit())?;
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let listeners = Listeners::bind(&sockets, &config.listen, config.http.as_deref()).await?;
+        let listeners =
+            Listeners::bind(&sockets, &config.listen, config.http.as_deref(), config.sql_listen.as_deref()).await?;
+        let sql = listeners.sql_address();
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
         let (markers, clear_fault) = (config.fault_markers(), config.fault.clear_fault.clone());
@@ -201,8 +208,9 @@ impl Node {
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
-        let (servers, forwarded) =
-            listeners.serve(Arc::clone(&context) as _, config.admission, metrics, config.profiling).await?;
+        let (servers, forwarded) = listeners
+            .serve(Arc::clone(&context) as _, config.admission, config.memory.sql, metrics, config.profiling)
+            .await?;
         peer::serve(&peers, peer_listener, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
             config,
@@ -217,6 +225,7 @@ impl Node {
         Ok(Self {
             addresses,
             http: http_address,
+            sql,
             context,
             init_handler,
             progress,
@@ -244,6 +253,12 @@ impl Node {
     #[must_use]
     pub const fn http_address(&self) -> Option<SocketAddr> {
         self.http
+    }
+
+    /// Returns the bound address of the SQL server, if it is enabled.
+    #[must_use]
+    pub const fn sql_address(&self) -> Option<SocketAddr> {
+        self.sql
     }
 
     /// Returns whether the node belongs to a cluster. Its store may still be opening.

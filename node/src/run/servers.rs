@@ -1,9 +1,10 @@
-//! The servers of the client port and the HTTP port, which nodes and gateways run alike.
+//! The servers of the client port, the HTTP port and the SQL port, which nodes and gateways run alike.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -13,6 +14,7 @@ use super::NodeError;
 use crate::auth::Authenticator;
 use crate::listener::{Listener, Port, Sockets};
 use crate::observability::http;
+use crate::pg;
 use crate::rpc::{self, AdmissionConfig, NodeContext};
 
 /// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
@@ -23,25 +25,34 @@ pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Resu
         Port::Client => "clients",
         Port::Peer => "peers",
         Port::Http => "HTTP",
+        Port::Sql => "SQL",
     };
     let failed = |source| NodeError::Listen { purpose, address: address.to_owned(), source };
     sockets.bind(port, address).await.map_err(failed)
 }
 
-/// The client port and the HTTP port, bound but not served yet.
+/// The ports for clients, HTTP and SQL, bound but not served yet.
 pub(super) struct Listeners {
     client: Listener,
     http: Option<Listener>,
+    sql: Option<Listener>,
 }
 
 impl Listeners {
-    pub(super) async fn bind(sockets: &Sockets, client: &str, http: Option<&str>) -> Result<Self, NodeError> {
+    pub(super) async fn bind(
+        sockets: &Sockets,
+        client: &str,
+        http: Option<&str>,
+        sql: Option<&str>,
+    ) -> Result<Self, NodeError> {
         let client = listen(sockets, Port::Client, client).await?;
-        let http = match http {
-            Some(address) => Some(listen(sockets, Port::Http, address).await?),
-            None => None,
-        };
-        Ok(Self { client, http })
+        let http = OptionFuture::from(http.map(|address| listen(sockets, Port::Http, address))).await.transpose()?;
+        let sql = OptionFuture::from(sql.map(|address| listen(sockets, Port::Sql, address))).await.transpose()?;
+        Ok(Self { client, http, sql })
+    }
+
+    pub(super) fn sql_address(&self) -> Option<SocketAddr> {
+        self.sql.as_ref().map(Listener::address)
     }
 
     /// Returns the bound addresses of the client port and the HTTP port.
@@ -54,6 +65,7 @@ impl Listeners {
         self,
         context: Arc<dyn NodeContext>,
         admission: AdmissionConfig,
+        sql_memory_bytes: usize,
         metrics: Option<PrometheusHandle>,
         profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
@@ -62,6 +74,10 @@ impl Listeners {
             rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
+        if let Some(listener) = self.sql {
+            let server = pg::serve(listener, Arc::clone(&context), sql_memory_bytes, stop.clone());
+            tasks.push(tokio::spawn(server.map_err(NodeError::SqlThreads)?));
+        }
         if let Some(listener) = self.http {
             let endpoints = endpoints(context, metrics, profiling);
             tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));
@@ -95,8 +111,9 @@ impl Servers {
     /// Stops accepting connections, and waits for the requests in flight.
     pub(super) async fn stop(self) {
         self.stop.cancel();
-        for task in self.tasks {
-            if tokio::time::timeout(CLOSE_TIMEOUT, task).await.is_err() {
+        for mut task in self.tasks {
+            if tokio::time::timeout(CLOSE_TIMEOUT, &mut task).await.is_err() {
+                task.abort();
                 tracing::warn!("timed out waiting for a server to shut down");
             }
         }

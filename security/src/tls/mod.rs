@@ -35,6 +35,8 @@ pub use self::node::{NodeTls, PeerProtocol, Port};
 pub const ALPN_GRPC: &[u8] = b"h2";
 /// ALPN identifier of HTTP/1.1.
 pub const ALPN_HTTP: &[u8] = b"http/1.1";
+/// The ALPN protocol of the SQL port. Clients older than PostgreSQL 17 offer none.
+pub const ALPN_SQL: &[u8] = b"postgresql";
 /// ALPN identifier of the Raft connection between nodes.
 pub const ALPN_RAFT: &[u8] = b"flotilla-raft";
 

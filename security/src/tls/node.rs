@@ -14,7 +14,7 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use super::files::{self, PemFile};
-use super::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT, CertificateInfo, TlsError, client, provider, server_name};
+use super::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT, ALPN_SQL, CertificateInfo, TlsError, client, provider, server_name};
 
 /// A port on which a node accepts connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub enum Port {
     Peer,
     /// Metrics and probes. A certificate is optional, and must come from the client CA.
     Http,
+    /// The PostgreSQL protocol. A certificate is optional, and must come from the client CA.
+    Sql,
 }
 
 /// A protocol of the peer port.
@@ -75,6 +77,7 @@ impl NodeTls {
             Port::Client => &current.client_port,
             Port::Peer => &current.peer_port,
             Port::Http => &current.http_port,
+            Port::Sql => &current.sql_port,
         })
     }
 
@@ -144,6 +147,7 @@ struct Configs {
     client_port: Arc<ServerConfig>,
     peer_port: Arc<ServerConfig>,
     http_port: Arc<ServerConfig>,
+    sql_port: Arc<ServerConfig>,
     to_grpc: Arc<ClientConfig>,
     to_raft: Arc<ClientConfig>,
 }
@@ -165,6 +169,7 @@ impl Configs {
             client_port: server_config(&identity, &clients, &[ALPN_GRPC])?,
             peer_port: server_config(&identity, &nodes, &[ALPN_GRPC, ALPN_RAFT])?,
             http_port: server_config(&identity, &clients, &[ALPN_HTTP])?,
+            sql_port: server_config(&identity, &clients, &[ALPN_SQL])?,
             to_grpc: client::build(Arc::clone(&node_roots), Some(Arc::clone(&identity)), ALPN_GRPC)?,
             to_raft: client::build(node_roots, Some(Arc::clone(&identity)), ALPN_RAFT)?,
             certificates: certificates.concat(),

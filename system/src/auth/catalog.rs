@@ -84,6 +84,12 @@ impl Catalog {
         stored.verifier.verify(password).then(|| key.sign(&claims))
     }
 
+    /// Returns the SCRAM verifier of `user` and the generation of the password, or `None` if there is no password.
+    #[must_use]
+    pub fn verifier(&self, user: &str) -> Option<(Verifier, u64)> {
+        self.password(user).map(|stored| (stored.verifier.clone(), stored.generation))
+    }
+
     /// Checks a token that a client sent, and returns its content.
     ///
     /// # Errors

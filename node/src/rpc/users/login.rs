@@ -15,8 +15,7 @@ use flotilla_types::milliseconds;
 use tonic::Status;
 
 use super::hashing::HashingPool;
-use super::throttle::{Source, Throttle};
-use crate::auth::audit;
+use crate::auth::{Source, Throttle, audit};
 use crate::lock::lock;
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, retryable_status};

@@ -5,7 +5,6 @@
 
 mod hashing;
 mod login;
-mod throttle;
 
 use std::sync::Arc;
 

@@ -23,14 +23,14 @@ const NAMES_MAX: usize = 64;
 
 /// The client address and the user name of a login attempt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Source {
+pub(crate) struct Source {
     network: IpAddr,
     /// `None` stands for all names beyond [`NAMES_MAX`].
     user: Option<String>,
 }
 
 impl Source {
-    pub(super) fn new(address: IpAddr, user: &str) -> Self {
+    pub(crate) fn new(address: IpAddr, user: &str) -> Self {
         Self { network: remote_host(address), user: Some(user.to_owned()) }
     }
 }
@@ -43,21 +43,21 @@ struct Failures {
 
 /// The recent failed logins.
 #[derive(Default)]
-pub(super) struct Throttle(BTreeMap<Source, Failures>);
+pub(crate) struct Throttle(BTreeMap<Source, Failures>);
 
 impl Throttle {
     /// Returns how long `source` must still wait before its next login, or `None` if it may try now.
-    pub(super) fn delay(&self, source: &Source, now: Instant) -> Option<Duration> {
+    pub(crate) fn delay(&self, source: &Source, now: Instant) -> Option<Duration> {
         let Failures { count, last } = self.0.get(&self.key(source))?;
         let delay = DELAY_MIN.saturating_mul(2_u32.saturating_pow(count.checked_sub(FAILURES_ALLOWED)?)).min(DELAY_MAX);
         (*last + delay).checked_duration_since(now).filter(|left| !left.is_zero())
     }
 
-    pub(super) fn record_success(&mut self, source: &Source) {
+    pub(crate) fn record_success(&mut self, source: &Source) {
         self.0.remove(source);
     }
 
-    pub(super) fn record_failure(&mut self, source: Source, now: Instant) {
+    pub(crate) fn record_failure(&mut self, source: Source, now: Instant) {
         self.0.retain(|_, failures| now < failures.last + FORGET_AFTER);
         let source = self.key(&source);
         let count = self.0.remove(&source).map_or(1, |failures| failures.count.saturating_add(1));

@@ -1,0 +1,135 @@
+//! Encodes and buffers the messages to a client.
+
+use bytes::BytesMut;
+use flotilla_sql_lite::{Column, Format, Notice, Output, Severity, SqlError, SqlState, TransactionStatus};
+use pgwire::messages::data::{DataRow, FieldDescription, NoData, RowDescription};
+use pgwire::messages::{Message, copy, extendedquery, response};
+use tokio::io::{AsyncWriteExt, WriteHalf};
+
+use crate::listener::Stream;
+
+/// Size of the buffered messages from which they are written without waiting for a flush, in bytes.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Maximum length of one field of an error, in bytes. Errors quote their input, which can be very long.
+const FIELD_BYTES_MAX: usize = 4 << 10;
+
+/// The sending half of a connection.
+pub(super) struct Writer {
+    stream: WriteHalf<Stream>,
+    buffer: BytesMut,
+}
+
+pub(super) fn connection_lost(cause: impl std::fmt::Display) -> SqlError {
+    SqlError::new(SqlState::CONNECTION_FAILURE, format!("connection to client lost: {cause}"))
+}
+
+impl Writer {
+    pub(super) fn new(stream: WriteHalf<Stream>) -> Self {
+        Self { stream, buffer: BytesMut::new() }
+    }
+
+    /// Buffers a message. Fails only if it is too large for the protocol.
+    pub(super) fn push(&mut self, message: &impl Message) -> Result<(), SqlError> {
+        let length = self.buffer.len();
+        message.encode(&mut self.buffer).map_err(|error| {
+            self.buffer.truncate(length);
+            SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, format!("cannot send a message: {error}"))
+        })
+    }
+
+    pub(super) fn push_output(&mut self, output: Output) -> Result<(), SqlError> {
+        let formats = |format, columns: i16| vec![i16::from(format == Format::Binary); columns.unsigned_abs().into()];
+        match output {
+            Output::RowDescription(columns) => self.push_columns(Some(columns)),
+            Output::DataRow { count, data } => self.push(&DataRow::new(data, count)),
+            Output::CommandComplete(tag) => self.push(&response::CommandComplete::new(tag)),
+            Output::EmptyQuery => self.push(&response::EmptyQueryResponse::new()),
+            Output::PortalSuspended => self.push(&extendedquery::PortalSuspended::new()),
+            Output::Notice(Notice { severity, content }) => {
+                let severity = if severity == Severity::Warning { "WARNING" } else { "NOTICE" };
+                self.push(&response::NoticeResponse::new(fields(severity, &content, "")))
+            }
+            Output::CopyIn(format, columns) => self.push(&copy::CopyInResponse::new(
+                (format == Format::Binary).into(),
+                columns,
+                formats(format, columns),
+            )),
+            Output::CopyOut(format, columns) => self.push(&copy::CopyOutResponse::new(
+                (format == Format::Binary).into(),
+                columns,
+                formats(format, columns),
+            )),
+            Output::CopyData(data) => self.push(&copy::CopyData::new(data)),
+            Output::CopyDone => self.push(&copy::CopyDone::new()),
+        }
+    }
+
+    /// Buffers a `RowDescription`, or `NoData` for `None`.
+    pub(super) fn push_columns(&mut self, columns: Option<Vec<Column>>) -> Result<(), SqlError> {
+        let Some(columns) = columns else { return self.push(&NoData::new()) };
+        let field = |column: Column| {
+            let Column { name, table_oid, column_number, type_oid, type_length, type_modifier, format } = column;
+            let (table, format) = (table_oid.cast_signed(), (format == Format::Binary).into());
+            FieldDescription::new(name, table, column_number, type_oid, type_length, type_modifier, format)
+        };
+        self.push(&RowDescription::new(columns.into_iter().map(field).collect()))
+    }
+
+    /// Buffers an `ErrorResponse`. `sql` is the text that the error's offset refers to, or empty if it is unknown.
+    pub(super) fn push_error(&mut self, error: &SqlError, sql: &str) -> Result<(), SqlError> {
+        self.push(&response::ErrorResponse::new(fields("ERROR", error, sql)))
+    }
+
+    pub(super) fn push_ready(&mut self, status: TransactionStatus) -> Result<(), SqlError> {
+        self.push(&response::ReadyForQuery::new(match status {
+            TransactionStatus::Idle => response::TransactionStatus::Idle,
+            TransactionStatus::InTransaction => response::TransactionStatus::Transaction,
+            TransactionStatus::Failed => response::TransactionStatus::Error,
+        }))
+    }
+
+    /// Sends the error that ends the connection. The client may be gone, so failures are ignored.
+    pub(super) async fn close(mut self, error: &SqlError) {
+        if self.push(&response::ErrorResponse::new(fields("FATAL", error, ""))).is_ok() && self.flush().await.is_ok() {
+            let _ = self.stream.shutdown().await;
+        }
+    }
+
+    pub(super) async fn flush_if_full(&mut self) -> Result<(), SqlError> {
+        if self.buffer.len() >= BUFFER_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    /// Writes the buffered messages. If the future is dropped, the unwritten bytes stay in the buffer.
+    pub(super) async fn flush(&mut self) -> Result<(), SqlError> {
+        let was_large = self.buffer.len() > 2 * BUFFER_BYTES;
+        self.stream.write_all_buf(&mut self.buffer).await.map_err(connection_lost)?;
+        if was_large {
+            self.buffer = BytesMut::new();
+        }
+        self.stream.flush().await.map_err(connection_lost)
+    }
+}
+
+fn fields(severity: &str, error: &SqlError, sql: &str) -> Vec<(u8, String)> {
+    let before = error.offset.and_then(|offset| sql.get(..offset)).filter(|_| !sql.is_empty());
+    let position = before.map(|before| (before.chars().count() + 1).to_string());
+    let fields = [
+        (b'S', Some(severity)),
+        (b'V', Some(severity)),
+        (b'C', Some(error.state.code())),
+        (b'M', Some(&error.message)),
+        (b'D', error.detail.as_deref()),
+        (b'H', error.hint.as_deref()),
+        (b'P', position.as_deref()),
+        (b'W', error.context.as_deref()),
+        (b's', error.schema.as_deref()),
+        (b't', error.table.as_deref()),
+        (b'c', error.column.as_deref()),
+        (b'n', error.constraint.as_deref()),
+    ];
+    let shorten = |text: &str| {
+        let kept = text.char_indices().take_while(|(offset, _)| *offset < FIELD_BYTES_MAX);
+        kept.map(|(_, character)| character).filter(|character| *character != '\0').collect()
+    };
+    fields.into_iter().filter_map(|(code, text)| Some((code, shorten(text?)))).collect()
+}

@@ -1,0 +1,216 @@
+//! The start of a connection: the startup message, authentication, and cancel requests.
+//!
+//! With TLS, a client authenticates with a certificate for the user that it names, or else with SCRAM. With
+//! `--insecure`, it only names an existing user.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
+use flotilla_security::password::Verifier;
+use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState};
+use flotilla_system::auth::NAME_BYTES_MAX;
+use pgwire::messages::startup::{Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey};
+use ring::digest;
+use tokio::io::{AsyncReadExt, ReadHalf};
+
+use super::backend::{Writer, connection_lost};
+use super::frontend::{Frame, STARTUP_BYTES_MAX, Startup, split_frame, tag, violation};
+use super::scram::{Exchange, MECHANISM};
+use super::{Server, connection};
+use crate::auth::{Principal, Source, audit};
+use crate::listener::{Connection, Control, Stream};
+use crate::lock::lock;
+
+/// Serves one connection until it closes.
+pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }: Connection) {
+    let is_encrypted = stream.is_encrypted();
+    let (reader, writer) = tokio::io::split(stream);
+    let mut handshake =
+        Handshake { server: &server, control: &control, reader, input: BytesMut::new(), writer: Writer::new(writer) };
+    match handshake.run(is_encrypted).await {
+        Ok(Some((session, principal, _registration))) => {
+            control.set_handshake_done();
+            let Handshake { reader, input, writer, .. } = handshake;
+            connection::run(session, principal, reader, input, writer, &control.closing).await;
+        }
+        Ok(None) => {}
+        Err(error) => handshake.writer.close(&error).await,
+    }
+}
+
+/// A session's entry in the table for cancel requests. Dropping it removes the entry.
+struct Registration<'a> {
+    server: &'a Server,
+    process_id: i32,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.server.sessions.remove(&self.process_id);
+    }
+}
+
+struct Handshake<'a> {
+    server: &'a Server,
+    control: &'a Control,
+    reader: ReadHalf<Stream>,
+    input: BytesMut,
+    writer: Writer,
+}
+
+fn rejected(message: impl Into<String>) -> SqlError {
+    SqlError::new(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, message)
+}
+
+fn not_ready(reason: &str) -> SqlError {
+    SqlError::new(SqlState::CANNOT_CONNECT_NOW, format!("the node cannot accept connections now: {reason}"))
+        .with_hint("Connect to another node, or retry shortly.")
+}
+
+impl<'a> Handshake<'a> {
+    /// Returns the new session, or `None` for a cancel request.
+    async fn run(&mut self, is_encrypted: bool) -> Result<Option<(Session, Principal, Registration<'a>)>, SqlError> {
+        let server = self.server;
+        let mut parameters = match self.read(false).await?.into_startup()? {
+            // libpq sends these without TLS. The secret key is their only credential.
+            Startup::Cancel { process_id, secret } => {
+                if let Some(session) = server.sessions.get(&process_id).filter(|session| session.0 == secret) {
+                    session.1.cancel();
+                }
+                return Ok(None);
+            }
+            Startup::Connect { minor_version, parameters } => self.negotiate(minor_version, parameters)?,
+        };
+        if self.control.info.secure && !is_encrypted {
+            return Err(rejected("this server requires TLS").with_hint("Connect with sslmode=verify-full."));
+        }
+        let user = parameters.remove("user").filter(|user| (1..=NAME_BYTES_MAX).contains(&user.len()));
+        let user = user.ok_or_else(|| rejected("the startup message has no valid user name"))?;
+        let engine = server.engine().filter(|_| server.context.router().is_some());
+        let engine = engine.ok_or_else(|| not_ready(&server.context.not_serving().unwrap_or_default()))?;
+        server.context.cut_off().map_or(Ok(()), |reason| Err(not_ready(&reason)))?;
+        let principal = self.authenticate(&user).await?;
+        self.control.info.set_authenticated();
+        self.writer.push(&Authentication::Ok)?;
+
+        let process_id = self.unused_process_id();
+        let database = parameters.remove("database").filter(|name| !name.is_empty()).unwrap_or_else(|| user.clone());
+        let (settings, client_address) = (parameters.into_iter().collect(), self.control.info.remote.ip().to_string());
+        let options = ConnectOptions { user, database, settings, client_address: Some(client_address), process_id };
+        let session = engine.connect(options).await?;
+        let secret = rand::random();
+        server.sessions.insert(process_id, (secret, session.cancel_handle()));
+        let registration = Registration { server, process_id };
+        self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(secret)))?;
+        Ok(Some((session, principal, registration)))
+    }
+
+    fn unused_process_id(&self) -> i32 {
+        loop {
+            let id = self.server.next_process_id.fetch_add(1, Ordering::Relaxed).cast_signed() & i32::MAX;
+            if id != 0 && !self.server.sessions.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    /// Declines newer minor versions and protocol extensions, and returns the other parameters.
+    fn negotiate(
+        &mut self,
+        minor_version: u16,
+        parameters: BTreeMap<String, String>,
+    ) -> Result<BTreeMap<String, String>, SqlError> {
+        let (extensions, parameters): (BTreeMap<_, _>, _) =
+            parameters.into_iter().partition(|(name, _)| name.starts_with("_pq_."));
+        if minor_version > 0 || !extensions.is_empty() {
+            self.writer.push(&NegotiateProtocolVersion::new(3 << 16, extensions.into_keys().collect()))?;
+        }
+        Ok(parameters)
+    }
+
+    async fn authenticate(&mut self, user: &str) -> Result<Principal, SqlError> {
+        let (cache, info) = (self.server.context.catalog(), &self.control.info);
+        let by_password = info.secure && info.certificate.is_none();
+        // A new user or password must work at once on every node, and an old password must not.
+        if by_password || cache.current().privileges(user).is_none() {
+            cache.refresh().await;
+            if !cache.current().is_loaded() {
+                return Err(not_ready("it has not read the users yet"));
+            }
+        }
+        if by_password {
+            return self.check_password(user).await;
+        }
+        if info.certificate.as_ref().is_some_and(|certificate| certificate.subject != user) {
+            return Err(rejected(format!("the client certificate is not for user \"{user}\"")));
+        }
+        if cache.current().privileges(user).is_none() {
+            return Err(rejected(format!("user \"{user}\" does not exist")));
+        }
+        Ok(Principal::of_sql_connection(info, cache))
+    }
+
+    /// Runs a SCRAM exchange. An unknown user goes through the same steps, and gets the same error.
+    async fn check_password(&mut self, user: &str) -> Result<Principal, SqlError> {
+        let (server, remote) = (self.server, self.control.info.remote);
+        let stored = server.context.catalog().current().verifier(user);
+        let (verifier, salt) = match &stored {
+            Some((verifier, _)) => (verifier.clone(), verifier.salt().to_vec()),
+            None => {
+                // The salt must be the same at each attempt and on each node, like a real one.
+                let (cluster, verifier) = (server.context.identity().map(|(id, _)| id), Verifier::unmatchable());
+                let hash = digest::digest(&digest::SHA256, format!("{cluster:?}{user}").as_bytes());
+                let salt = hash.as_ref()[..verifier.salt().len()].to_vec();
+                (verifier, salt)
+            }
+        };
+        let (mechanism, first) =
+            self.challenge(Authentication::SASL(vec![MECHANISM.to_owned()])).await?.into_sasl_initial()?;
+        if mechanism != MECHANISM {
+            return Err(violation("client selected an invalid SASL authentication mechanism"));
+        }
+        let nonce = STANDARD.encode(rand::random::<[u8; 18]>());
+        let exchange = Exchange::begin(&first, &salt, verifier.iterations().get(), &nonce)?;
+        let last = self.challenge(Authentication::SASLContinue(exchange.server_first.clone().into())).await?;
+
+        let (source, mut throttle) = (Source::new(remote.ip(), user), lock(&server.throttle));
+        if let Some(delay) = throttle.delay(&source, Instant::now()) {
+            return Err(rejected(format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil())));
+        }
+        let Some((signature, (_, generation))) = exchange.finish(&last.body, &verifier)?.zip(stored.as_ref()) else {
+            throttle.record_failure(source, Instant::now());
+            let cause = if stored.is_some() { "wrong password" } else { "unknown user, or the user has no password" };
+            audit::password_login(user, remote, Err(cause));
+            let message = format!("password authentication failed for user \"{user}\"");
+            return Err(SqlError::new(SqlState::INVALID_PASSWORD, message));
+        };
+        throttle.record_success(&source);
+        audit::password_login(user, remote, Ok(()));
+        self.writer.push(&Authentication::SASLFinal(signature.into()))?;
+        Ok(Principal::of_sql_password(user, *generation, remote, server.context.catalog()))
+    }
+
+    /// Sends an authentication request, and returns the response.
+    async fn challenge(&mut self, request: Authentication) -> Result<Frame, SqlError> {
+        self.writer.push(&request)?;
+        self.writer.flush().await?;
+        let response = self.read(true).await?;
+        if response.tag == tag::PASSWORD { Ok(response) } else { Err(violation("expected a SASL response")) }
+    }
+
+    async fn read(&mut self, tagged: bool) -> Result<Frame, SqlError> {
+        loop {
+            if let Some(frame) = split_frame(&mut self.input, tagged, STARTUP_BYTES_MAX)? {
+                return Ok(frame);
+            }
+            if self.reader.read_buf(&mut self.input).await.map_err(connection_lost)? == 0 {
+                return Err(connection_lost("end of file"));
+            }
+        }
+    }
+}
