@@ -6,6 +6,7 @@ mod anomalies;
 mod checker;
 mod commit_faults;
 mod follower_reads;
+mod guards;
 mod historical_reads;
 mod latency;
 mod lock_waits;

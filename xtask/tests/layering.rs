@@ -17,7 +17,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kv", &["types"]),
     ("security", &[]),
     ("system", &["kv", "placement", "security", "types"]),
-    ("sql-lite", &["kv", "types"]),
+    ("sql-lite", &["kv", "placement", "security", "system", "types"]),
     ("client", &["proto", "security", "types"]),
     ("node", &["client", "kv", "placement", "proto", "range", "security", "sql-lite", "storage", "system", "types"]),
     ("check", &[]),
@@ -34,6 +34,7 @@ const BANNED: &[(&str, &[&str])] = &[
     ("kv", &["tokio", "tonic", "rocksdb"]),
     ("security", &["tokio", "tonic", "rocksdb"]),
     ("system", &["tokio", "tonic", "rocksdb"]),
+    ("sql-lite", &["tokio", "tonic", "rocksdb"]),
     ("check", &["tokio", "tonic", "rocksdb"]),
     ("storage", &["tokio", "tonic"]),
 ];

@@ -5,6 +5,7 @@ mod isolation;
 mod operations;
 mod paths;
 mod revocation;
+mod sql;
 
 use flotilla_client::{Access, Client, Error, NewUser, Options, Password, Reason, Span};
 use flotilla_node::config::NodeConfig;

@@ -1,4 +1,5 @@
 //! SQL on the simulated cluster.
 
 mod cases;
+mod concurrency;
 mod harness;

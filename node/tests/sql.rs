@@ -1,0 +1,104 @@
+//! The PostgreSQL protocol, with a real driver and with raw bytes.
+
+use std::pin::pin;
+
+use flotilla_node::config::NodeConfig;
+use futures::TryStreamExt;
+use rand::{Rng, SeedableRng};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_postgres::binary_copy::BinaryCopyInWriter;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Config, NoTls};
+
+use crate::test_node::{TestNode, cluster};
+
+pub(crate) fn enable_sql(config: &mut NodeConfig) {
+    config.sql_listen = Some("127.0.0.1:0".to_owned());
+}
+
+async fn connect(server: &TestNode) -> Client {
+    let port = server.node.sql_address().unwrap().port();
+    let mut config = Config::new();
+    let (client, connection) =
+        config.host("127.0.0.1").port(port).user("root").dbname("flotilla").connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+#[tokio::test]
+async fn a_driver_uses_parameters_portals_pipelines_and_copy() {
+    let server = cluster(enable_sql).await;
+    let mut client = connect(&server).await;
+    client.batch_execute("CREATE TABLE t (id int PRIMARY KEY, name text, tags bigint[])").await.unwrap();
+    let insert = client.prepare("INSERT INTO t VALUES ($1, $2, $3)").await.unwrap();
+    assert_eq!(insert.params(), [Type::INT4, Type::TEXT, Type::INT8_ARRAY]);
+    let tags = vec![Some(7_i64), None];
+    let write = async |id: i32| client.execute(&insert, &[&id, &"ä", &tags]).await;
+    let (first, duplicate, second) = futures::join!(write(1), write(1), write(2));
+    assert_eq!((first.unwrap(), second.unwrap()), (1, 1));
+    assert_eq!(duplicate.unwrap_err().as_db_error().unwrap().constraint(), Some("t_pkey"));
+
+    let sink = client.copy_in("COPY t (id) FROM STDIN (FORMAT binary)").await.unwrap();
+    let mut writer = pin!(BinaryCopyInWriter::new(sink, &[Type::INT4]));
+    writer.as_mut().write(&[&3_i32]).await.unwrap();
+    assert_eq!(writer.finish().await.unwrap(), 1);
+    let lines: Vec<_> = client.copy_out("COPY t TO STDOUT").await.unwrap().try_collect().await.unwrap();
+    assert_eq!(lines.concat(), "1\tä\t{7,NULL}\n2\tä\t{7,NULL}\n3\t\\N\t\\N\n".as_bytes());
+
+    let txn = client.transaction().await.unwrap();
+    let portal = txn.bind("SELECT id, tags FROM t WHERE id >= $1 ORDER BY id", &[&1_i32]).await.unwrap();
+    let rows = txn.query_portal(&portal, 2).await.unwrap();
+    assert_eq!((rows.len(), rows[1].get::<_, Vec<Option<i64>>>(1)), (2, tags));
+    txn.execute("INSERT INTO t VALUES (4)", &[]).await.unwrap();
+    assert_eq!(txn.query_portal(&portal, 2).await.unwrap().len(), 1, "a portal does not see later writes");
+    txn.commit().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancel_request_ends_a_statement_that_only_computes() {
+    let server = cluster(enable_sql).await;
+    let (client, observer) = (connect(&server).await, connect(&server).await);
+    let endless = client.simple_query("SELECT count(*) FROM generate_series(1, 1000000000000)");
+    let cancel = async {
+        let running = "SELECT FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'SELECT count%'";
+        while observer.query(running, &[]).await.unwrap().is_empty() {}
+        client.cancel_token().cancel_query(NoTls).await.unwrap();
+    };
+    let (result, ()) = futures::join!(endless, cancel);
+    assert_eq!(result.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
+    client.simple_query("SELECT 1").await.unwrap();
+}
+
+#[tokio::test]
+async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
+    let server = cluster(enable_sql).await;
+    let client = connect(&server).await;
+    for depth in [900, 4_000, 100_000] {
+        match client.simple_query(&format!("SELECT 1{}", " + 1".repeat(depth))).await {
+            Ok(_) => assert_eq!(depth, 900),
+            Err(error) => assert_eq!(error.code(), Some(&SqlState::STATEMENT_TOO_COMPLEX), "{depth}"),
+        }
+    }
+
+    let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+    let mut input = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0".to_vec();
+    let mut push = |tag: u8, body: &[u8]| {
+        input.push(tag);
+        input.extend((u32::try_from(body.len()).unwrap() + 4).to_be_bytes().iter().chain(body));
+    };
+    for _ in 0..2000 {
+        let body: Vec<u8> = (0..rng.random_range(0..12)).map(|_| b"\0\0\0\x01SP\xff"[rng.random_range(0..7)]).collect();
+        push(b"QPBDECFHSdcf"[rng.random_range(0..12)], &body);
+    }
+    push(b'S', b"");
+    push(b'Q', b"SELECT 'still ' || 'usable'\0");
+    push(b'X', b"");
+    let (mut reader, mut writer) = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap().into_split();
+    let mut output = Vec::new();
+    let (written, read) = futures::join!(writer.write_all(&input), reader.read_to_end(&mut output));
+    written.and(read).unwrap();
+    let output = String::from_utf8_lossy(&output);
+    assert!(output.contains("still usable") && !output.contains("XX000"));
+}

@@ -1,0 +1,68 @@
+//! Guards, commit deadlines and explicit statements, with every way to commit.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::{KvError, Router, TxnConfig, TxnOptions};
+use flotilla_sim::Cluster;
+use flotilla_types::{Isolation, Key, KeySpan, Wait, Write, keys};
+
+const LONG: Duration = Duration::from_secs(30);
+
+fn key(name: &str) -> Key {
+    keys::user(name.as_bytes())
+}
+
+async fn put(router: &Router, name: &str, deadline: Duration) -> Result<(), KvError> {
+    let write = Write::Put { key: key(name), value: Bytes::from_static(b"other") };
+    router.write(router.request_id()?, write, deadline).await.map(drop)
+}
+
+/// The transaction's limit allows its own timestamp. A later read of the written key then forces the commit above it.
+#[test]
+fn a_pushed_commit_respects_guards_and_the_commit_deadline() {
+    for (one_phase, parallel_commit) in [(true, true), (false, true), (false, false)] {
+        let config = TxnConfig { one_phase, parallel_commit, ..TxnConfig::default() };
+        let mut cluster = Cluster::with_txn_config(1, 3, config);
+        for (has_deadline, changes_guarded_key) in [(false, false), (false, true), (true, false)] {
+            let done = cluster.call(1, LONG, |router, deadline| async move {
+                let mut txn = router.begin(TxnOptions::default())?;
+                txn.get(key("read"), Wait::Block, deadline).await?;
+                let limit = router.get(key("guarded"), deadline).await?.timestamp;
+                if has_deadline {
+                    txn.set_commit_deadline(limit);
+                } else {
+                    txn.guard(KeySpan::point(key("guarded")), limit);
+                }
+                txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
+                if changes_guarded_key {
+                    put(&router, "guarded", deadline).await?;
+                }
+                router.get(key("written"), deadline).await?;
+                txn.commit(deadline).await
+            });
+            match done.unwrap().result {
+                Ok(_) => assert!(!has_deadline && !changes_guarded_key, "{config:?}"),
+                Err(KvError::RetryTxn { .. }) => assert!(has_deadline || changes_guarded_key, "{config:?}"),
+                Err(error) => panic!("{error}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn the_steps_of_an_explicit_statement_share_a_snapshot_under_read_committed() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    let done = cluster.call(1, LONG, |router, deadline| async move {
+        let mut txn = router.begin(TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() })?;
+        txn.begin_statement()?;
+        txn.get(key("a"), Wait::Block, deadline).await?;
+        // Beyond the uncertainty interval, the write is certainly later than the statement.
+        router.clock().sleep(router.clock().max_offset() * 3).await;
+        put(&router, "a", deadline).await?;
+        assert_eq!(txn.get(key("a"), Wait::Block, deadline).await?, None);
+        txn.begin_statement()?;
+        txn.get(key("a"), Wait::Block, deadline).await
+    });
+    assert!(done.unwrap().result.unwrap().is_some());
+}
