@@ -1,34 +1,113 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use crate::context::Environment;
-use crate::error::Result;
-use crate::plan::{BoundTable, Expr, Statement};
-use crate::schema::{Oid, Table, ViewColumn, ViewSource};
-use crate::value::Type;
+//! Turns a parse tree into a typed plan: resolves names, chooses overloads, inserts casts and infers parameter types.
+//!
+//! The binder decides what a statement means and reports the errors that PostgreSQL reports before execution. Its plans
+//! use full scans and nested loops, and can be executed as they are. Access paths are left to `optimize`, and the
+//! privileges in [`Statement::accesses`] are checked by each execution.
+//!
+//! `expr` binds scalar expressions, `query` binds `SELECT` and `VALUES`, `modify` binds `INSERT`, `UPDATE` and
+//! `DELETE`, and `stored` binds the expressions in descriptors. All of them look names up in a [`Scope`].
+
+mod ast;
+mod columns;
+mod expr;
+mod limits;
+mod modify;
+mod parameters;
+mod query;
+mod scope;
+mod stored;
+
+use std::collections::BTreeSet;
+
 use pg_query::NodeEnum;
-use pg_query::protobuf::{RangeVar, TypeName};
-use std::sync::Arc;
+
+use self::columns::Variables;
+use self::limits::Limits;
+use self::parameters::Parameters;
+use self::query::{Ctes, Relations};
+use self::scope::Scope;
+pub(crate) use self::stored::{bind_standalone, bind_table};
+use crate::context::Environment;
+use crate::error::{Result, error};
+use crate::plan::{Command, Node, OutputColumn, Plan, Statement};
+use crate::schema::{ViewColumn, ViewSource};
+use crate::value::Type;
+
+/// The state of binding one statement or one standalone expression. It is not used again after an error.
+struct Binder<'a> {
+    env: &'a Environment,
+    vars: Variables,
+    parameters: Parameters,
+    scope: Scope,
+    ctes: Ctes,
+    relations: Relations,
+    limits: Limits,
+    /// Whether the plan modifies or locks rows.
+    writes: bool,
+}
+
+impl<'a> Binder<'a> {
+    fn new(parameters: Option<&[Type]>, env: &'a Environment) -> Self {
+        Self {
+            env,
+            vars: Variables::default(),
+            parameters: Parameters::new(parameters),
+            scope: Scope::default(),
+            ctes: Ctes::default(),
+            relations: Relations::default(),
+            limits: Limits::default(),
+            writes: false,
+        }
+    }
+
+    /// Runs `bind` one level of nesting deeper. Every recursion over the parse tree passes through here.
+    fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.limits.descend()?;
+        let result = bind(self);
+        self.limits.ascend();
+        result
+    }
+}
+
 /// Binds a `SELECT`, `INSERT`, `UPDATE` or `DELETE`. `parameters` has the declared types, which may be too few or
 /// unknown, and is `None` if the statement may not have parameters.
 pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &Environment) -> Result<Statement> {
-    todo!()
+    let command = match ast {
+        NodeEnum::InsertStmt(_) => Command::Insert,
+        NodeEnum::UpdateStmt(_) => Command::Update,
+        NodeEnum::DeleteStmt(_) => Command::Delete,
+        _ => Command::Select,
+    };
+    let mut binder = Binder::new(parameters, env);
+    let query = binder.statement(ast)?;
+    let (mut plan, columns) = binder.finish(query)?;
+    let has_output = command == Command::Select || !columns.is_empty();
+    let output = columns.into_iter().map(|column| OutputColumn {
+        name: column.name,
+        var: column.var,
+        ty: binder.vars.ty(column.var),
+        source: binder.vars.source(column.var),
+    });
+    Ok(Statement {
+        command,
+        output: has_output.then(|| output.collect()),
+        parameters: binder.parameters.finish(&mut plan)?,
+        plan,
+        vars: binder.vars.into_vars(),
+        accesses: binder.relations.into_accesses(),
+        writes: binder.writes,
+    })
 }
+
 /// Binds the query of a new view, and returns its columns and the relations that it names.
 pub(crate) fn bind_view(query: &NodeEnum, env: &Environment) -> Result<(Vec<ViewColumn>, Vec<ViewSource>)> {
-    todo!()
-}
-/// Binds an expression without subqueries, aggregates or parameters. `Var(i)` is the column at position `i` of `table`.
-/// The result is cast to `target` as in an assignment, and is never unknown. `clause` names the place in errors.
-pub(crate) fn bind_standalone(
-    ast: &NodeEnum,
-    table: Option<&Table>,
-    target: Option<Type>,
-    clause: &'static str,
-    env: &Environment,
-) -> Result<Expr> {
-    todo!()
-}
-/// Binds the stored expressions of a table.
-pub(crate) fn bind_table(table: &Arc<Table>, env: &Environment) -> Result<BoundTable> {
-    todo!()
+    let mut binder = Binder::new(None, env);
+    let query = binder.statement(query)?;
+    let (plan, columns) = binder.finish(query)?;
+    if Node::Plan(&plan).descendants().any(|node| matches!(node, Node::Plan(Plan::Modify(_)))) {
+        return Err(error!(FEATURE_NOT_SUPPORTED, "views must not contain data-modifying statements in WITH"));
+    }
+    let columns = columns.into_iter().map(|column| ViewColumn { name: column.name, ty: binder.vars.ty(column.var) });
+    let used: BTreeSet<_> = binder.scope.referenced_vars().collect();
+    Ok((columns.collect(), binder.relations.view_sources(&used)))
 }

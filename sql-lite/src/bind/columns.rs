@@ -1,0 +1,184 @@
+//! The variables of a statement, what the binder knows about them, and the nodes that compute them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::functions::{CallKind, resolve};
+use crate::plan::{Call, Expr, ExprKind, Node, Plan, SubqueryKind, Var, Vars};
+use crate::schema::Oid;
+use crate::value::{Datum, Type};
+
+/// A variable under the name by which SQL refers to it.
+#[derive(Clone)]
+pub(crate) struct Column {
+    pub(super) name: String,
+    pub(super) var: Var,
+}
+
+pub(super) fn vars_of(columns: &[Column]) -> Vec<Var> {
+    columns.iter().map(|column| column.var).collect()
+}
+
+/// The names and types of the fields of a record.
+pub(crate) type Fields = Arc<[(String, Type)]>;
+
+#[derive(Default)]
+pub(crate) struct Variables {
+    vars: Vars,
+    /// The relation and column number, for the variables that are columns of a relation.
+    sources: BTreeMap<Var, (Oid, u16)>,
+    /// The fields of the variables of type `record`, as far as they are known.
+    fields: BTreeMap<Var, Fields>,
+}
+
+impl Variables {
+    pub(super) fn add(&mut self, name: &str, ty: Type) -> Var {
+        self.vars.add(name, ty)
+    }
+
+    pub(super) fn add_column(&mut self, name: &str, ty: Type) -> Column {
+        Column { name: name.to_owned(), var: self.add(name, ty) }
+    }
+
+    /// Adds a variable that will hold the value of `expr`.
+    pub(super) fn add_for(&mut self, name: &str, expr: &Expr) -> Var {
+        let var = self.add(name, expr.ty);
+        if let ExprKind::Var(original) = expr.kind
+            && let Some(source) = self.source(original)
+        {
+            self.set_source(var, source);
+        }
+        self.fields.extend(self.fields_of(expr).map(|fields| (var, fields)));
+        var
+    }
+
+    /// Adds a variable that will hold the results of a set-returning function.
+    pub(super) fn add_for_call(&mut self, call: &Call, ty: Type) -> Var {
+        let var = self.add(call.function.name, ty);
+        self.fields.extend(result_fields(call).map(|fields| (var, fields)));
+        var
+    }
+
+    pub(super) fn name(&self, var: Var) -> &str {
+        &self.vars.get(var).name
+    }
+
+    pub(super) fn ty(&self, var: Var) -> Type {
+        self.vars.get(var).ty
+    }
+
+    pub(super) fn expr(&self, var: Var) -> Expr {
+        Expr::var(var, self.ty(var))
+    }
+
+    pub(super) fn source(&self, var: Var) -> Option<(Oid, u16)> {
+        self.sources.get(&var).copied()
+    }
+
+    pub(super) fn set_source(&mut self, var: Var, source: (Oid, u16)) {
+        self.sources.insert(var, source);
+    }
+
+    /// Returns the fields of an expression of type `record`, if they are known before execution.
+    pub(super) fn fields_of(&self, expr: &Expr) -> Option<Fields> {
+        match &expr.kind {
+            _ if expr.ty != Type::RECORD => None,
+            ExprKind::Record(fields) => Some(fields.iter().map(|(name, value)| (name.clone(), value.ty)).collect()),
+            ExprKind::Var(var) => self.fields.get(var).cloned(),
+            ExprKind::Call(call) => result_fields(call),
+            ExprKind::Case { branches, otherwise } if branches.iter().all(|(_, result)| is_null(result)) => {
+                self.fields_of(otherwise)
+            }
+            ExprKind::Subquery(subquery) => match subquery.kind {
+                SubqueryKind::Scalar(var) => self.fields.get(&var).cloned(),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_vars(self) -> Vars {
+        self.vars
+    }
+}
+
+const fn is_null(expr: &Expr) -> bool {
+    matches!(expr.kind, ExprKind::Constant(Datum::Null))
+}
+
+fn result_fields(call: &Call) -> Option<Fields> {
+    if call.function.columns.len() < 2 {
+        return None;
+    }
+    let resolved = resolve(call.function.name, &call.types, CallKind::Function).ok()?;
+    Some(resolved.columns.iter().map(|(name, ty)| ((*name).to_owned(), *ty)).collect())
+}
+
+/// Builds a `Compute` node, for the nodes that take variables instead of expressions.
+pub(crate) struct Projection {
+    input: Plan,
+    available: BTreeSet<Var>,
+    exprs: Vec<(Var, Expr)>,
+}
+
+impl Projection {
+    pub(super) fn new(input: Plan) -> Self {
+        Self { available: input.output_vars().into_iter().collect(), input, exprs: Vec::new() }
+    }
+
+    /// Returns a variable of the plan's rows that has the value of `expr`. A variable of an enclosing query is copied,
+    /// because an outer join must be able to set the result to NULL.
+    pub(super) fn var_for(&mut self, name: &str, expr: Expr, vars: &mut Variables) -> Var {
+        match expr.kind {
+            ExprKind::Var(var) if self.available.contains(&var) => var,
+            _ => {
+                let var = vars.add_for(name, &expr);
+                self.exprs.push((var, expr));
+                self.available.insert(var);
+                var
+            }
+        }
+    }
+
+    /// Like [`Self::var_for`], but never returns the same variable twice.
+    pub(super) fn distinct_var_for(&mut self, name: &str, expr: Expr, vars: &mut Variables) -> Var {
+        let var = self.var_for(name, expr, vars);
+        self.available.remove(&var);
+        var
+    }
+
+    pub(super) fn into_plan(self) -> Plan {
+        compute(self.input, self.exprs)
+    }
+}
+
+pub(super) fn compute(input: Plan, exprs: Vec<(Var, Expr)>) -> Plan {
+    if exprs.is_empty() { input } else { Plan::Compute { input: Box::new(input), exprs } }
+}
+
+pub(super) fn filter(input: Plan, predicate: Option<Expr>) -> Plan {
+    match predicate {
+        Some(predicate) => Plan::Filter { input: Box::new(input), predicate },
+        None => input,
+    }
+}
+
+/// Returns the variables that `exprs` use and do not produce.
+pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeSet<Var> {
+    exprs.into_iter().flat_map(|expr| Node::Expr(expr).free_vars()).collect()
+}
+
+/// Returns whether two expressions are interchangeable. Unlike `==`, this tells 1.0 from 1.00.
+pub(super) fn is_same(left: &Expr, right: &Expr) -> bool {
+    let numerals = |expr| {
+        Node::Expr(expr).descendants().filter_map(|node| match node {
+            Node::Expr(Expr { kind: ExprKind::Constant(Datum::Numeric(value)), .. }) => Some(value.to_string()),
+            _ => None,
+        })
+    };
+    left == right && numerals(left).eq(numerals(right))
+}
+
+pub(super) fn is_same_call(left: &Call, right: &Call) -> bool {
+    left == right && left.args.iter().zip(&right.args).all(|(left, right)| is_same(left, right))
+}

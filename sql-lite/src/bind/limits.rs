@@ -1,0 +1,65 @@
+//! Bounds on the size of a plan, so that no statement can exhaust the stack or the memory while it is bound.
+//!
+//! The size of the text is no such bound: views and `*` expand, and a flat list of tables becomes a deep tree of joins.
+
+use crate::error::{Result, error};
+use crate::parse::DEPTH_MAX;
+
+/// Maximum length of a select list or a row constructor, as in PostgreSQL.
+const TARGETS_MAX: usize = 1664;
+/// Maximum total length of the view definitions that one statement expands, in bytes.
+const VIEW_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of columns that `*`, whole-row references, row comparisons and joins expand to in one statement.
+const EXPANDED_COLUMNS_MAX: usize = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Limits {
+    depth: usize,
+    operators: usize,
+    view_bytes: usize,
+    expanded_columns: usize,
+}
+
+impl Limits {
+    pub(super) fn descend(&mut self) -> Result<()> {
+        charge(&mut self.depth, 1, DEPTH_MAX, "levels of nesting")
+    }
+
+    pub(super) const fn ascend(&mut self) {
+        self.depth -= 1;
+    }
+
+    /// Returns whether the outermost statement is being bound, and none of its parts.
+    pub(super) const fn is_top_level(&self) -> bool {
+        self.depth == 1
+    }
+
+    /// Counts something that makes the plan deeper although it is not nested in the text.
+    pub(super) fn add_operator(&mut self) -> Result<()> {
+        charge(&mut self.operators, 1, DEPTH_MAX, "FROM items, CTEs, windows and set-returning functions")
+    }
+
+    pub(super) fn add_view(&mut self, bytes: usize) -> Result<()> {
+        charge(&mut self.view_bytes, bytes, VIEW_BYTES_MAX, "bytes of view definitions")
+    }
+
+    pub(super) fn add_columns(&mut self, count: usize) -> Result<()> {
+        charge(&mut self.expanded_columns, count, EXPANDED_COLUMNS_MAX, "expanded columns")
+    }
+}
+
+fn charge(used: &mut usize, amount: usize, limit: usize, unit: &str) -> Result<()> {
+    *used = used.saturating_add(amount);
+    if *used > limit {
+        return Err(error!(STATEMENT_TOO_COMPLEX, "statement is too complex: it has more than {limit} {unit}"));
+    }
+    Ok(())
+}
+
+/// Checks the length of a select list, or of the similar list that `what` names in the plural.
+pub(super) fn check_list_length(length: usize, what: &str) -> Result<()> {
+    if length > TARGETS_MAX {
+        return Err(error!(TOO_MANY_COLUMNS, "{what} can have at most {TARGETS_MAX} entries"));
+    }
+    Ok(())
+}

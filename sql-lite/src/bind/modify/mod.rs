@@ -1,0 +1,128 @@
+//! `INSERT`, `UPDATE` and `DELETE`.
+//!
+//! Each becomes a `Modify` node whose input yields the new rows, or the old rows after locking them. `RETURNING` is the
+//! select list of the result, in which the table's name refers to the row as it was written.
+
+mod assign;
+mod conflict;
+mod insert;
+
+use std::sync::Arc;
+
+use flotilla_types::{Strength, Wait};
+use pg_query::protobuf::{DeleteStmt, Node, RangeVar, ReturningClause, UpdateStmt};
+
+use super::columns::{compute, filter};
+use super::query::{Query, cross_join, full_scan, table_item};
+use super::scope::{Clause, Item, unreachable_item};
+use super::{Binder, ast, bind_table};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::introspection::resolve_relation;
+use crate::plan::{self, Action, BoundTable, LockTarget, Modify, Plan, Var};
+use crate::schema::{Privilege, Relation, Table};
+
+/// The table that a statement modifies.
+struct TargetTable<'n> {
+    bound: Arc<BoundTable>,
+    alias: Option<&'n str>,
+}
+
+impl TargetTable<'_> {
+    fn table(&self) -> &Arc<Table> {
+        &self.bound.table
+    }
+
+    fn name(&self) -> &str {
+        self.alias.unwrap_or(&self.table().header.name)
+    }
+
+    fn item(&self, row: &[Var]) -> Result<Item> {
+        table_item(self.table(), self.alias, row)
+    }
+}
+
+impl Binder<'_> {
+    pub(super) fn update(&mut self, node: &UpdateStmt) -> Result<Query> {
+        let target = self.target_table(&node.relation, Privilege::Update)?;
+        let (input, old) = self.locked_rows(&target, &node.from_clause, &node.where_clause)?;
+        let set = self.set_clause(&target, &node.target_list)?;
+        let action = Action::Update { old, assignments: set.assignments };
+        self.modification(target, compute(input, set.subqueries), action, &node.returning_clause)
+    }
+
+    pub(super) fn delete(&mut self, node: &DeleteStmt) -> Result<Query> {
+        let target = self.target_table(&node.relation, Privilege::Delete)?;
+        let (input, old) = self.locked_rows(&target, &node.using_clause, &node.where_clause)?;
+        self.modification(target, input, Action::Delete { old }, &node.returning_clause)
+    }
+
+    fn target_table<'n>(&mut self, name: &'n Option<RangeVar>, privilege: Privilege) -> Result<TargetTable<'n>> {
+        let name = name.as_ref().ok_or_else(ast::malformed)?;
+        let id = resolve_relation(name, self.env).map_err(|error| error.at(name.location))?;
+        let relation = &name.relname;
+        let table = match self.env.snapshot.relation(id) {
+            Some(Relation::Table(table)) => table,
+            Some(Relation::View(_)) => return Err(SqlError::unsupported("modifying a view")),
+            Some(Relation::Sequence(_)) => {
+                return Err(error!(WRONG_OBJECT_TYPE, "cannot change sequence \"{relation}\""));
+            }
+            Some(Relation::Index(..)) => return Err(error!(WRONG_OBJECT_TYPE, "\"{relation}\" is an index")),
+            None => return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for table {relation}")),
+        };
+        self.relations.require(id, privilege);
+        self.writes = true;
+        let alias = name.alias.as_ref().map(|alias| alias.aliasname.as_str());
+        Ok(TargetTable { bound: Arc::new(bind_table(table, self.env)?), alias })
+    }
+
+    /// Enters a level whose first item is the target. Returns the plan that finds and locks its rows, and their variables.
+    fn locked_rows(
+        &mut self,
+        target: &TargetTable<'_>,
+        others: &[Node],
+        condition: &Option<Box<Node>>,
+    ) -> Result<(Plan, Vec<Var>)> {
+        let (table, row) = (target.table(), self.row_vars(target.table()));
+        let item = target.item(&row)?;
+        let (strength, wait) = (Strength::Exclusive, Wait::Block);
+        let lock = LockTarget { table: Arc::clone(table), key: item.key.clone(), strength, wait };
+        self.scope.enter();
+        self.scope.current().items.push(item);
+        let mut plan = full_scan(table, target.name(), &row);
+        if let Some(others) = self.join_all(others)? {
+            let used = plan::Node::Plan(&others).free_vars();
+            if row.iter().any(|var| used.contains(var)) {
+                let error = unreachable_item(target.name());
+                return Err(error.with(|fields| fields.state = SqlState::INVALID_COLUMN_REFERENCE));
+            }
+            plan = cross_join(plan, others);
+        }
+        let plan = filter(plan, self.condition(Clause::Scalar("WHERE"), condition)?);
+        Ok((Plan::Lock { input: Box::new(plan), targets: vec![lock] }, row))
+    }
+
+    /// Binds `RETURNING` and leaves the statement's level, whose first item must be the target.
+    fn modification(
+        &mut self,
+        target: TargetTable<'_>,
+        input: Plan,
+        action: Action,
+        returning: &Option<ReturningClause>,
+    ) -> Result<Query> {
+        let result = self.row_vars(target.table());
+        let before = std::mem::replace(&mut self.scope.current().items[0], target.item(&result)?);
+        let targets = match returning {
+            Some(clause) if !clause.options.is_empty() => return Err(SqlError::unsupported("RETURNING WITH")),
+            Some(clause) => self.targets(Clause::Scalar("RETURNING"), &clause.exprs)?,
+            None => Vec::new(),
+        };
+        if returning.is_some() && targets.is_empty() {
+            return Err(error!(SYNTAX_ERROR, "RETURNING must have at least one column"));
+        }
+        self.scope.leave();
+        if before.columns.iter().map(|column| &column.var).chain(&result).any(|var| self.scope.is_referenced(*var)) {
+            self.relations.require(target.table().header.id, Privilege::Select);
+        }
+        Ok(Query::new(Plan::Modify(Box::new(Modify { target: target.bound, input, action, result })), targets))
+    }
+}

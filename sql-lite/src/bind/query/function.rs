@@ -1,0 +1,135 @@
+//! Functions in `FROM`, and the plan nodes for set-returning functions in the select list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_query::NodeEnum;
+use pg_query::protobuf::{FuncCall, RangeFunction};
+
+use crate::bind::Binder;
+use crate::bind::ast::{self, expect_node};
+use crate::bind::columns::{Column, compute, free_vars};
+use crate::bind::scope::{Clause, Item};
+use crate::error::{Result, SqlError, error};
+use crate::plan::{Call, Expr, ExprKind, Plan, Var};
+use crate::value::Type;
+
+/// The functions of one `FROM` item, and the columns that they yield.
+#[derive(Default)]
+struct Functions {
+    sets: Vec<(Var, Call)>,
+    scalars: Vec<(Var, Expr)>,
+    /// The fields of the results that are records.
+    fields: Vec<(Var, Expr)>,
+    columns: Vec<Column>,
+}
+
+impl Binder<'_> {
+    pub(super) fn function_item(&mut self, node: &RangeFunction) -> Result<(Plan, Item)> {
+        let calls = function_nodes(node)?;
+        let first = calls.first().ok_or_else(ast::malformed)?;
+        let alias = node.alias.as_ref().map(|alias| alias.aliasname.as_str());
+        let mut functions = Functions::default();
+        for call in &calls {
+            let name = alias.filter(|_| calls.len() == 1).unwrap_or_else(|| ast::column_name(call));
+            self.add_function(call, name, &mut functions).map_err(|error| error.at(ast::location(call)))?;
+        }
+        let Functions { sets, mut scalars, fields, mut columns } = functions;
+        let is_scalar = fields.is_empty() && columns.len() == 1 && !node.ordinality;
+        columns.extend(node.ordinality.then(|| self.vars.add_column("ordinality", Type::INT8)));
+        let ordinality = columns.last().filter(|_| node.ordinality).map(|column| column.var);
+        let plan = if sets.is_empty() {
+            scalars.extend(ordinality.map(|var| (var, Expr::constant(1, Type::INT8))));
+            compute(Plan::one_row(), scalars)
+        } else if scalars.is_empty() {
+            Plan::ProjectSet { input: Box::new(Plan::one_row()), calls: sets, ordinality }
+        } else {
+            return Err(SqlError::unsupported("ROWS FROM with both scalar and set-returning functions"));
+        };
+        Ok((compute(plan, fields), Item { is_scalar, ..Item::new(ast::column_name(first), columns) }))
+    }
+
+    /// `name` is the name of the function's column, unless the function names its columns itself.
+    fn add_function(&mut self, node: &NodeEnum, mut name: &str, functions: &mut Functions) -> Result<()> {
+        let expr = self.expr_in(Clause::FromFunction, node)?;
+        let mut sets = std::mem::take(&mut self.scope.current().deferred.sets);
+        let var = match sets.pop() {
+            None => {
+                let expr = self.known(expr)?;
+                let var = self.vars.add_for(name, &expr);
+                functions.scalars.push((var, expr));
+                var
+            }
+            Some((var, call)) if sets.is_empty() && expr.kind == ExprKind::Var(var) => {
+                name = call.function.columns.first().map_or(name, |(name, _)| name);
+                functions.sets.push((var, call));
+                var
+            }
+            Some(_) => {
+                return Err(error!(FEATURE_NOT_SUPPORTED, "set-returning functions must appear at top level of FROM"));
+            }
+        };
+        let result = self.vars.expr(var);
+        if result.ty != Type::RECORD {
+            functions.columns.push(Column { name: name.to_owned(), var });
+            return Ok(());
+        }
+        if self.vars.fields_of(&result).is_none() {
+            return Err(error!(
+                SYNTAX_ERROR,
+                "a column definition list is required for functions returning \"record\""
+            ));
+        }
+        for (name, field) in self.expand_record(result)? {
+            let column = self.vars.add_column(&name, field.ty);
+            functions.fields.push((column.var, field));
+            functions.columns.push(column);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the calls of a `FROM` item. `unnest(a, b)` stands for `ROWS FROM (unnest(a), unnest(b))`.
+fn function_nodes(node: &RangeFunction) -> Result<Vec<NodeEnum>> {
+    let mut calls = Vec::new();
+    for entry in &node.functions {
+        let [call, definitions] = &expect_node!(entry, List)?.items[..] else { return Err(ast::malformed()) };
+        if definitions.node.is_some() || !node.coldeflist.is_empty() {
+            return Err(SqlError::unsupported("a column definition list"));
+        }
+        match ast::content(call)? {
+            NodeEnum::FuncCall(call) if call.args.len() > 1 && ast::strings(&call.funcname) == ["unnest"] => {
+                let template = FuncCall { args: Vec::new(), ..(**call).clone() };
+                let unnest = |arg| NodeEnum::FuncCall(Box::new(FuncCall { args: vec![arg], ..template.clone() }));
+                calls.extend(call.args.iter().cloned().map(unnest));
+            }
+            call => calls.push(call.clone()),
+        }
+    }
+    Ok(calls)
+}
+
+/// Adds one `ProjectSet` for each level of nesting among `calls`.
+pub(super) fn plan_sets(input: Plan, calls: Vec<(Var, Call)>) -> Plan {
+    let mut depths = BTreeMap::new();
+    let mut layers: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+    for (var, call) in calls {
+        let depth = free_vars(&call.args).iter().filter_map(|var| depths.get(var)).max().map_or(0, |depth| depth + 1);
+        depths.insert(var, depth);
+        layers.entry(depth).or_default().push((var, call));
+    }
+    layers.into_values().fold(input, |input, calls| Plan::ProjectSet {
+        input: Box::new(input),
+        calls,
+        ordinality: None,
+    })
+}
+
+/// Removes and returns the calls on which the variables in `needed` depend.
+pub(super) fn take_needed(calls: &mut Vec<(Var, Call)>, mut needed: BTreeSet<Var>) -> Vec<(Var, Call)> {
+    for (var, call) in calls.iter().rev() {
+        if needed.contains(var) {
+            needed.extend(free_vars(&call.args));
+        }
+    }
+    calls.extract_if(.., |(var, _)| needed.contains(var)).collect()
+}

@@ -1,0 +1,182 @@
+//! `FOR UPDATE` and `FOR SHARE`.
+//!
+//! A locking clause reaches through views and subqueries in `FROM`, because their rows still carry the keys of their
+//! tables. There are only two lock strengths, so `FOR NO KEY UPDATE` and `FOR KEY SHARE` take the next stronger one.
+
+use std::sync::Arc;
+
+use flotilla_types::{Strength, Wait};
+use pg_query::protobuf::{LockClauseStrength, LockWaitPolicy, LockingClause, RangeVar, SelectStmt};
+
+use crate::bind::Binder;
+use crate::bind::ast::expect_node;
+use crate::bind::scope::{Item, Level};
+use crate::error::{Result, error};
+use crate::plan::{Access, LockTarget, Plan, Var};
+use crate::schema::Table;
+
+/// What a locking clause does with a `FROM` item.
+#[derive(Clone)]
+pub(crate) enum Lockable {
+    Tables(Vec<LockableTable>),
+    /// The item is skipped, unless the clause names it. The text says what it is.
+    Not(&'static str),
+    /// The clause fails. The text follows the clause's keywords in the message.
+    Blocked(String),
+}
+
+#[derive(Clone)]
+pub(crate) struct LockableTable {
+    pub(super) table: Arc<Table>,
+    pub(super) key: Vec<Var>,
+    /// The privileges on the table, and on the views through which it is reached.
+    pub(super) needs: Vec<Access>,
+}
+
+impl Default for Lockable {
+    fn default() -> Self {
+        Self::Not("a function")
+    }
+}
+
+impl Lockable {
+    pub(super) fn also_needs(&mut self, access: &Access) {
+        if let Self::Tables(tables) = self {
+            tables.iter_mut().for_each(|table| table.needs.push(access.clone()));
+        }
+    }
+}
+
+/// Returns what a locking clause without `OF` does with a query, whether it is the query's own or an enclosing one's.
+pub(super) fn lockable(select: &SelectStmt, level: &Level) -> Lockable {
+    if let Some(construct) = obstacle(select, level) {
+        return Lockable::Blocked(format!("is not allowed with {construct}"));
+    }
+    let mut tables = Vec::new();
+    for item in &level.items {
+        match item_lockable(item) {
+            Lockable::Tables(more) => tables.extend(more),
+            Lockable::Not(_) => {}
+            blocked @ Lockable::Blocked(_) => return blocked,
+        }
+    }
+    Lockable::Tables(tables)
+}
+
+/// Returns a construct because of which a result row does not stand for one row of each table.
+fn obstacle(select: &SelectStmt, level: &Level) -> Option<&'static str> {
+    let deferred = &level.deferred;
+    let obstacles = [
+        (select.larg.is_some(), "UNION/INTERSECT/EXCEPT"),
+        (!select.distinct_clause.is_empty(), "DISTINCT clause"),
+        (!select.group_clause.is_empty(), "GROUP BY clause"),
+        (select.having_clause.is_some(), "HAVING clause"),
+        (!deferred.aggregates.is_empty(), "aggregate functions"),
+        (deferred.windows.iter().any(|window| !window.calls.is_empty()), "window functions"),
+        (!deferred.sets.is_empty(), "set-returning functions in the target list"),
+    ];
+    obstacles.into_iter().find_map(|(is_present, construct)| is_present.then_some(construct))
+}
+
+fn item_lockable(item: &Item) -> Lockable {
+    match &item.lockable {
+        Lockable::Tables(tables) if item.is_nullable && !tables.is_empty() => {
+            Lockable::Blocked("cannot be applied to the nullable side of an outer join".to_owned())
+        }
+        lockable => lockable.clone(),
+    }
+}
+
+impl Binder<'_> {
+    /// Binds the locking clauses of a query. If several name one table, the strictest options apply.
+    pub(super) fn locks(&mut self, select: &SelectStmt, level: &Level) -> Result<Vec<LockTarget>> {
+        let mut targets: Vec<LockTarget> = Vec::new();
+        for node in &select.locking_clause {
+            let clause = expect_node!(node, LockingClause)?;
+            let (keywords, strength, wait) = options(clause);
+            for LockableTable { table, key, needs } in locked_tables(clause, keywords, select, level)? {
+                needs.into_iter().for_each(|access| self.relations.add(access));
+                let Some(target) = targets.iter_mut().find(|target| target.key == key) else {
+                    targets.push(LockTarget { table, key, strength, wait });
+                    continue;
+                };
+                if strength == Strength::Exclusive {
+                    target.strength = strength;
+                }
+                if target.wait == Wait::Block || wait == Wait::Error {
+                    target.wait = wait;
+                }
+            }
+        }
+        self.writes |= !targets.is_empty();
+        Ok(targets)
+    }
+}
+
+fn options(clause: &LockingClause) -> (&'static str, Strength, Wait) {
+    let wait = match clause.wait_policy() {
+        LockWaitPolicy::LockWaitSkip => Wait::Skip,
+        LockWaitPolicy::LockWaitError => Wait::Error,
+        _ => Wait::Block,
+    };
+    match clause.strength() {
+        LockClauseStrength::LcsForkeyshare => ("FOR KEY SHARE", Strength::Shared, wait),
+        LockClauseStrength::LcsForshare => ("FOR SHARE", Strength::Shared, wait),
+        LockClauseStrength::LcsFornokeyupdate => ("FOR NO KEY UPDATE", Strength::Exclusive, wait),
+        _ => ("FOR UPDATE", Strength::Exclusive, wait),
+    }
+}
+
+fn locked_tables(
+    clause: &LockingClause,
+    keywords: &str,
+    select: &SelectStmt,
+    level: &Level,
+) -> Result<Vec<LockableTable>> {
+    let tables_of = |lockable| match lockable {
+        Lockable::Tables(tables) => Ok(tables),
+        Lockable::Not(kind) => Err(error!(FEATURE_NOT_SUPPORTED, "{keywords} cannot be applied to {kind}")),
+        Lockable::Blocked(reason) => Err(error!(FEATURE_NOT_SUPPORTED, "{keywords} {reason}")),
+    };
+    if !select.values_lists.is_empty() {
+        return tables_of(Lockable::Not("VALUES"));
+    }
+    if clause.locked_rels.is_empty() || obstacle(select, level).is_some() {
+        return tables_of(lockable(select, level));
+    }
+    let mut tables = Vec::new();
+    for node in &clause.locked_rels {
+        let name = expect_node!(node, RangeVar)?;
+        let found = locked_item(name, keywords, level).and_then(|item| tables_of(item_lockable(item)));
+        tables.extend(found.map_err(|error| error.at(name.location))?);
+    }
+    Ok(tables)
+}
+
+fn locked_item<'a>(node: &RangeVar, keywords: &str, level: &'a Level) -> Result<&'a Item> {
+    if !node.schemaname.is_empty() {
+        return Err(error!(SYNTAX_ERROR, "{keywords} must specify unqualified relation names"));
+    }
+    let name = &node.relname;
+    let item = level.items.iter().find(|item| item.name.as_ref() == Some(name));
+    item.ok_or_else(|| error!(UNDEFINED_TABLE, "relation \"{name}\" in {keywords} clause not found in FROM clause"))
+}
+
+pub(super) fn lock(mut input: Plan, targets: Vec<LockTarget>) -> Plan {
+    if targets.is_empty() {
+        return input;
+    }
+    set_wait(&mut input, &targets);
+    Plan::Lock { input: Box::new(input), targets }
+}
+
+/// With `NOWAIT` or `SKIP LOCKED`, the scan of a locked table must not wait for a writer either.
+fn set_wait(plan: &mut Plan, targets: &[LockTarget]) {
+    if let Plan::Scan(scan) = plan
+        && let Some(target) = targets.iter().find(|target| scan.columns.iter().any(|(_, var)| target.key.contains(var)))
+        && target.wait != Wait::Block
+    {
+        scan.wait = target.wait;
+    }
+    plan.inputs_mut().into_iter().for_each(|input| set_wait(input, targets));
+}

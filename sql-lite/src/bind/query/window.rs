@@ -1,0 +1,246 @@
+//! Window definitions and window function calls (PostgreSQL manual, section 4.2.8).
+//!
+//! The calls that have equal definitions share one `Window` node.
+
+use pg_query::protobuf::{FuncCall, Node, WindowDef};
+
+use super::ordering::Direction;
+use crate::bind::Binder;
+use crate::bind::ast::{self, expect_node};
+use crate::bind::columns::{Projection, free_vars, is_same_call};
+use crate::bind::expr::is_repeatable;
+use crate::bind::limits::check_list_length;
+use crate::bind::scope::Clause;
+use crate::error::{Result, SqlError, error};
+use crate::functions::Body;
+use crate::plan::{AggregateCall, Call, Expr, Frame, FrameBound, FrameUnit, Plan, SortKey, Var, Window};
+use crate::value::{CastContext, Type};
+
+/// The bits of `WindowDef::frame_options`. Each bit for the end of a frame is the one for its start shifted left by one.
+mod option {
+    pub(super) const NON_DEFAULT: i32 = 0x1;
+    pub(super) const ROWS: i32 = 0x4;
+    pub(super) const GROUPS: i32 = 0x8;
+    pub(super) const START_CURRENT_ROW: i32 = 0x200;
+    pub(super) const START_OFFSET_PRECEDING: i32 = 0x800;
+    pub(super) const START_OFFSET_FOLLOWING: i32 = 0x2000;
+    pub(super) const EXCLUDE: i32 = 0x3_8000;
+}
+
+#[derive(PartialEq)]
+struct Definition {
+    partition_by: Vec<Expr>,
+    order_by: Vec<(Expr, Direction)>,
+    /// The offsets of `RANGE` are still `FrameBound::Offset`s, because the sort key has no variable yet.
+    frame: Frame,
+    has_frame_clause: bool,
+}
+
+/// A window and the calls over it.
+pub(super) struct WindowGroup {
+    /// Empty unless the `WINDOW` clause defines it.
+    name: String,
+    definition: Definition,
+    pub(super) calls: Vec<(Var, AggregateCall)>,
+}
+
+impl WindowGroup {
+    /// Returns the expressions that are evaluated for each input row.
+    pub(super) fn exprs_mut(&mut self) -> impl Iterator<Item = &mut Expr> {
+        let arguments = self.calls.iter_mut().flat_map(|(_, call)| call.call.args.iter_mut().chain(&mut call.filter));
+        let order = self.definition.order_by.iter_mut().map(|(key, _)| key);
+        self.definition.partition_by.iter_mut().chain(order).chain(arguments)
+    }
+}
+
+impl Binder<'_> {
+    /// Binds the `WINDOW` clause.
+    pub(super) fn define_windows(&mut self, nodes: &[Node]) -> Result<()> {
+        for node in nodes {
+            let node = expect_node!(node, WindowDef)?;
+            if self.named_window(&node.name).is_ok() {
+                return Err(error!(WINDOWING_ERROR, "window \"{}\" is already defined", node.name).at(node.location));
+            }
+            let definition = self.definition(node).map_err(|error| error.at(node.location))?;
+            self.add_window(node.name.clone(), definition)?;
+        }
+        Ok(())
+    }
+
+    fn add_window(&mut self, name: String, definition: Definition) -> Result<usize> {
+        self.limits.add_operator()?;
+        let windows = &mut self.scope.current().deferred.windows;
+        windows.push(WindowGroup { name, definition, calls: Vec::new() });
+        Ok(windows.len() - 1)
+    }
+
+    fn named_window(&mut self, name: &str) -> Result<usize> {
+        let position = self.scope.current().deferred.windows.iter().position(|window| window.name == name);
+        position.ok_or_else(|| error!(UNDEFINED_OBJECT, "window \"{name}\" does not exist"))
+    }
+
+    /// Returns the position of the window that `OVER` names or defines.
+    fn window(&mut self, over: &WindowDef) -> Result<usize> {
+        if !over.name.is_empty() {
+            return self.named_window(&over.name);
+        }
+        let definition = self.definition(over)?;
+        match self.scope.current().deferred.windows.iter().position(|window| window.definition == definition) {
+            Some(position) => Ok(position),
+            None => self.add_window(String::new(), definition),
+        }
+    }
+
+    pub(crate) fn window_call(&mut self, call: Call, ty: Type, node: &FuncCall, over: &WindowDef) -> Result<Expr> {
+        check_window_syntax(&call, node)?;
+        let filter = self.condition(Clause::Scalar("FILTER"), &node.agg_filter)?;
+        let (level, used) = (self.scope.current(), free_vars(&call.args));
+        if !level.clause.allows_windows() {
+            return Err(error!(WINDOWING_ERROR, "window functions are not allowed in {}", level.clause.name()));
+        }
+        if level.deferred.has_window(&used) {
+            return Err(error!(WINDOWING_ERROR, "window function calls cannot be nested"));
+        }
+        if level.deferred.has_set(&used) {
+            return Err(error!(
+                FEATURE_NOT_SUPPORTED,
+                "window function calls cannot contain set-returning function calls"
+            ));
+        }
+        let position = self.window(over).map_err(|error| error.at(over.location))?;
+        let calls = &mut self.scope.current().deferred.windows[position].calls;
+        if let Some((var, _)) =
+            calls.iter().find(|(_, other)| is_same_call(&other.call, &call) && other.filter == filter)
+            && call.args.iter().all(is_repeatable)
+        {
+            return Ok(Expr::var(*var, ty));
+        }
+        check_list_length(calls.len() + 1, "lists of window functions")?;
+        let var = self.vars.add(call.function.name, ty);
+        calls.push((var, AggregateCall { call, distinct: false, order_by: Vec::new(), filter }));
+        Ok(Expr::var(var, ty))
+    }
+
+    fn definition(&mut self, node: &WindowDef) -> Result<Definition> {
+        let outer = std::mem::replace(&mut self.scope.current().clause, Clause::WindowDefinition);
+        let partition_by = node.partition_clause.iter().map(|key| self.key_expr(ast::content(key)?, "equality"));
+        let mut partition_by = partition_by.collect::<Result<_>>()?;
+        let mut order_by = self.sort_exprs(&node.order_clause)?;
+        self.scope.current().clause = outer;
+        if !node.refname.is_empty() {
+            let position = self.named_window(&node.refname)?;
+            let base = &self.scope.current().deferred.windows[position].definition;
+            check_inheritance(node, base)?;
+            partition_by = base.partition_by.clone();
+            order_by.extend(base.order_by.iter().cloned());
+        }
+        let frame = self.frame(node, &mut order_by)?;
+        Ok(Definition {
+            partition_by,
+            order_by,
+            frame,
+            has_frame_clause: node.frame_options & option::NON_DEFAULT != 0,
+        })
+    }
+
+    fn frame(&mut self, node: &WindowDef, order_by: &mut [(Expr, Direction)]) -> Result<Frame> {
+        let options = node.frame_options;
+        if options & option::EXCLUDE != 0 {
+            return Err(SqlError::unsupported("EXCLUDE in a window frame"));
+        }
+        let (unit, keyword) = match (options & option::ROWS != 0, options & option::GROUPS != 0) {
+            (true, _) => (FrameUnit::Rows, "ROWS"),
+            (_, true) => (FrameUnit::Groups, "GROUPS"),
+            _ => (FrameUnit::Range, "RANGE"),
+        };
+        if unit == FrameUnit::Groups && order_by.is_empty() {
+            return Err(error!(WINDOWING_ERROR, "GROUPS mode requires an ORDER BY clause"));
+        }
+        let has_offset = node.start_offset.is_some() || node.end_offset.is_some();
+        let ty = if unit == FrameUnit::Range && has_offset { self.widen_range_key(order_by)? } else { Type::INT8 };
+        let mut bound = |options: i32, offset| -> Result<FrameBound> {
+            Ok(if options & (option::START_OFFSET_PRECEDING | option::START_OFFSET_FOLLOWING) != 0 {
+                let count = self.row_independent(ast::required(offset)?, ty, keyword)?;
+                FrameBound::Offset { preceding: options & option::START_OFFSET_PRECEDING != 0, count }
+            } else if options & option::START_CURRENT_ROW != 0 {
+                FrameBound::CurrentRow
+            } else {
+                FrameBound::Unbounded
+            })
+        };
+        Ok(Frame { unit, start: bound(options, &node.start_offset)?, end: bound(options >> 1, &node.end_offset)? })
+    }
+
+    /// Converts the sort key to a type in which an offset can be added to it, and returns the type of that offset.
+    fn widen_range_key(&mut self, order_by: &mut [(Expr, Direction)]) -> Result<Type> {
+        const RANGE: &str = "RANGE with offset PRECEDING/FOLLOWING";
+        let [(key, _)] = order_by else {
+            return Err(error!(WINDOWING_ERROR, "{RANGE} requires exactly one ORDER BY column"));
+        };
+        let (key_type, offset_type) = match key.ty.without_modifier() {
+            Type::INT2 | Type::INT4 | Type::INT8 => (Type::INT8, Type::INT8),
+            Type::FLOAT4 | Type::FLOAT8 => (Type::FLOAT8, Type::FLOAT8),
+            Type::NUMERIC => (Type::NUMERIC, Type::NUMERIC),
+            Type::DATE => (Type::TIMESTAMP, Type::INTERVAL),
+            ty @ (Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INTERVAL) => (ty, Type::INTERVAL),
+            ty => return Err(error!(FEATURE_NOT_SUPPORTED, "{RANGE} is not supported for column type {ty}")),
+        };
+        *key = self.coerce(key.clone(), key_type, CastContext::Implicit)?;
+        Ok(offset_type)
+    }
+
+    pub(super) fn plan_windows(&mut self, mut plan: Plan, windows: Vec<WindowGroup>) -> Result<Plan> {
+        for WindowGroup { definition, calls, .. } in windows.into_iter().filter(|window| !window.calls.is_empty()) {
+            let mut projection = Projection::new(plan);
+            let mut var_for = |key| projection.var_for("key", key, &mut self.vars);
+            let partition_by = definition.partition_by.into_iter().map(&mut var_for).collect();
+            let order_by: Vec<_> =
+                definition.order_by.into_iter().map(|(key, order)| order.key(var_for(key))).collect();
+            let mut frame = definition.frame;
+            if let (FrameUnit::Range, [key]) = (frame.unit, &order_by[..]) {
+                (frame.start, frame.end) = (self.range_bound(frame.start, *key)?, self.range_bound(frame.end, *key)?);
+            }
+            plan =
+                Plan::Window(Box::new(Window { input: projection.into_plan(), partition_by, order_by, frame, calls }));
+        }
+        Ok(plan)
+    }
+
+    fn range_bound(&mut self, bound: FrameBound, key: SortKey) -> Result<FrameBound> {
+        let FrameBound::Offset { preceding, count: offset } = bound else { return Ok(bound) };
+        if !is_repeatable(&offset) {
+            return Err(SqlError::unsupported("a subquery or a volatile function in the offset of RANGE"));
+        }
+        let operator = if preceding == key.descending { "+" } else { "-" };
+        Ok(FrameBound::Value { value: self.binary(operator, self.vars.expr(key.var), offset.clone())?, offset })
+    }
+}
+
+fn check_window_syntax(call: &Call, node: &FuncCall) -> Result<()> {
+    let message = if node.agg_distinct {
+        "DISTINCT is not implemented for window functions"
+    } else if !node.agg_order.is_empty() {
+        "aggregate ORDER BY is not implemented for window functions"
+    } else if node.agg_filter.is_some() && matches!(call.function.body, Body::Window(_)) {
+        "FILTER is not implemented for non-aggregate window functions"
+    } else {
+        return Ok(());
+    };
+    Err(error!(FEATURE_NOT_SUPPORTED, "{message}"))
+}
+
+/// Checks that `node` may extend the window `base`.
+fn check_inheritance(node: &WindowDef, base: &Definition) -> Result<()> {
+    let name = &node.refname;
+    if !node.partition_clause.is_empty() {
+        Err(error!(WINDOWING_ERROR, "cannot override PARTITION BY clause of window \"{name}\""))
+    } else if !node.order_clause.is_empty() && !base.order_by.is_empty() {
+        Err(error!(WINDOWING_ERROR, "cannot override ORDER BY clause of window \"{name}\""))
+    } else if base.has_frame_clause {
+        Err(error!(WINDOWING_ERROR, "cannot copy window \"{name}\" because it has a frame clause"))
+    } else if !base.partition_by.iter().chain(base.order_by.iter().map(|(key, _)| key)).all(is_repeatable) {
+        Err(SqlError::unsupported("copying a window that contains a subquery or a volatile function"))
+    } else {
+        Ok(())
+    }
+}
