@@ -1,24 +1,43 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use crate::error::Result;
+//! Parsing, with PostgreSQL's own grammar (libpg_query).
+//!
+//! Flotilla's additions to the syntax are looked for only if that grammar rejects a query string, so they cannot change
+//! the meaning of a PostgreSQL statement, and cost nothing unless they are used.
+
+mod extension;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
 use pg_query::NodeEnum;
-use pg_query::protobuf::RangeVar;
+use pg_query::protobuf::{RangeVar, RawStmt};
+
+pub(crate) use self::tokens::normalize;
+use crate::error::{Result, SqlError, error};
+
 /// The stack size that a thread needs to run a [`Session`](crate::Session), in bytes. Most of it is never touched.
 pub const STACK_BYTES: usize = 256 << 20;
 /// Maximum nesting depth of expressions, subqueries and joins. Deeper statements fail with SQLSTATE 54001.
 pub(crate) const DEPTH_MAX: usize = 1000;
+/// Maximum size of a query string, in bytes.
+const QUERY_BYTES_MAX: usize = 16 << 20;
+
 /// One statement of a query string.
 #[derive(Debug, Clone)]
 pub(crate) struct Parsed {
     /// The statement's own text. Locations in `ast` are byte offsets into the whole query string.
     pub(crate) text: String,
     pub(crate) ast: Ast,
+    /// The argument of `AS OF SYSTEM TIME`, which is not part of `ast`.
+    pub(crate) as_of: Option<String>,
 }
+
+/// The syntax tree of a statement.
 #[derive(Debug, Clone)]
 pub(crate) enum Ast {
     Postgres(NodeEnum),
     Extension(Extension),
 }
+
 /// A statement that PostgreSQL does not have.
 #[derive(Debug, Clone)]
 pub(crate) enum Extension {
@@ -31,19 +50,81 @@ pub(crate) enum Extension {
     /// `CHECK TABLE t`, which compares every index with the rows.
     CheckTable(RangeVar),
 }
-/// Parses a query string.
+
+/// Parses a query string. It has no statements if it consists of spaces, comments and semicolons.
 pub(crate) fn parse(sql: &str) -> Result<Vec<Parsed>> {
-    let parsed = pg_query::parse(sql, 0).map_err(|error| crate::error::error!(SYNTAX_ERROR, "{error}"))?;
-    let nodes = parsed.protobuf.stmts.into_iter().filter_map(|statement| statement.stmt?.node);
-    Ok(nodes.map(|node| Parsed { text: sql.to_owned(), ast: Ast::Postgres(node) }).collect())
+    if sql.len() > QUERY_BYTES_MAX {
+        let bytes = sql.len();
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
+    }
+    match parse_postgres(sql, sql) {
+        Ok(statements) => Ok(statements.into_iter().map(|(_, statement)| statement).collect()),
+        Err(error) => extension::parse(sql)?.ok_or(error),
+    }
 }
+
 /// Parses the text of one expression.
 pub(crate) fn parse_expr(sql: &str) -> Result<NodeEnum> {
-    let Some(Parsed { ast: Ast::Postgres(NodeEnum::SelectStmt(mut select)), .. }) =
-        parse(&format!("SELECT {sql}"))?.pop()
-    else {
-        todo!()
+    if let NodeEnum::SelectStmt(select) = parse_one(&format!("SELECT {sql}"))?
+        && select.from_clause.is_empty()
+        && let Ok([target]) = <[_; 1]>::try_from(select.target_list)
+        && let Some(NodeEnum::ResTarget(target)) = target.node
+        && let Some(expr) = target.val.and_then(|value| value.node)
+    {
+        return Ok(expr);
+    }
+    Err(error!(SYNTAX_ERROR, "\"{sql}\" is not an expression"))
+}
+
+/// Parses the text of exactly one PostgreSQL statement.
+pub(crate) fn parse_one(sql: &str) -> Result<NodeEnum> {
+    match <[_; 1]>::try_from(parse_postgres(sql, sql)?) {
+        Ok([(_, Parsed { ast: Ast::Postgres(node), .. })]) => Ok(node),
+        _ => Err(error!(SYNTAX_ERROR, "expected exactly one statement")),
+    }
+}
+
+/// Returns the statements of `sql`, each with the offset at which it ends. Their texts are taken from `original`, of
+/// which `sql` is a copy with some parts blanked out.
+fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
+    let result = pg_query::parse(sql, 0).map_err(|error| convert_error(error, sql))?;
+    let convert = |raw: RawStmt| {
+        let start = usize::try_from(raw.stmt_location).unwrap_or(0);
+        let length = usize::try_from(raw.stmt_len).ok().filter(|length| *length > 0);
+        let end = length.map_or(sql.len(), |length| start + length);
+        let text = original.get(start..end).unwrap_or(original).trim().to_owned();
+        Some((end, Parsed { text, ast: Ast::Postgres(raw.stmt?.node?), as_of: None }))
     };
-    let Some(NodeEnum::ResTarget(target)) = select.target_list.pop().and_then(|node| node.node) else { todo!() };
-    Ok(target.val.and_then(|node| node.node).expect("stub"))
+    Ok(result.protobuf.stmts.into_iter().filter_map(convert).collect())
+}
+
+fn convert_error(error: pg_query::Error, sql: &str) -> SqlError {
+    const TOO_DEEP: [&str; 3] = ["memory exhausted", "stack depth limit", "could not serialize"];
+    let too_deep = || error!(STATEMENT_TOO_COMPLEX, "stack depth limit exceeded");
+    match error {
+        pg_query::Error::Conversion(_) => {
+            error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": 0x00")
+        }
+        pg_query::Error::Parse(message) if TOO_DEEP.iter().any(|start| message.starts_with(start)) => too_deep(),
+        pg_query::Error::Parse(message) if message.starts_with("invalid byte sequence") => {
+            error!(CHARACTER_NOT_IN_REPERTOIRE, "{message}")
+        }
+        pg_query::Error::Parse(message) => {
+            error!(SYNTAX_ERROR, "{message}").with(|fields| fields.offset = error_offset(&message, sql))
+        }
+        pg_query::Error::Decode(_) => too_deep(),
+        error => SqlError::internal(error),
+    }
+}
+
+/// Finds the place that a syntax error quotes, unless there are several. The library does not report the position.
+fn error_offset(message: &str, sql: &str) -> Option<usize> {
+    if message.ends_with("at end of input") {
+        return Some(sql.len());
+    }
+    let near = message.split_once(" at or near \"")?.1.strip_suffix('"')?;
+    // The scanner fails on an unterminated string or comment, which extends to the end.
+    let Some(tokens) = tokens::scan(sql) else { return sql.strip_suffix(near).map(str::len) };
+    let mut candidates = tokens.iter().filter(|token| token.text == near);
+    candidates.next().filter(|_| candidates.next().is_none()).map(|token| token.start)
 }

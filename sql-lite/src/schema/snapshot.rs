@@ -111,6 +111,11 @@ impl Snapshot {
         }
     }
 
+    /// Returns whether both are unchanged clones of one snapshot. This takes constant time.
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        self.descriptors.ptr_eq(&other.descriptors)
+    }
+
     pub(crate) fn get(&self, id: Oid) -> Option<&Descriptor> {
         self.descriptors.get(&id)
     }

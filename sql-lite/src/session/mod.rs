@@ -1,186 +1,92 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use crate::error::{Notice, SqlError};
-use bytes::Bytes;
-use flotilla_kv::{Router, Tasks};
-use flotilla_system::events::EventLog;
-use flotilla_system::jobs::{JobRunner, Jobs};
-use flotilla_system::{RangeIds, auth};
-use futures::future::BoxFuture;
+//! Sessions: the meaning of each message of the PostgreSQL protocol, without its encoding or any I/O.
+//!
+//! ```text
+//!  Session      one method for each message; prepared statements and portals
+//!    ▼
+//!  runner       transaction blocks, commits, retries, cancellation
+//!    ▼
+//!  command      one attempt to run one statement ─► bind, optimize, exec, ddl
+//! ```
+//!
+//! # Guarantees
+//!
+//! - Any error, including a panic, fails the transaction and leaves the session usable.
+//! - A statement can be canceled or time out wherever it waits or yields. A commit cannot.
+//! - An implicit transaction commits before its last `CommandComplete`, if the session knows that it is the last.
+//! - A retry is invisible to the client, except for gaps in sequences.
+
+mod command;
+mod copy;
+mod cursor;
+mod describe;
+mod effects;
+mod engine;
+mod interrupt;
+mod message;
+mod portal;
+mod prepared;
+mod query;
+mod request;
+mod rows;
+mod runner;
+mod settings;
+mod shared;
+mod statistics;
+mod transaction;
+mod utility;
+
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The limits of an [`Engine`].
-#[derive(Debug, Clone, Copy)]
-pub struct EngineConfig {
-    /// The memory that all statements, portals and prepared statements of the node may hold, in bytes.
-    pub memory_bytes: usize,
-    /// Seeds `random()`, `gen_random_uuid()` and the cancel keys. It must be unpredictable outside tests.
-    pub seed: [u8; 32],
-}
-/// The node's cache of users and roles.
-pub trait Roles: Send + Sync + 'static {
-    /// Returns the cached users and roles.
-    fn current(&self) -> Arc<auth::Catalog>;
-    /// Reads them again, after a statement has changed them. A failure is ignored, because the node also polls.
-    fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()>;
-}
-/// What an [`Engine`] needs from its node.
-#[derive(Clone)]
-pub struct EngineServices {
-    /// The KV layer, which also provides the clock.
-    pub router: Router,
-    /// The users and roles.
-    pub roles: Arc<dyn Roles>,
-    /// Creates the jobs of schema changes.
-    pub jobs: Jobs,
-    /// Records schema changes.
-    pub events: EventLog,
-    /// Allocates ids for manual splits.
-    pub range_ids: Arc<RangeIds>,
-}
-/// The SQL layer of one node or gateway. Cloning is cheap.
-#[derive(Clone)]
-pub struct Engine {}
-/// The properties of a new connection, whose user has been authenticated.
-#[derive(Debug, Clone, Default)]
-pub struct ConnectOptions {
-    /// The user.
-    pub user: String,
-    /// The database.
-    pub database: String,
-    /// The other parameters of the startup message, such as `application_name` and `options`.
-    pub settings: Vec<(String, String)>,
-    /// The client's address, for `pg_stat_activity`.
-    pub client_address: Option<String>,
-    /// The number that `pg_backend_pid()` returns. It must be positive, and unique among the engine's sessions.
-    pub process_id: i32,
-}
-impl Engine {
-    /// Creates the engine. It does nothing until a session runs a statement.
-    pub fn new(services: EngineServices, config: EngineConfig) -> Self {
-        todo!()
-    }
-    /// Registers the kinds of job that schema changes create.
-    pub fn register_jobs(&self, runner: &mut JobRunner) {
-        todo!()
-    }
-    /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
-    pub async fn connect(&self, options: ConnectOptions) -> Result<Session, SqlError> {
-        todo!()
-    }
-}
-/// The encoding of a parameter or a result column.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    /// Format code 0.
-    Text,
-    /// Format code 1.
-    Binary,
-}
-/// One field of a `RowDescription` message.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Column {
-    /// The name.
-    pub name: String,
-    /// The OID of the table, or 0 if the column is computed.
-    pub table_oid: u32,
-    /// The number of the column in that table, or 0.
-    pub column_number: i16,
-    /// The OID of the type.
-    pub type_oid: u32,
-    /// The size of the type in bytes, or a negative number if it varies.
-    pub type_length: i16,
-    /// The type modifier, or -1.
-    pub type_modifier: i32,
-    /// The encoding of the values.
-    pub format: Format,
-}
-/// The response to a `Describe` message for a prepared statement.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
-    /// The type OIDs of the parameters.
-    pub parameters: Vec<u32>,
-    /// The result columns, or `None` if the statement returns no rows.
-    pub columns: Option<Vec<Column>>,
-}
-/// The status in a `ReadyForQuery` message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TransactionStatus {
-    /// Not in a transaction block.
-    Idle,
-    /// In a transaction block.
-    InTransaction,
-    /// In a failed transaction block.
-    Failed,
-}
-/// A message from a session to its client.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
-    /// Precedes the rows of a statement. Only [`Session::simple_query`] sends it.
-    RowDescription(Vec<Column>),
-    /// One row: for each column, its length as a big-endian `i32` (-1 for NULL) and its bytes.
-    DataRow {
-        /// The number of columns.
-        count: i16,
-        /// The encoded columns.
-        data: bytes::BytesMut,
-    },
-    /// Ends a statement, with a tag such as `INSERT 0 1`.
-    CommandComplete(String),
-    /// Takes the place of `CommandComplete` if the query string is empty.
-    EmptyQuery,
-    /// Takes the place of `CommandComplete` if the row limit of an `Execute` message was reached.
-    PortalSuspended,
-    /// A notice or a warning.
-    Notice(Notice),
-    /// Starts `COPY FROM STDIN`, with the format and the number of columns.
-    CopyIn(Format, i16),
-    /// Starts `COPY TO STDOUT`.
-    CopyOut(Format, i16),
-    /// One row of `COPY TO STDOUT`.
-    CopyData(Bytes),
-    /// Ends `COPY TO STDOUT`.
-    CopyDone,
-}
-/// A session's connection to its client. The futures are dropped when a statement is cancelled, which must not lose or
-/// cut a message.
-pub trait Client: Send {
-    /// Sends messages. The client may buffer them, and waits while its buffer is full. The session itself holds back
-    /// the output of a statement for as long as it might retry it.
-    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>>;
-    /// Flushes the output and returns the next piece of `COPY FROM STDIN` data, or `None` after `CopyDone`.
-    fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>>;
-}
-/// Interrupts a session from another task.
-#[derive(Clone)]
-pub struct CancelHandle {}
-impl CancelHandle {
-    /// Fails the running statement, if any, with SQLSTATE 57014. A commit is never interrupted.
-    pub fn cancel(&self) {
-        todo!()
-    }
-    /// Cancels the running statement, and ends the session with `reason`.
-    pub fn terminate(&self, reason: SqlError) {
-        todo!()
-    }
-    /// Waits until the session must end, because of `terminate`, `pg_terminate_backend` or a lost advisory lock.
-    pub async fn terminated(&self) -> SqlError {
-        todo!()
-    }
-}
+use bytes::Bytes;
+use futures::future::{Either, select};
+
+use self::command::Call;
+pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Roles};
+pub use self::interrupt::CancelHandle;
+use self::interrupt::catch_panic;
+pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
+use self::portal::Portal;
+use self::prepared::{Prepared, Registration};
+use self::query::{Query, QueryCache};
+use self::request::Request;
+use self::runner::Runner;
+use self::shared::Shared;
+use crate::context::{Settings, lock};
+use crate::error::{Result, SqlError, error};
+use crate::schema::Snapshot;
+use crate::value::{BaseType, Type};
+
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
-pub struct Session {}
+pub struct Session {
+    shared: Arc<Shared>,
+    runner: Runner,
+    cache: QueryCache,
+    /// The settings that the client was last told about.
+    reported: Option<Arc<Settings>>,
+}
+
 impl Session {
+    fn new(shared: Arc<Shared>) -> Self {
+        Self { runner: Runner::new(Arc::clone(&shared)), shared, cache: QueryCache::default(), reported: None }
+    }
+
     /// Runs a query string, including the commit of its implicit transaction.
     pub async fn simple_query(&mut self, sql: &str, client: &mut dyn Client) -> Result<(), SqlError> {
-        todo!()
+        let mut request = Request::new(&self.shared, Some(client));
+        let result = catch_panic(self.run_query_string(sql, &mut request)).await;
+        self.respond(result, request).await
     }
+
     /// Prepares a statement. A parameter type of 0 is inferred.
     pub async fn parse(&mut self, name: &str, sql: &str, parameter_types: &[u32]) -> Result<(), SqlError> {
-        todo!()
+        let (shared, deadline) = self.begin_message();
+        let result = catch_panic(shared.interruptible(deadline, self.prepare(name, sql, parameter_types))).await;
+        self.end_message(result).await
     }
+
     /// Creates a portal. Each list of formats is empty for all text, or has one entry for all, or one for each.
     pub async fn bind(
         &mut self,
@@ -190,16 +96,35 @@ impl Session {
         parameters: &[Option<Bytes>],
         result_formats: &[Format],
     ) -> Result<(), SqlError> {
-        todo!()
+        let (shared, deadline) = self.begin_message();
+        let work = async {
+            let created = self.create_portal(statement, parameter_formats, parameters, result_formats).await?;
+            self.runner.portals.insert(portal, created)
+        };
+        let result = catch_panic(shared.interruptible(deadline, work)).await;
+        self.end_message(result).await
     }
+
     /// Describes a prepared statement.
     pub async fn describe_statement(&mut self, name: &str) -> Result<Description, SqlError> {
-        todo!()
+        let result = self.shared.prepared.get(name).and_then(|prepared| {
+            let columns = describe::result_columns(&prepared, &self.shared, &mut self.runner.portals)?;
+            if columns.is_some() {
+                self.check_accepts(&prepared)?;
+            }
+            let parameters = prepared.parameters.iter().map(|ty| ty.oid()).collect();
+            Ok(Description { parameters, columns: columns.map(|columns| rows::describe(&columns, &[])) })
+        });
+        self.end_message(result).await
     }
+
     /// Returns the result columns of a portal, or `None` if it returns no rows.
     pub async fn describe_portal(&mut self, name: &str) -> Result<Option<Vec<Column>>, SqlError> {
-        todo!()
+        let portal = self.runner.portals.get_mut(name).ok_or_else(|| portal::missing("portal", name));
+        let result = portal.map(|portal| Some(rows::describe(portal.columns.as_ref()?, &portal.formats)));
+        self.end_message(result).await
     }
+
     /// Runs a portal for at most `rows_max` rows, or 0 for all. If `sync_follows`, the next message is known to be a
     /// `Sync`, so an implicit transaction commits here and can be retried.
     pub async fn execute(
@@ -209,38 +134,241 @@ impl Session {
         sync_follows: bool,
         client: &mut dyn Client,
     ) -> Result<(), SqlError> {
-        todo!()
+        let mut request = Request::new(&self.shared, Some(client));
+        let result = catch_panic(self.run_portal(portal, rows_max, sync_follows, &mut request)).await;
+        self.respond(result, request).await
     }
+
     /// Drops a prepared statement, if it exists.
     pub fn close_statement(&mut self, name: &str) {
-        todo!()
+        self.shared.prepared.remove(name);
     }
+
     /// Drops a portal, if it exists.
     pub fn close_portal(&mut self, name: &str) {
-        todo!()
+        self.runner.portals.remove(name);
     }
+
     /// Ends the implicit transaction, if there is one.
     pub async fn sync(&mut self) -> Result<(), SqlError> {
-        todo!()
+        let mut request = Request::new(&self.shared, None);
+        let result = catch_panic(self.runner.commit_implicit(&mut request)).await;
+        self.end_message(result).await
     }
+
     /// Fails the transaction because of an error that the caller found in a message.
     pub async fn fail(&mut self) {
-        todo!()
+        self.runner.fail().await;
+        self.show_idle();
     }
+
     /// Returns the status for `ReadyForQuery`.
+    #[must_use]
     pub fn status(&self) -> TransactionStatus {
-        todo!()
+        self.runner.status()
     }
+
     /// Returns the reported settings that have changed since the last call, for `ParameterStatus` messages.
     pub fn take_changed_settings(&mut self) -> Vec<(String, String)> {
-        todo!()
+        let current = self.shared.current_settings();
+        let before = self.reported.replace(Arc::clone(&current));
+        if before.as_ref().is_some_and(|before| Arc::ptr_eq(before, &current)) {
+            return Vec::new();
+        }
+        let mut old = before.iter().flat_map(|before| before.reported());
+        let changed = current.reported().filter(|setting| old.next() != Some(*setting));
+        changed.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
+
     /// Returns how long the session may now wait for a message, and the fatal error after that time.
+    #[must_use]
     pub fn idle_timeout(&self) -> Option<(Duration, SqlError)> {
-        todo!()
+        let settings = self.shared.current_settings();
+        Some(if self.runner.txn.is_some() {
+            let message = "terminating connection due to idle-in-transaction timeout";
+            (settings.idle_in_transaction_timeout?, error!(IDLE_IN_TRANSACTION_SESSION_TIMEOUT, "{message}"))
+        } else {
+            let message = "terminating connection due to idle-session timeout";
+            (settings.idle_session_timeout?, error!(IDLE_SESSION_TIMEOUT, "{message}"))
+        })
     }
+
     /// Returns the handle that interrupts this session.
+    #[must_use]
     pub fn cancel_handle(&self) -> CancelHandle {
-        todo!()
+        self.shared.cancel.clone()
     }
+
+    async fn run_query_string(&mut self, sql: &str, request: &mut Request<'_>) -> Result<()> {
+        self.close_statement("");
+        self.close_portal("");
+        let queries = self.cache.parse(sql, &self.shared.memory)?;
+        if queries.is_empty() {
+            self.runner.commit_implicit(request).await?;
+            request.outbox.push(Output::EmptyQuery);
+        }
+        let call = |(position, query)| Call {
+            query,
+            prepared: None,
+            parameters: &[],
+            formats: &[],
+            rows_max: u64::MAX,
+            is_only: queries.len() == 1,
+            is_last: position + 1 == queries.len(),
+        };
+        let calls: Vec<_> = queries.iter().enumerate().map(call).collect();
+        self.runner.run(&calls, &mut None, request).await
+    }
+
+    async fn prepare(&mut self, name: &str, sql: &str, type_oids: &[u32]) -> Result<()> {
+        // A named statement keeps a plan of its own, which other parameter types for the same text do not replace.
+        let mut queries = if name.is_empty() {
+            self.close_statement(name);
+            self.cache.parse(sql, &self.shared.memory)?
+        } else {
+            crate::parse::parse(sql)?.into_iter().map(Query::new).collect()
+        };
+        if queries.len() > 1 {
+            return Err(error!(SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement"));
+        }
+        let parameters = type_oids.iter().copied().map(parameter_type).collect::<Result<Vec<_>>>()?;
+        let (statement, memory) = match queries.pop() {
+            Some(query) => {
+                self.runner.check_accepts(&query)?;
+                let memory = (!name.is_empty()).then(|| query.reserve(&self.shared.memory)).transpose()?;
+                (describe::prepare(query, parameters, &self.shared, &mut self.runner).await?, memory)
+            }
+            None => (Prepared { query: None, parameters, columns: None }, None),
+        };
+        let (statement, time) = (Arc::new(statement), self.shared.node.wall_time());
+        self.shared.prepared.insert(name, Registration { statement, time, is_from_sql: false, _memory: memory })
+    }
+
+    async fn create_portal(
+        &mut self,
+        name: &str,
+        parameter_formats: &[Format],
+        values: &[Option<Bytes>],
+        formats: &[Format],
+    ) -> Result<Portal> {
+        let statement = self.shared.prepared.get(name)?;
+        self.check_accepts(&statement)?;
+        let env = if statement.parameters.iter().any(|ty| names_objects(*ty)) {
+            describe::current_scope(None, &self.shared, &mut self.runner).await?.env
+        } else {
+            self.shared.environment(Snapshot::default())
+        };
+        let parameters = statement.decode_parameters(name, parameter_formats, values, &env)?;
+        let columns = describe::result_columns(&statement, &self.shared, &mut self.runner.portals)?;
+        let (given, needed) = (formats.len(), columns.as_ref().map_or(formats.len(), |columns| columns.len()));
+        if given > 1 && given != needed {
+            let message = format!("bind message has {given} result formats but query has {needed} columns");
+            return Err(error!(PROTOCOL_VIOLATION, "{message}"));
+        }
+        let mut memory = self.shared.memory.reserve();
+        memory.grow(rows::row_bytes(&parameters))?;
+        Ok(Portal {
+            statement,
+            parameters,
+            columns,
+            formats: formats.to_vec(),
+            has_started: false,
+            rows: None,
+            cursor: None,
+            number: self.runner.portals.next_number(),
+            _memory: memory,
+        })
+    }
+
+    async fn run_portal(
+        &mut self,
+        name: &str,
+        rows_max: usize,
+        sync_follows: bool,
+        request: &mut Request<'_>,
+    ) -> Result<()> {
+        let portal = self.runner.portals.get_mut(name).ok_or_else(|| portal::missing("portal", name))?;
+        let (prepared, is_finished) = (Arc::clone(&portal.statement), portal.has_started && portal.rows.is_none());
+        let Some(query) = &prepared.query else {
+            request.outbox.push(Output::EmptyQuery);
+            return Ok(());
+        };
+        self.runner.check_accepts(query)?;
+        // The portal is taken out while it runs, because its statement may close all portals.
+        let portal = self.runner.portals.remove(name).filter(|_| !is_finished);
+        let mut portal = portal.ok_or_else(|| portal::not_runnable(name))?;
+        let call = Call {
+            query,
+            prepared: Some(&prepared),
+            parameters: &portal.parameters,
+            formats: &portal.formats,
+            rows_max: if rows_max == 0 { u64::MAX } else { rows_max as u64 },
+            is_only: true,
+            // A commit has to find a holdable cursor among the portals.
+            is_last: sync_follows && portal.cursor.is_none(),
+        };
+        self.runner.run(&[call], &mut portal.rows, request).await?;
+        portal.has_started = true;
+        if self.runner.txn.is_some() { self.runner.portals.insert(name, portal) } else { Ok(()) }
+    }
+
+    fn check_accepts(&self, prepared: &Prepared) -> Result<()> {
+        prepared.query.as_ref().map_or(Ok(()), |query| self.runner.check_accepts(query))
+    }
+
+    /// Starts a message that runs no statement, and returns its deadline.
+    fn begin_message(&self) -> (Arc<Shared>, Option<Duration>) {
+        let shared = Arc::clone(&self.shared);
+        shared.cancel.reset();
+        lock(&shared.activity).statement_time = shared.node.wall_time();
+        let deadline = shared.current_settings().statement_timeout.map(|timeout| shared.node.now() + timeout);
+        (shared, deadline)
+    }
+
+    async fn end_message<T>(&mut self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            statistics::count_error(error);
+            self.runner.fail().await;
+        }
+        self.show_idle();
+        result
+    }
+
+    /// Ends a message that ran statements, and sends the rest of their output.
+    async fn respond(&mut self, result: Result<()>, mut request: Request<'_>) -> Result<()> {
+        let result = self.end_message(result).await;
+        // Only termination ends this wait. A cancel request must not report an error for a committed transaction.
+        let cancel = self.cancel_handle();
+        let sent = match select(pin!(request.outbox.flush()), pin!(cancel.terminated())).await {
+            Either::Left((sent, _)) => sent,
+            Either::Right((reason, _)) => Err(reason),
+        };
+        result?;
+        self.end_message(sent).await
+    }
+
+    fn show_idle(&self) {
+        lock(&self.shared.activity).state = match self.status() {
+            TransactionStatus::Idle => "idle",
+            TransactionStatus::InTransaction => "idle in transaction",
+            TransactionStatus::Failed => "idle in transaction (aborted)",
+        };
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.shared.node.remove_session(self.shared.process_id);
+    }
+}
+
+fn parameter_type(oid: u32) -> Result<Type> {
+    let ty = if oid == 0 { Some(Type::UNKNOWN) } else { Type::from_oid(oid) };
+    ty.ok_or_else(|| SqlError::unsupported(format_args!("a parameter of the type with OID {oid}")))
+}
+
+/// Returns whether the input of `ty` is looked up in the catalog.
+const fn names_objects(ty: Type) -> bool {
+    use BaseType::{Regclass, Regnamespace, Regproc, Regrole, Regtype};
+    matches!(ty.base, Regclass | Regtype | Regproc | Regnamespace | Regrole)
 }

@@ -1,0 +1,210 @@
+//! The settings of a session (PostgreSQL manual, chapter 20).
+//!
+//! One table defines all settings. [`Settings`] holds their values as `SHOW` prints them and, for those that change the
+//! behaviour of a statement, as typed fields. A value that Flotilla would not honour is rejected.
+
+mod kind;
+mod table;
+
+use std::time::Duration;
+
+use flotilla_types::Isolation;
+use rpds::RedBlackTreeMapSync;
+
+use self::kind::Kind;
+use self::table::{DEFINITIONS, Definition, isolation_name};
+pub(crate) use self::kind::parse_bool;
+use crate::error::{Result, Severity, SqlError, error};
+use crate::value::{Datum, TimeZone};
+
+/// Maximum number of settings that a session can change or define.
+const CHANGED_MAX: usize = 1024;
+/// Maximum size of a setting's name and value, in bytes.
+const SETTING_BYTES_MAX: usize = 64 << 10;
+
+/// The settings of a session, which `SET` changes.
+#[derive(Debug, Clone)]
+pub(crate) struct Settings {
+    pub(crate) time_zone: TimeZone,
+    pub(crate) extra_float_digits: i32,
+    /// Schema names, unquoted. `$user` stands for the user's name.
+    pub(crate) search_path: Vec<String>,
+    pub(crate) statement_timeout: Option<Duration>,
+    pub(crate) lock_timeout: Option<Duration>,
+    pub(crate) idle_in_transaction_timeout: Option<Duration>,
+    pub(crate) idle_session_timeout: Option<Duration>,
+    /// The memory budget of a statement, in bytes.
+    pub(crate) statement_memory: usize,
+    pub(crate) enable_optimizer: bool,
+    /// The least important notice that the client receives, or `None` if it receives none.
+    pub(crate) notice_level: Option<Severity>,
+    default_modes: TransactionModes,
+    /// The modes of the current transaction, if they may differ from the defaults.
+    modes: Option<TransactionModes>,
+    /// The values that have been set, by the names in lower case.
+    changed: RedBlackTreeMapSync<String, String>,
+}
+
+/// The characteristics that `SET TRANSACTION` chooses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TransactionModes {
+    pub(crate) isolation: Isolation,
+    pub(crate) is_read_only: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            time_zone: TimeZone::utc().clone(),
+            extra_float_digits: 1,
+            search_path: vec!["$user".into(), "public".into()],
+            statement_timeout: None,
+            lock_timeout: None,
+            idle_in_transaction_timeout: None,
+            idle_session_timeout: None,
+            statement_memory: 64 << 20,
+            enable_optimizer: true,
+            notice_level: Some(Severity::Notice),
+            default_modes: TransactionModes::default(),
+            modes: None,
+            changed: RedBlackTreeMapSync::default(),
+        }
+    }
+}
+
+impl Settings {
+    /// Returns the default settings for a user.
+    pub(crate) fn for_user(user: &str, is_admin: bool) -> Self {
+        let mut settings = Self::default();
+        settings.changed.insert_mut("session_authorization".to_owned(), user.to_owned());
+        settings.changed.insert_mut("is_superuser".to_owned(), kind::on_off(is_admin).to_owned());
+        settings
+    }
+
+    /// Returns what `SHOW name` prints, or `None` if there is no such setting.
+    pub(crate) fn get(&self, name: &str) -> Option<String> {
+        match Definition::find(name) {
+            Some(definition) => Some(self.value(definition).to_owned()),
+            None => self.changed.get(&name.to_ascii_lowercase()).cloned(),
+        }
+    }
+
+    fn value(&self, definition: &Definition) -> &str {
+        match definition.name {
+            "transaction_isolation" => isolation_name(self.modes().isolation),
+            "transaction_read_only" => kind::on_off(self.modes().is_read_only),
+            name => self.changed.get(&name.to_ascii_lowercase()).map_or(definition.default, String::as_str),
+        }
+    }
+
+    /// Changes a setting. A name with a dot defines a custom setting. Nothing changes if this fails.
+    pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<()> {
+        let key = name.to_ascii_lowercase();
+        if name.len() + value.len() > SETTING_BYTES_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a setting cannot be longer than {SETTING_BYTES_MAX} bytes"));
+        }
+        let shown = match Definition::find(name) {
+            Some(definition) => definition.apply(self, value)?,
+            None if !name.contains('.') => return Err(unknown_setting(name)),
+            None if self.changed.size() >= CHANGED_MAX && !self.changed.contains_key(&key) => {
+                return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a session cannot have more than {CHANGED_MAX} settings"));
+            }
+            None => value.to_owned(),
+        };
+        self.changed.insert_mut(key, shown);
+        Ok(())
+    }
+
+    /// Returns the modes of the current transaction.
+    pub(crate) fn modes(&self) -> TransactionModes {
+        self.modes.unwrap_or(self.default_modes)
+    }
+
+    /// Fixes the modes of the current transaction, so that a change of the defaults no longer affects them.
+    pub(crate) const fn set_modes(&mut self, modes: TransactionModes) {
+        self.modes = Some(modes);
+    }
+
+    /// Returns the name of a setting as PostgreSQL spells it, such as `TimeZone`.
+    pub(crate) fn canonical_name(name: &str) -> &str {
+        Definition::find(name).map_or(name, |definition| definition.name)
+    }
+
+    /// Returns the names and values of the settings whose changes the protocol reports to the client.
+    pub(crate) fn reported(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        DEFINITIONS.iter().filter(|setting| setting.is_reported).map(|setting| (setting.name, self.value(setting)))
+    }
+
+    /// Returns the rows of `SHOW ALL`.
+    pub(crate) fn show_all(&self) -> Vec<Vec<Datum>> {
+        let row = |setting: &Definition| vec![setting.name.into(), self.value(setting).into(), setting.summary.into()];
+        DEFINITIONS.iter().map(row).collect()
+    }
+
+    /// Returns the rows of `pg_settings`. `initial` has the values that `RESET` restores.
+    pub(crate) fn catalog_rows(&self, initial: &Self) -> Vec<Vec<Datum>> {
+        let row = |setting: &Definition| {
+            let kind: &Kind = &setting.kind;
+            vec![
+                setting.name.into(),
+                kind.in_base_unit(self.value(setting)).into(),
+                kind.base_unit().into(),
+                setting.summary.into(),
+                kind.type_name().into(),
+                kind.in_base_unit(setting.default).into(),
+                kind.in_base_unit(initial.value(setting)).into(),
+            ]
+        };
+        DEFINITIONS.iter().map(row).collect()
+    }
+}
+
+/// Returns the error for a name that is not a setting.
+pub(crate) fn unknown_setting(name: &str) -> SqlError {
+    error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(name: &str, value: &str) -> String {
+        let mut settings = Settings::default();
+        settings.set(name, value).map_or_else(|error| error.state.code().to_owned(), |()| settings.get(name).unwrap())
+    }
+
+    #[test]
+    fn defaults_of_the_table_and_of_the_fields_agree() {
+        let mut settings = Settings::default();
+        for setting in DEFINITIONS.iter().filter(|setting| !matches!(setting.kind, Kind::Fixed)) {
+            assert_eq!(setting.apply(&mut settings, setting.default).unwrap(), setting.default, "{}", setting.name);
+        }
+        assert_eq!(settings.modes.take(), Some(TransactionModes::default()));
+        assert_eq!(format!("{settings:?}"), format!("{:?}", Settings::default()));
+        assert!(DEFINITIONS.is_sorted_by_key(|setting| setting.name.to_ascii_lowercase()));
+    }
+
+    #[test]
+    fn values_are_checked_and_shown_as_in_postgres() {
+        for (name, value, expected) in [
+            ("statement_timeout", "60000", "1min"),
+            ("statement_timeout", "1.5 s", "1500ms"),
+            ("statement_timeout", "-1", "22023"),
+            ("statement_timeout", "1e300d", "22023"),
+            ("statement_memory", "2048", "2MB"),
+            ("enable_optimizer", "f", "off"),
+            ("client_encoding", "'utf-8'", "UTF8"),
+            ("client_encoding", "latin1", "0A000"),
+            ("datestyle", "iso", "ISO, MDY"),
+            ("search_path", "a,\"b", "22023"),
+            ("server_version", "9", "55P02"),
+            ("App.User", "x", "x"),
+            ("nothing", "x", "42704"),
+        ] {
+            assert_eq!(shown(name, value), expected, "{name} = {value}");
+        }
+        let mut settings = Settings::default();
+        settings.set("search_path", " Ab ,\"C,\"\"d\"").unwrap();
+        assert_eq!(settings.search_path, ["ab", "C,\"d"]);
+    }
+}

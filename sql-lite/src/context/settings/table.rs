@@ -1,0 +1,179 @@
+//! The definitions of all settings.
+
+use flotilla_types::Isolation;
+
+use super::Settings;
+use super::kind::{Kind, invalid_value, unsupported_value};
+use crate::error::{Result, Severity};
+use crate::value::TimeZone;
+
+pub(super) struct Definition {
+    pub(super) name: &'static str,
+    /// The default value, as `SHOW` prints it.
+    pub(super) default: &'static str,
+    pub(super) kind: Kind,
+    pub(super) summary: &'static str,
+    /// Whether a `ParameterStatus` message tells the client of each change.
+    pub(super) is_reported: bool,
+}
+
+impl Definition {
+    pub(super) fn find(name: &str) -> Option<&'static Self> {
+        DEFINITIONS.iter().find(|definition| definition.name.eq_ignore_ascii_case(name))
+    }
+}
+
+const fn setting(name: &'static str, default: &'static str, kind: Kind, summary: &'static str) -> Definition {
+    Definition { name, default, kind, summary, is_reported: false }
+}
+
+const fn reported(name: &'static str, default: &'static str, kind: Kind, summary: &'static str) -> Definition {
+    Definition { name, default, kind, summary, is_reported: true }
+}
+
+/// A switch that drivers or `pg_dump` set, for a feature that Flotilla does not have.
+const NO_EFFECT: Kind = Kind::Bool(|_, _| ());
+const ISOLATION_LEVELS: &[&str] = &["serializable", "repeatable read", "read committed", "read uncommitted"];
+const COMMIT_LEVELS: &[&str] = &["local", "remote_write", "remote_apply", "on", "off"];
+const MESSAGE_LEVELS: &[&str] =
+    &["debug5", "debug4", "debug3", "debug2", "debug1", "debug", "log", "notice", "warning", "error", "panic"];
+
+/// The settings in alphabetical order.
+pub(super) static DEFINITIONS: &[Definition] = &[
+    reported("application_name", "", Kind::Text(application_name), "Names the client in pg_stat_activity."),
+    setting("bytea_output", "hex", Kind::Only, "The output format of bytea."),
+    setting("check_function_bodies", "on", NO_EFFECT, "Has no effect, because functions cannot be defined."),
+    reported("client_encoding", "UTF8", Kind::Text(client_encoding), "The client's character set."),
+    setting("client_min_messages", "notice", Kind::Enum(MESSAGE_LEVELS, message_level), "The least important messages that the client receives."),
+    reported("DateStyle", "ISO, MDY", Kind::Text(date_style), "The format of dates."),
+    setting("default_table_access_method", "heap", Kind::Only, "The access method of new tables."),
+    setting("default_tablespace", "", Kind::Only, "The tablespace of new tables."),
+    setting("default_transaction_deferrable", "off", Kind::Only, "Whether new transactions are deferrable."),
+    setting("default_transaction_isolation", "serializable", Kind::Enum(ISOLATION_LEVELS, |s, level| s.default_modes.isolation = isolation(level)), "The isolation level of new transactions."),
+    reported("default_transaction_read_only", "off", Kind::Bool(|s, value| s.default_modes.is_read_only = value), "Whether new transactions are read-only."),
+    setting("default_with_oids", "off", Kind::Only, "Whether new tables have OIDs."),
+    setting("enable_optimizer", "on", Kind::Bool(|s, value| s.enable_optimizer = value), "Whether plans are optimized. Turn it off to compare results."),
+    setting("escape_string_warning", "on", NO_EFFECT, "Has no effect, because strings conform to the standard."),
+    setting("extra_float_digits", "1", Kind::Integer(-15, 3, |s, value| s.extra_float_digits = value), "The precision with which floats are shown."),
+    setting("idle_in_transaction_session_timeout", "0", Kind::Timeout(|s, value| s.idle_in_transaction_timeout = value), "The time after which an idle session in a transaction is closed."),
+    setting("idle_session_timeout", "0", Kind::Timeout(|s, value| s.idle_session_timeout = value), "The time after which an idle session outside a transaction is closed."),
+    reported("in_hot_standby", "off", Kind::Fixed, "Whether the server is a read-only standby."),
+    reported("integer_datetimes", "on", Kind::Fixed, "Whether times are stored as integers."),
+    reported("IntervalStyle", "postgres", Kind::Only, "The format of intervals."),
+    reported("is_superuser", "off", Kind::Fixed, "Whether the user is an administrator."),
+    setting("jit", "off", NO_EFFECT, "Has no effect, because statements are not compiled."),
+    setting("lc_collate", "C", Kind::Fixed, "The locale that orders text."),
+    setting("lc_ctype", "C", Kind::Fixed, "The locale that classifies characters."),
+    setting("lc_messages", "C", Kind::Only, "The locale of messages."),
+    setting("lc_monetary", "C", Kind::Only, "The locale of monetary amounts."),
+    setting("lc_numeric", "C", Kind::Only, "The locale of numbers."),
+    setting("lc_time", "C", Kind::Only, "The locale of dates and times."),
+    setting("lock_timeout", "0", Kind::Timeout(|s, value| s.lock_timeout = value), "The maximum time that a statement waits for a lock."),
+    setting("max_identifier_length", "63", Kind::Fixed, "The maximum size of a name, in bytes."),
+    setting("max_index_keys", "32", Kind::Fixed, "The maximum number of keys of an index."),
+    setting("password_encryption", "scram-sha-256", Kind::Only, "The algorithm that hashes passwords."),
+    setting("role", "none", Kind::Only, "The role that the session has assumed."),
+    setting("row_security", "on", NO_EFFECT, "Has no effect, because tables have no row security policies."),
+    setting("search_path", "\"$user\", public", Kind::Text(search_path), "The schemas in which unqualified names are looked up."),
+    reported("server_encoding", "UTF8", Kind::Fixed, "The character set of stored text."),
+    reported("server_version", "15.0", Kind::Fixed, "The PostgreSQL version that Flotilla follows."),
+    setting("server_version_num", "150000", Kind::Fixed, "The same version as a number."),
+    reported("session_authorization", "", Kind::Only, "The user of the session."),
+    reported("standard_conforming_strings", "on", Kind::Only, "Whether backslashes in strings are literal."),
+    setting("statement_memory", "64MB", Kind::Memory(|s, bytes| s.statement_memory = bytes), "The maximum memory of a statement."),
+    setting("statement_timeout", "0", Kind::Timeout(|s, value| s.statement_timeout = value), "The maximum duration of a statement."),
+    setting("synchronize_seqscans", "off", NO_EFFECT, "Has no effect, because scans are independent."),
+    setting("synchronous_commit", "on", Kind::Enum(COMMIT_LEVELS, |_, _| ()), "Has no effect, because every commit waits for a quorum."),
+    reported("TimeZone", "UTC", Kind::Text(time_zone), "The time zone in which timestamps are read and shown."),
+    setting("transaction_deferrable", "off", Kind::Only, "Whether the transaction is deferrable."),
+    setting("transaction_isolation", "serializable", Kind::Enum(ISOLATION_LEVELS, |s, level| s.modes.get_or_insert(s.default_modes).isolation = isolation(level)), "The isolation level of the transaction."),
+    setting("transaction_read_only", "off", Kind::Bool(|s, value| s.modes.get_or_insert(s.default_modes).is_read_only = value), "Whether the transaction is read-only."),
+    setting("transaction_timeout", "0", Kind::Only, "The maximum duration of a transaction."),
+    setting("xmloption", "content", Kind::Only, "How XML values are parsed."),
+];
+
+fn isolation(level: &str) -> Isolation {
+    match level {
+        "serializable" => Isolation::Serializable,
+        "repeatable read" => Isolation::Snapshot,
+        _ => Isolation::ReadCommitted,
+    }
+}
+
+pub(super) const fn isolation_name(isolation: Isolation) -> &'static str {
+    match isolation {
+        Isolation::Serializable => "serializable",
+        Isolation::Snapshot => "repeatable read",
+        Isolation::ReadCommitted => "read committed",
+    }
+}
+
+fn message_level(settings: &mut Settings, level: &str) {
+    settings.notice_level = match level {
+        "error" | "panic" => None,
+        "warning" => Some(Severity::Warning),
+        _ => Some(Severity::Notice),
+    };
+}
+
+/// Keeps at most 63 printable ASCII characters, because the name appears in other users' output.
+fn application_name(_: &mut Settings, text: &str) -> Result<String> {
+    Ok(text.bytes().take(63).map(|byte| if (b' '..=b'~').contains(&byte) { char::from(byte) } else { '?' }).collect())
+}
+
+fn client_encoding(_: &mut Settings, text: &str) -> Result<String> {
+    let name: String = text.chars().filter(char::is_ascii_alphanumeric).collect();
+    match name.to_ascii_lowercase().as_str() {
+        "utf8" | "unicode" => Ok("UTF8".to_owned()),
+        // This asks for no conversion.
+        "sqlascii" => Ok("SQL_ASCII".to_owned()),
+        _ => Err(unsupported_value("client_encoding", text)),
+    }
+}
+
+fn date_style(_: &mut Settings, text: &str) -> Result<String> {
+    for part in text.split(',') {
+        match part.trim().to_ascii_lowercase().as_str() {
+            "iso" | "mdy" | "us" | "noneuro" | "noneuropean" | "default" => {}
+            "sql" | "postgres" | "german" | "dmy" | "ymd" | "euro" | "european" => {
+                return Err(unsupported_value("DateStyle", text));
+            }
+            _ => return Err(invalid_value("DateStyle", text)),
+        }
+    }
+    Ok("ISO, MDY".to_owned())
+}
+
+fn time_zone(settings: &mut Settings, text: &str) -> Result<String> {
+    settings.time_zone = TimeZone::parse(text)?;
+    Ok(settings.time_zone.name().to_owned())
+}
+
+fn search_path(settings: &mut Settings, text: &str) -> Result<String> {
+    let invalid = || invalid_value("search_path", text).with_detail("List syntax is invalid.");
+    let (mut names, mut rest) = (Vec::new(), text.trim());
+    while !rest.is_empty() {
+        let list = if names.is_empty() { rest } else { rest.strip_prefix(',').ok_or_else(invalid)? };
+        let (name, after) = split_identifier(list.trim_start()).ok_or_else(invalid)?;
+        names.push(name);
+        rest = after.trim_start();
+    }
+    settings.search_path = names;
+    Ok(text.to_owned())
+}
+
+/// Returns the first identifier of a list, unquoted or in lower case, and the text after it.
+fn split_identifier(list: &str) -> Option<(String, &str)> {
+    let Some(mut rest) = list.strip_prefix('"') else {
+        let (name, rest) = list.split_at(list.find(|c: char| c == ',' || c.is_whitespace()).unwrap_or(list.len()));
+        return (!name.is_empty()).then(|| (name.to_ascii_lowercase(), rest));
+    };
+    let mut name = String::new();
+    loop {
+        let (part, after) = rest.split_once('"')?;
+        name.push_str(part);
+        let Some(more) = after.strip_prefix('"') else { return Some((name, after)) };
+        name.push('"');
+        rest = more;
+    }
+}

@@ -1,0 +1,65 @@
+use proptest::prelude::*;
+
+use super::*;
+
+fn failure(sql: &str) -> (&'static str, String, Option<usize>) {
+    let error = parse(sql).unwrap_err();
+    (error.state.code(), error.message.clone(), error.offset)
+}
+
+#[test]
+fn errors_have_postgres_messages_and_unambiguous_offsets() {
+    assert_eq!(failure("SELECT 1 + FROM t"), ("42601", "syntax error at or near \"FROM\"".into(), Some(11)));
+    assert_eq!(failure("SELECT 1 +").2, Some(10));
+    assert_eq!(failure("SELECT 'abc").2, Some(7));
+    assert_eq!(failure("SELECT 1 1").2, None);
+    assert_eq!(failure("SELECT '\0'").0, "22021");
+}
+
+#[test]
+fn deep_nesting_fails_without_overflowing_the_stack() {
+    let check = || {
+        assert_eq!(failure(&format!("SELECT {}1", "(".repeat(20_000))).0, "54001");
+        assert_eq!(failure(&format!("SELECT 1{}", "+1".repeat(100_000))).0, "54001");
+    };
+    std::thread::Builder::new().stack_size(STACK_BYTES).spawn(check).unwrap().join().unwrap();
+}
+
+#[test]
+fn extensions_keep_their_order_and_texts() {
+    let texts = [
+        "SELECT 'é'",
+        "SHOW RANGES FROM INDEX s.\"É\"",
+        "SELECT * FROM t AS OF SYSTEM TIME '-1s' WHERE a = 1",
+        "ALTER TABLE t SPLIT AT VALUES (1), (2)",
+        "ALTER TABLE t SET PLACEMENT POLICY 'it''s'",
+        "SET TRANSACTION AS OF SYSTEM TIME '-2s'",
+        "CHECK TABLE t",
+    ];
+    let statements = parse(&texts.join("; ")).unwrap();
+    assert_eq!(statements.iter().map(|statement| &statement.text).collect::<Vec<_>>(), texts);
+    let times: Vec<_> = statements.iter().map(|statement| statement.as_of.as_deref()).collect();
+    assert_eq!(times, [None, None, Some("-1s"), None, None, Some("-2s"), None]);
+    assert!(matches!(&statements[1].ast, Ast::Extension(Extension::ShowRanges(name)) if name.relname == "É"));
+    let Ast::Extension(Extension::SetPolicy { policy, .. }) = &statements[4].ast else { panic!() };
+    assert_eq!(policy.as_deref(), Some("it's"));
+    assert_eq!(failure("DELETE FROM t AS OF SYSTEM TIME '-1s'").0, "42601");
+    assert_eq!(failure("CHECK TABLE t u").2, Some(14));
+}
+
+#[test]
+fn normalized_text_has_no_constants() {
+    assert_eq!(normalize("SELECT  a+1, $2 /* 'x' */\nFROM t WHERE b = 'x'"), "SELECT a+$3, $2 FROM t WHERE b = $4");
+    for password in ["'secret'", "E'sec\\'ret'", "$q$secret$q$", "U&'secret'", "'sec'\n'ret'"] {
+        assert_eq!(normalize(&format!("ALTER ROLE r PASSWORD {password} LOGIN")), "ALTER ROLE r PASSWORD $1 LOGIN");
+    }
+}
+
+proptest! {
+    #[test]
+    fn fragments_of_extensions_never_panic(
+        sql in "((ALTER TABLE|CHECK TABLE|SPLIT AT|VALUES|AS OF SYSTEM TIME|BEGIN|SELECT|'é'|é|t|[.;()']) ){0,8}"
+    ) {
+        let _ = (parse(&sql), normalize(&sql));
+    }
+}

@@ -1,0 +1,67 @@
+//! The tokens of a query string, as PostgreSQL's scanner sees them.
+
+use pg_query::protobuf::{ScanToken, Token as Kind};
+
+/// Size after which a normalized text is cut off, in bytes.
+const NORMALIZED_BYTES_MAX: usize = 2048;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Token<'a> {
+    pub(super) kind: Kind,
+    /// The text as written, including any quotes.
+    pub(super) text: &'a str,
+    /// The byte offset in the query string.
+    pub(super) start: usize,
+}
+
+impl Token<'_> {
+    pub(super) const fn end(&self) -> usize {
+        self.start + self.text.len()
+    }
+
+    /// Returns whether this is the unquoted word or the symbol `word`.
+    pub(super) fn is(&self, word: &str) -> bool {
+        self.text.eq_ignore_ascii_case(word)
+    }
+
+    const fn is_constant(&self) -> bool {
+        matches!(self.kind, Kind::Sconst | Kind::Usconst | Kind::Bconst | Kind::Xconst | Kind::Iconst | Kind::Fconst)
+    }
+}
+
+/// Returns the tokens without the comments, or `None` if one is malformed.
+pub(super) fn scan(sql: &str) -> Option<Vec<Token<'_>>> {
+    let convert = |token: ScanToken| {
+        let (start, end) = (usize::try_from(token.start).ok()?, usize::try_from(token.end).ok()?);
+        Some(Token { kind: token.token(), text: sql.get(start..end)?, start })
+    };
+    let tokens = pg_query::scan_tokens(sql).ok()?.into_iter();
+    tokens.filter(|token| !matches!(token.token(), Kind::SqlComment | Kind::CComment)).map(convert).collect()
+}
+
+/// Returns the start of a statement with parameters in place of its constants, and without comments. Unlike
+/// `pg_query::normalize`, this does not parse the statement again, and hides the constants of every kind of statement,
+/// so the result never contains a password.
+pub(crate) fn normalize(sql: &str) -> String {
+    let tokens = scan(sql).unwrap_or_default();
+    let numbers = tokens.iter().filter_map(|token| token.text.strip_prefix('$')?.parse::<u32>().ok());
+    let mut parameter = u64::from(numbers.max().unwrap_or(0));
+    let (mut normalized, mut previous_end) = (String::new(), usize::MAX);
+    for token in &tokens {
+        if normalized.len() > NORMALIZED_BYTES_MAX {
+            return normalized + " ...";
+        }
+        if token.start > previous_end {
+            normalized.push(' ');
+        }
+        if token.is_constant() {
+            parameter += 1;
+            normalized.push('$');
+            normalized.push_str(&parameter.to_string());
+        } else {
+            normalized.extend(token.text.chars().take(NORMALIZED_BYTES_MAX));
+        }
+        previous_end = token.end();
+    }
+    normalized
+}

@@ -1,0 +1,341 @@
+//! One attempt to run a statement in its transaction. It may be dropped at any point.
+
+use std::sync::Arc;
+
+use pg_query::NodeEnum;
+use pg_query::protobuf::{ConstraintsSetStmt, DiscardMode, ExecuteStmt, ExplainStmt, PrepareStmt};
+
+use super::describe::{self, explain_options};
+use super::portal::Portals;
+use super::prepared::{Prepared, Registration};
+use super::query::{Query, Scope, has_plan};
+use super::request::Request;
+use super::rows::{self, Columns, Rows, Tag, named_columns};
+use super::shared::Shared;
+use super::transaction::{Block, SqlTransaction, Work, check_writable, needs_block, resolve_as_of};
+use super::{Format, Output, copy, cursor, utility};
+use crate::catalog::Sequences;
+use crate::context::lock;
+use crate::error::{Result, SqlError, error};
+use crate::exec::{self, ExecContext, Execution};
+use crate::parse::{Ast, Parsed};
+use crate::plan::{Command, Statement};
+use crate::schema::Snapshot;
+use crate::value::{Datum, Type};
+use crate::{bind, ddl, introspection};
+
+/// A statement as a message invokes it.
+pub(super) struct Call<'a> {
+    pub(super) query: &'a Arc<Query>,
+    /// `None` in a simple query, which has no parameters and describes its own result.
+    pub(super) prepared: Option<&'a Prepared>,
+    pub(super) parameters: &'a [Datum],
+    pub(super) formats: &'a [Format],
+    /// The number of rows after which the portal is suspended, or `u64::MAX`.
+    pub(super) rows_max: u64,
+    /// Whether the message has no other statement.
+    pub(super) is_only: bool,
+    /// Whether an implicit transaction commits after this statement.
+    pub(super) is_last: bool,
+}
+
+/// The state of a statement that has started.
+pub(super) enum Outcome {
+    /// It has finished, with this tag.
+    Done(String),
+    /// It has rows to send.
+    Rows(Box<Rows>),
+}
+
+impl Outcome {
+    pub(super) fn done(tag: &str) -> Self {
+        Self::Done(tag.to_owned())
+    }
+}
+
+/// A plan with the values of its parameters.
+pub(super) struct Invocation {
+    pub(super) statement: Arc<Statement>,
+    pub(super) parameters: Vec<Datum>,
+}
+
+/// Everything that a statement may use.
+pub(super) struct Executor<'a, 'c> {
+    pub(super) session: &'a Arc<Shared>,
+    pub(super) txn: &'a mut SqlTransaction,
+    pub(super) portals: &'a mut Portals,
+    pub(super) request: &'a mut Request<'c>,
+    pub(super) call: &'a Call<'a>,
+    /// Whether this is the only statement of an implicit transaction.
+    pub(super) is_alone: bool,
+}
+
+impl Executor<'_, '_> {
+    /// Starts the statement, or continues it if `unsent` has its rows. Returns the message that completes it.
+    pub(super) async fn run(mut self, unsent: &mut Option<Rows>) -> Result<Output> {
+        self.session.check_interrupts().await?;
+        let mut rows = if let Some(mut rows) = unsent.take() {
+            self.session.note_side_effect();
+            rows.resume(self.request.limits(), self.session.current_settings());
+            rows
+        } else {
+            match self.start().await? {
+                Outcome::Done(tag) => return Ok(Output::CommandComplete(tag)),
+                Outcome::Rows(rows) => *rows,
+            }
+        };
+        let Call { prepared, formats, rows_max, .. } = *self.call;
+        if prepared.is_none() {
+            self.request.outbox.push(Output::RowDescription(rows::describe(&rows.columns, formats)));
+        }
+        let count = rows.send(rows_max, formats, self.request).await?;
+        let tag = rows.tag.text(count);
+        *unsent = Some(rows);
+        Ok(if count == rows_max { Output::PortalSuspended } else { Output::CommandComplete(tag) })
+    }
+
+    async fn start(&mut self) -> Result<Outcome> {
+        let query = self.call.query;
+        let Some(node) = query.node() else { return Box::pin(self.change_schema()).await };
+        match node {
+            node if has_plan(node) => {
+                let context = self.begin_statement().await?;
+                let invocation = self.plan(&context)?;
+                self.execute(invocation, context).await
+            }
+            NodeEnum::ExecuteStmt(execute) => {
+                let context = self.begin_statement().await?;
+                let invocation = self.plan_prepared(execute, &context).await?;
+                self.execute(invocation, context).await
+            }
+            NodeEnum::ExplainStmt(explain) => Box::pin(self.explain(explain)).await,
+            NodeEnum::PrepareStmt(prepare) => Box::pin(self.prepare(prepare)).await,
+            NodeEnum::DeallocateStmt(deallocate) => self.deallocate(&deallocate.name),
+            NodeEnum::DeclareCursorStmt(declare) => Box::pin(cursor::declare(self, declare)).await,
+            NodeEnum::FetchStmt(fetch) => Box::pin(cursor::fetch(self, fetch)).await,
+            NodeEnum::ClosePortalStmt(close) => cursor::close(self, &close.portalname),
+            NodeEnum::CopyStmt(statement) => Box::pin(copy::run(self, statement)).await,
+            NodeEnum::VariableSetStmt(set) => utility::set(self, set),
+            NodeEnum::VariableShowStmt(show) => utility::show(self, &show.name),
+            NodeEnum::ConstraintsSetStmt(set) => Box::pin(self.set_constraints(set)).await,
+            NodeEnum::DiscardStmt(discard) => self.discard(discard.target()).await,
+            // Connection pools send this to clean up. A session never listens.
+            NodeEnum::UnlistenStmt(_) => Ok(Outcome::done("UNLISTEN")),
+            _ => Box::pin(self.change_schema()).await,
+        }
+    }
+
+    /// Starts the statement in the KV transaction. One with `AS OF SYSTEM TIME` gets a transaction of its own.
+    pub(super) async fn begin_statement(&mut self) -> Result<ExecContext> {
+        let (session, limits) = (self.session, self.request.limits());
+        let context = if let Some(time) = &self.call.query.parsed.as_of {
+            if self.txn.block != Block::Implicit {
+                return Err(SqlError::unsupported("AS OF SYSTEM TIME on a statement in a transaction block")
+                    .with_hint("Use BEGIN AS OF SYSTEM TIME."));
+            }
+            Work::begin(session, Some(resolve_as_of(time, session)?), limits).await?.context(session)
+        } else {
+            if self.txn.work.as_ref().is_some_and(Work::is_read_committed) {
+                self.portals.materialize(session, limits).await?;
+            }
+            self.txn.begin_statement(session, limits).await?.context(session)
+        };
+        if context.env.snapshot.get(session.database).is_none() {
+            return Err(error!(INVALID_CATALOG_NAME, "the database of this session does not exist"));
+        }
+        Ok(context)
+    }
+
+    /// Checks that the transaction may write, and shields the open portals from the writes.
+    pub(super) async fn begin_writing(&mut self, command: &str, context: &ExecContext) -> Result<()> {
+        check_writable(&context.env, command)?;
+        self.portals.materialize(self.session, self.request.limits()).await
+    }
+
+    /// Calls [`Self::begin_writing`] if the plan modifies or locks rows.
+    pub(super) async fn before_plan(&mut self, statement: &Statement, context: &ExecContext) -> Result<()> {
+        let command = match statement.command {
+            Command::Select => "SELECT FOR UPDATE",
+            Command::Insert => "INSERT",
+            Command::Update => "UPDATE",
+            Command::Delete => "DELETE",
+        };
+        if statement.writes { self.begin_writing(command, context).await } else { Ok(()) }
+    }
+
+    /// Returns the KV transaction, after [`Self::begin_statement`].
+    pub(super) fn work(&mut self) -> Result<&mut Work> {
+        self.txn.work.as_mut().ok_or_else(|| SqlError::internal("the statement has no KV transaction"))
+    }
+
+    /// Plans the statement, or the query inside it.
+    pub(super) fn plan(&self, context: &ExecContext) -> Result<Invocation> {
+        let statement = match self.call.prepared {
+            Some(prepared) => prepared.plan(self.call.query, &scope(context))?,
+            None => self.call.query.plan(None, &scope(context))?,
+        };
+        Ok(Invocation { statement, parameters: self.call.parameters.to_vec() })
+    }
+
+    /// Plans the statement that `EXECUTE` names, and evaluates the arguments.
+    async fn plan_prepared(&mut self, execute: &ExecuteStmt, context: &ExecContext) -> Result<Invocation> {
+        let (name, prepared) = (&execute.name, self.session.prepared.get(&execute.name)?);
+        let (given, needed) = (execute.params.len(), prepared.parameters.len());
+        if given != needed {
+            return Err(error!(SYNTAX_ERROR, "wrong number of parameters for prepared statement \"{name}\"")
+                .with_detail(format!("Expected {needed} parameters but got {given}.")));
+        }
+        let query = prepared.query.as_ref();
+        let query = query.filter(|query| query.node().is_some_and(has_plan) && query.parsed.as_of.is_none());
+        let query = query.ok_or_else(|| SqlError::unsupported("EXECUTE of this kind of statement"))?;
+        let mut parameters = Vec::with_capacity(needed);
+        for (argument, ty) in execute.params.iter().zip(&prepared.parameters) {
+            let argument = argument.node.as_ref().ok_or_else(|| SqlError::internal("an argument is empty"))?;
+            let expr = bind::bind_standalone(argument, None, Some(*ty), "EXECUTE parameter", &context.env)?;
+            parameters.push(context.evaluate_on_row(&expr, &[]).await?);
+        }
+        // An offset would refer to the text of `PREPARE`.
+        let statement = prepared.plan(query, &scope(context)).map_err(|error| error.with(|e| e.offset = None))?;
+        Ok(Invocation { statement, parameters })
+    }
+
+    async fn execute(&mut self, invocation: Invocation, context: ExecContext) -> Result<Outcome> {
+        let Invocation { statement, parameters } = invocation;
+        self.before_plan(&statement, &context).await?;
+        if statement.output.is_some() {
+            return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context))));
+        }
+        let tag = Tag::of(statement.command);
+        let mut execution = Execution::new(statement, parameters, context);
+        while execution.next_batch(1).await?.is_some() {}
+        self.request.usage.rows = execution.row_count();
+        Ok(Outcome::Done(tag.text(execution.row_count())))
+    }
+
+    /// Returns a result whose rows are known.
+    pub(super) fn result(&self, columns: Columns, tag: Tag, values: Vec<Vec<Datum>>) -> Result<Outcome> {
+        let snapshot = self.txn.work.as_ref().map_or_else(Snapshot::default, |work| work.catalog.snapshot());
+        let mut rows = Rows::empty(columns, tag, self.session.environment(snapshot), &self.session.statement_budget());
+        rows.extend(values)?;
+        Ok(Outcome::Rows(Box::new(rows)))
+    }
+
+    async fn explain(&mut self, explain: &ExplainStmt) -> Result<Outcome> {
+        let options = explain_options(explain)?;
+        let context = self.begin_statement().await?;
+        let Invocation { statement, parameters } = match explain.query.as_ref().and_then(|query| query.node.as_ref()) {
+            Some(NodeEnum::ExecuteStmt(execute)) => self.plan_prepared(execute, &context).await?,
+            Some(node) if has_plan(node) => self.plan(&context)?,
+            _ => return Err(SqlError::unsupported("EXPLAIN of this kind of statement")),
+        };
+        if options.analyze {
+            self.before_plan(&statement, &context).await?;
+        }
+        let lines = exec::explain(statement, parameters, options, context).await?;
+        let rows = lines.into_iter().map(|line| vec![line.into()]).collect();
+        self.result(describe::explain_columns(options), Tag::Plain("EXPLAIN".to_owned()), rows)
+    }
+
+    async fn prepare(&mut self, prepare: &PrepareStmt) -> Result<Outcome> {
+        let node = prepare.query.as_ref().and_then(|query| query.node.clone()).filter(has_plan);
+        let node = node.ok_or_else(|| SqlError::unsupported("PREPARE of this kind of statement"))?;
+        let resolve = |name: &pg_query::Node| match &name.node {
+            Some(NodeEnum::TypeName(name)) => introspection::resolve_type(name).map(Type::without_modifier),
+            _ => Err(SqlError::internal("a parameter type is not a type name")),
+        };
+        let types = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
+        let text = self.call.query.parsed.text.clone();
+        let query = Query::new(Parsed { text, ast: Ast::Postgres(node), as_of: None });
+        let context = self.begin_statement().await?;
+        let statement = query.plan(Some(&types), &scope(&context))?;
+        let registration = Registration {
+            _memory: Some(query.reserve(&self.session.memory)?),
+            statement: Arc::new(Prepared::of_plan(query, &statement)),
+            time: context.env.statement_time,
+            is_from_sql: true,
+        };
+        self.session.prepared.insert(&prepare.name, registration)?;
+        self.session.note_side_effect();
+        Ok(Outcome::done("PREPARE"))
+    }
+
+    /// Implements `DEALLOCATE`. The name is empty for `ALL`.
+    fn deallocate(&self, name: &str) -> Result<Outcome> {
+        self.session.note_side_effect();
+        if name.is_empty() {
+            self.session.prepared.remove_named();
+            return Ok(Outcome::done("DEALLOCATE ALL"));
+        }
+        self.session.prepared.get(name)?;
+        self.session.prepared.remove(name);
+        Ok(Outcome::done("DEALLOCATE"))
+    }
+
+    async fn set_constraints(&mut self, set: &ConstraintsSetStmt) -> Result<Outcome> {
+        if self.is_alone {
+            self.request.warn(needs_block("SET CONSTRAINTS"));
+        }
+        let context = self.begin_statement().await?;
+        let keys = utility::find_constraints(set, &context.env)?;
+        context.deferred.set_mode(keys.as_deref(), set.deferred, &context).await?;
+        Ok(Outcome::done("SET CONSTRAINTS"))
+    }
+
+    async fn discard(&mut self, mode: DiscardMode) -> Result<Outcome> {
+        let session = self.session;
+        if mode == DiscardMode::DiscardAll {
+            if !self.is_alone {
+                return Err(error!(ACTIVE_SQL_TRANSACTION, "DISCARD ALL cannot run inside a transaction block"));
+            }
+            self.portals.close_all();
+            session.prepared.remove_named();
+            lock(&session.settings).reset_all();
+            session.advisory_locks.lock().await.unlock_all().await;
+        }
+        if matches!(mode, DiscardMode::DiscardAll | DiscardMode::DiscardSequences) {
+            *session.sequences.lock().await = Sequences::new(session.node.catalog.clone());
+        }
+        // Plans do not depend on statistics, and there are no temporary tables, so those two have nothing to discard.
+        Ok(Outcome::done(match mode {
+            DiscardMode::DiscardPlans => "DISCARD PLANS",
+            DiscardMode::DiscardSequences => "DISCARD SEQUENCES",
+            DiscardMode::DiscardTemp => "DISCARD TEMP",
+            DiscardMode::DiscardAll | DiscardMode::Undefined => "DISCARD ALL",
+        }))
+    }
+
+    /// Passes the statement to the `ddl` module.
+    async fn change_schema(&mut self) -> Result<Outcome> {
+        let (query, is_alone) = (self.call.query, self.is_alone);
+        let context = self.begin_statement().await?;
+        if !ddl::is_read_only(&query.parsed.ast) {
+            self.begin_writing(&command_name(query), &context).await?;
+        }
+        let work = self.work()?;
+        let result = work.schema_changes.execute(&query.parsed.ast, is_alone, &context).await?;
+        work.changed_roles |= result.changed_roles;
+        result.notices.into_iter().for_each(|notice| self.request.notify(notice));
+        match ddl::result_columns(&query.parsed.ast) {
+            Some(columns) => self.result(named_columns(columns), Tag::Plain(result.tag), result.rows),
+            None => Ok(Outcome::Done(result.tag)),
+        }
+    }
+}
+
+fn scope(context: &ExecContext) -> Scope {
+    Scope { env: context.env.clone(), version: context.catalog.version() }
+}
+
+/// Names a utility statement by its first keywords, such as `CREATE INDEX`.
+fn command_name(query: &Query) -> String {
+    let mut words = query.normalized().split(' ').map(str::to_ascii_uppercase);
+    let verb = words.next().unwrap_or_default();
+    match verb.as_str() {
+        "CREATE" | "ALTER" | "DROP" => {
+            let object = words.find(|word| !["OR", "REPLACE", "UNIQUE"].contains(&word.as_str()));
+            format!("{verb} {}", object.unwrap_or_default())
+        }
+        "TRUNCATE" => "TRUNCATE TABLE".to_owned(),
+        _ => verb,
+    }
+}

@@ -1,0 +1,192 @@
+//! `COPY FROM STDIN` and `COPY TO STDOUT`. The formats are in `exec::copy`.
+
+use std::sync::Arc;
+
+use pg_query::protobuf::{CopyStmt, RangeVar};
+
+use super::command::{Executor, Invocation, Outcome};
+use super::rows::{Rows, column_count};
+use super::settings::constant_text;
+use super::{Format, Output, query};
+use crate::context::{Environment, yield_now};
+use crate::error::{Result, SqlError, error};
+use crate::exec::ExecContext;
+use crate::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
+use crate::exec::write::RowInserter;
+use crate::introspection::{self, VirtualTable};
+use crate::parse::parse_one;
+use crate::schema::{ColumnDefault, Descriptor, Oid, Privilege, Relation, Table, quote_identifier};
+
+/// The number of rows that are decoded between two chances to cancel.
+const ROWS_PER_YIELD: u64 = 1024;
+
+pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -> Result<Outcome> {
+    if statement.is_program || !statement.filename.is_empty() {
+        return Err(SqlError::unsupported("COPY with a file or program on the server")
+            .with_hint("Use STDIN or STDOUT, or psql's \\copy."));
+    }
+    if statement.where_clause.is_some() {
+        return Err(SqlError::unsupported("COPY with a WHERE clause"));
+    }
+    let options = CopyOptions::parse(&statement.options)?;
+    let names = statement.attlist.iter().map(constant_text).collect::<Result<Vec<_>>>()?;
+    let context = executor.begin_statement().await?;
+    let count = match &statement.relation {
+        Some(relation) if statement.is_from => copy_in(executor, relation, &names, options, context).await?,
+        Some(relation) => {
+            let select = parse_one(&select_text(relation, &names, &context.env)?)?;
+            let statement = query::plan(&select, None, &context.env).map_err(|error| error.with(|e| e.offset = None))?;
+            copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
+        }
+        None => {
+            let invocation = executor.plan(&context)?;
+            copy_out(executor, invocation, options, context).await?
+        }
+    };
+    executor.request.usage.rows = count;
+    Ok(Outcome::Done(format!("COPY {count}")))
+}
+
+fn format_of(options: &CopyOptions) -> Format {
+    if options.is_binary() { Format::Binary } else { Format::Text }
+}
+
+/// Returns the table with this id. `direction` is "to" or "from".
+fn expect_table<'a>(id: Oid, name: &str, direction: &str, env: &'a Environment) -> Result<&'a Arc<Table>> {
+    let kind = match env.snapshot.relation(id) {
+        Some(Relation::Table(table)) => return Ok(table),
+        Some(Relation::View(_)) => "view",
+        Some(Relation::Sequence(_)) => "sequence",
+        Some(Relation::Index(..)) | None => "non-table relation",
+    };
+    Err(error!(WRONG_OBJECT_TYPE, "cannot copy {direction} {kind} \"{name}\""))
+}
+
+/// Returns the positions of the named columns, or of all that are not generated.
+fn column_positions(table: &Table, names: &[String]) -> Result<Vec<usize>> {
+    let is_generated = |position: usize| matches!(table.columns[position].default, Some(ColumnDefault::Generated(_)));
+    if names.is_empty() {
+        return Ok(table.visible_columns().map(|(position, _)| position).filter(|at| !is_generated(*at)).collect());
+    }
+    let (relation, mut positions) = (&table.header.name, Vec::new());
+    for name in names {
+        let Some(position) = table.position_by_name(name) else {
+            return Err(error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{relation}\" does not exist"));
+        };
+        if is_generated(position) {
+            return Err(error!(INVALID_COLUMN_REFERENCE, "column \"{name}\" is a generated column")
+                .with_detail("Generated columns cannot be used in COPY."));
+        }
+        if positions.contains(&position) {
+            return Err(error!(DUPLICATE_COLUMN, "column \"{name}\" specified more than once"));
+        }
+        positions.push(position);
+    }
+    Ok(positions)
+}
+
+/// Returns the query that `COPY relation TO` stands for.
+fn select_text(relation: &RangeVar, names: &[String], env: &Environment) -> Result<String> {
+    let id = introspection::resolve_relation(relation, env)?;
+    let columns: Vec<&str> = match VirtualTable::by_id(id) {
+        Some(table) if names.is_empty() => table.columns.iter().map(|(name, _)| *name).collect(),
+        Some(_) => names.iter().map(String::as_str).collect(),
+        None => {
+            let table = expect_table(id, &relation.relname, "from", env)?;
+            column_positions(table, names)?.into_iter().map(|at| table.columns[at].name.as_str()).collect()
+        }
+    };
+    let columns: Vec<_> = columns.into_iter().map(quote_identifier).collect();
+    let parts = [&relation.schemaname, &relation.relname].into_iter().filter(|part| !part.is_empty());
+    let name: Vec<_> = parts.map(|part| quote_identifier(part)).collect();
+    Ok(format!("SELECT {} FROM {}", columns.join(", "), name.join(".")))
+}
+
+async fn copy_out(
+    executor: &mut Executor<'_, '_>,
+    Invocation { statement, parameters }: Invocation,
+    options: CopyOptions,
+    context: ExecContext,
+) -> Result<u64> {
+    let Some(output) = &statement.output else {
+        return Err(error!(FEATURE_NOT_SUPPORTED, "COPY query must have a RETURNING clause"));
+    };
+    let columns: Vec<_> = output.iter().map(|column| (column.name.clone(), column.ty)).collect();
+    options.check_use(false, &columns)?;
+    executor.before_plan(&statement, &context).await?;
+    let start = Output::CopyOut(format_of(&options), column_count(columns.len())?);
+    let (encoder, env) = (CopyEncoder::new(options, columns), context.env.clone());
+    let (mut rows, outbox) = (Rows::lazy(statement, parameters, context), &mut executor.request.outbox);
+    // The first batch checks the privileges, which must happen before the client enters copy mode.
+    let mut next = rows.next_batch(u64::MAX).await?;
+    outbox.push(start);
+    encoder.header().into_iter().for_each(|data| outbox.push(Output::CopyData(data)));
+    while let Some(batch) = next {
+        for row in batch {
+            outbox.send(Output::CopyData(encoder.row(&row, &env)?)).await?;
+        }
+        next = rows.next_batch(u64::MAX).await?;
+    }
+    encoder.trailer().into_iter().for_each(|data| outbox.push(Output::CopyData(data)));
+    outbox.push(Output::CopyDone);
+    Ok(rows.position())
+}
+
+async fn copy_in(
+    executor: &mut Executor<'_, '_>,
+    relation: &RangeVar,
+    names: &[String],
+    options: CopyOptions,
+    context: ExecContext,
+) -> Result<u64> {
+    let (env, name) = (&context.env, &relation.relname);
+    let table = expect_table(introspection::resolve_relation(relation, env)?, name, "to", env)?;
+    let positions = column_positions(table, names)?;
+    let columns: Vec<_> = positions.iter().map(|at| (table.columns[*at].name.clone(), table.columns[*at].ty)).collect();
+    options.check_use(true, &columns)?;
+    env.check_privilege(&env.user, &Descriptor::Table(Arc::clone(table)), Privilege::Insert)?;
+    executor.begin_writing("COPY FROM", &context).await?;
+    let mut inserter = open_inserter(executor, table, positions, context.clone()).await?;
+
+    let outbox = &mut executor.request.outbox;
+    outbox.push(Output::CopyIn(format_of(&options), column_count(columns.len())?));
+    let mut decoder = CopyDecoder::new(options, columns);
+    let (mut at_end, mut count) = (false, 0_u64);
+    while !at_end {
+        match outbox.receive_copy_data().await? {
+            Some(data) => decoder.feed(&data).map_err(|error| in_line(error, name, decoder.line()))?,
+            None => at_end = true,
+        }
+        while let Some(row) = decoder.next_row(at_end, env).map_err(|error| in_line(error, name, decoder.line()))? {
+            // Rows are written in batches, so an error here may concern an earlier line.
+            inserter.add(row).await?;
+            count += 1;
+            if count % ROWS_PER_YIELD == 0 {
+                yield_now().await;
+            }
+        }
+    }
+    inserter.finish().await
+}
+
+/// Prepares to insert into `table`, as a bulk load if the transaction has created or truncated it.
+async fn open_inserter(
+    executor: &mut Executor<'_, '_>,
+    table: &Arc<Table>,
+    positions: Vec<usize>,
+    mut context: ExecContext,
+) -> Result<RowInserter> {
+    context.catalog.use_relation(table.header.id, true).await?;
+    let reserved = executor.work()?.schema_changes.begin_bulk_load(table, &context).await?;
+    context.env.snapshot = context.catalog.snapshot();
+    let is_bulk = reserved.is_some();
+    RowInserter::new(reserved.unwrap_or_else(|| Arc::clone(table)), positions, is_bulk, context).await
+}
+
+/// Says where in the input an error was found. The decoder may have named the column.
+fn in_line(error: SqlError, table: &str, line: u64) -> SqlError {
+    error.with(|fields| {
+        let column = fields.context.take().map(|column| format!(", {column}")).unwrap_or_default();
+        fields.context = Some(format!("COPY {table}, line {line}{column}"));
+    })
+}

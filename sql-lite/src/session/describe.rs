@@ -1,0 +1,126 @@
+//! Finds the parameter and result types of a statement without running it.
+
+use std::sync::Arc;
+
+use pg_query::NodeEnum;
+use pg_query::protobuf::ExplainStmt;
+
+use super::portal::Portals;
+use super::prepared::Prepared;
+use super::query::{Query, Scope, has_plan};
+use super::rows::{Columns, named_columns};
+use super::runner::Runner;
+use super::settings::constant_text;
+use super::shared::Shared;
+use super::transaction::{Work, resolve_as_of};
+use super::utility::{definitions, show_columns};
+use crate::context::{TimeLimits, parse_bool};
+use crate::ddl;
+use crate::error::{Result, SqlError, error};
+use crate::exec::ExplainOptions;
+use crate::value::Type;
+
+/// Prepares `query`. `declared` has the parameter types that the client gave, which may be too few or unknown.
+pub(super) async fn prepare(
+    query: Arc<Query>,
+    declared: Vec<Type>,
+    session: &Arc<Shared>,
+    runner: &mut Runner,
+) -> Result<Prepared> {
+    let mut parameters = declared;
+    if query.plannable().is_some() {
+        let scope = current_scope(query.parsed.as_of.as_deref(), session, runner).await?;
+        let statement = query.plan(Some(&parameters), &scope)?;
+        if query.node().is_some_and(has_plan) {
+            return Ok(Prepared::of_plan(query, &statement));
+        }
+        parameters.clone_from(&statement.parameters);
+    }
+    if let Some(position) = parameters.iter().position(|ty| *ty == Type::UNKNOWN) {
+        return Err(error!(INDETERMINATE_DATATYPE, "could not determine data type of parameter ${}", position + 1));
+    }
+    let columns = utility_columns(&query, session, &mut runner.portals)?;
+    Ok(Prepared { query: Some(query), parameters, columns })
+}
+
+/// Returns the descriptors that the next statement will probably see. This does not begin the session's KV transaction,
+/// and if the statement sees others after all, it is bound again.
+pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, runner: &mut Runner) -> Result<Scope> {
+    let of_work = |work: &Work| Scope { env: work.context(session).env, version: work.catalog.version() };
+    let own_time = as_of.map(|time| resolve_as_of(time, session)).transpose()?;
+    let work = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).filter(|_| own_time.is_none());
+    if let Some(work) = work.filter(|work| !work.is_read_committed() || work.catalog.version().is_none()) {
+        return Ok(of_work(work));
+    }
+    let time = own_time.or_else(|| runner.txn.as_ref()?.as_of);
+    if time.is_some() {
+        return Ok(of_work(&Work::begin(session, time, TimeLimits::default()).await?));
+    }
+    let snapshot = session.node.catalog.current(session.node.deadline()).await?;
+    Ok(Scope { env: session.environment(snapshot), version: None })
+}
+
+/// Returns the result columns of a prepared statement. Those of `FETCH` and `EXECUTE` depend on what the name in them
+/// refers to by now.
+pub(super) fn result_columns(prepared: &Prepared, session: &Shared, portals: &mut Portals) -> Result<Option<Columns>> {
+    match &prepared.query {
+        Some(query) if matches!(query.node(), Some(NodeEnum::FetchStmt(_) | NodeEnum::ExecuteStmt(_))) => {
+            utility_columns(query, session, portals)
+        }
+        _ => Ok(prepared.columns.clone()),
+    }
+}
+
+fn utility_columns(query: &Query, session: &Shared, portals: &mut Portals) -> Result<Option<Columns>> {
+    Ok(match query.node() {
+        Some(NodeEnum::ExplainStmt(explain)) => Some(explain_columns(explain_options(explain)?)),
+        Some(NodeEnum::VariableShowStmt(show)) => Some(show_columns(&show.name)),
+        Some(NodeEnum::ExecuteStmt(execute)) => {
+            session.prepared.get(&execute.name).ok().and_then(|prepared| prepared.columns.clone())
+        }
+        Some(NodeEnum::FetchStmt(fetch)) if !fetch.ismove => {
+            portals.get_mut(&fetch.portalname).and_then(|portal| portal.columns.clone())
+        }
+        _ => ddl::result_columns(&query.parsed.ast).map(named_columns),
+    })
+}
+
+pub(super) fn explain_columns(options: ExplainOptions) -> Columns {
+    named_columns([("QUERY PLAN", if options.json { Type::JSON } else { Type::TEXT })])
+}
+
+pub(super) fn explain_options(explain: &ExplainStmt) -> Result<ExplainOptions> {
+    let (mut options, mut timing) = (ExplainOptions::default(), None);
+    for option in definitions(&explain.options) {
+        let (name, value) = (option.defname.as_str(), option.arg.as_deref().map(constant_text).transpose()?);
+        let is_on = || {
+            let invalid = || error!(SYNTAX_ERROR, "{name} requires a Boolean value");
+            value.as_deref().map_or(Some(true), parse_bool).ok_or_else(invalid)
+        };
+        match name {
+            "analyze" => options.analyze = is_on()?,
+            "verbose" => options.verbose = is_on()?,
+            "timing" => timing = Some(is_on()?),
+            "format" => options.json = is_json(value.as_deref().unwrap_or_default())?,
+            // Plans have no cost estimates to show or hide, and the summary comes with the timing.
+            "costs" | "summary" => drop(is_on()?),
+            "buffers" | "wal" | "settings" if !is_on()? => {}
+            "buffers" | "wal" | "settings" => {
+                return Err(SqlError::unsupported(format_args!("EXPLAIN option {}", name.to_ascii_uppercase())));
+            }
+            _ => return Err(error!(SYNTAX_ERROR, "unrecognized EXPLAIN option \"{name}\"").at(option.location)),
+        }
+    }
+    if timing == Some(true) && !options.analyze {
+        return Err(error!(INVALID_PARAMETER_VALUE, "EXPLAIN option TIMING requires ANALYZE"));
+    }
+    Ok(ExplainOptions { timing: timing.unwrap_or(options.analyze), ..options })
+}
+
+fn is_json(format: &str) -> Result<bool> {
+    match format {
+        "text" | "json" => Ok(format == "json"),
+        "xml" | "yaml" => Err(SqlError::unsupported(format_args!("EXPLAIN format {format}"))),
+        _ => Err(error!(INVALID_PARAMETER_VALUE, "unrecognized value for EXPLAIN option \"format\": \"{format}\"")),
+    }
+}

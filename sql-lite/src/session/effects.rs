@@ -1,0 +1,140 @@
+//! The functions that wait or change the session, such as `nextval` and `pg_advisory_lock`.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+
+use super::shared::Shared;
+use super::transaction::check_writable;
+use crate::catalog::AdvisoryKey;
+use crate::context::{Environment, lock};
+use crate::error::{Result, SqlError, error};
+use crate::exec::{Effects, ExecContext};
+use crate::functions::Effect;
+use crate::introspection::VirtualTable;
+use crate::schema::{ColumnDefault, Oid, Privilege, Relation, Sequence};
+use crate::value::Datum;
+
+/// Maximum duration of `pg_sleep`, which keeps the arithmetic on deadlines from overflowing.
+const SLEEP_SECONDS_MAX: f64 = 365.0 * 86_400.0;
+
+impl Effects for Shared {
+    fn call<'a>(&'a self, effect: Effect, args: Vec<Datum>, context: &'a ExecContext) -> BoxFuture<'a, Result<Datum>> {
+        Box::pin(async move { apply(self, effect, &args, context).await })
+    }
+}
+
+async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecContext) -> Result<Datum> {
+    let (env, void) = (&context.env, || Datum::text(""));
+    match (effect, args) {
+        (Effect::SetConfig, [name, value, is_local]) => set_config(session, name, value, is_local.is_true()),
+        _ if args.iter().any(Datum::is_null) => Ok(Datum::Null),
+        (Effect::NextVal, [id]) => {
+            let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Update], env)?;
+            check_writable(env, "nextval()")?;
+            Ok(session.sequences.lock().await.next_value(sequence, context.txn().deadline()).await?.into())
+        }
+        (Effect::CurrVal, [id]) => {
+            let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?;
+            Ok(session.sequences.lock().await.current_value(sequence)?.into())
+        }
+        (Effect::LastVal, []) => Ok(session.sequences.lock().await.last_value()?.into()),
+        (Effect::SetVal, [id, value, rest @ ..]) => {
+            let sequence = find_sequence(id, &[Privilege::Update], env)?;
+            check_writable(env, "setval()")?;
+            let (is_called, deadline) = (rest.first().is_none_or(Datum::is_true), context.txn().deadline());
+            session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
+            Ok(value.clone())
+        }
+        (Effect::AdvisoryLock { shared, transactional, wait }, key) => {
+            let (key, limits) = (advisory_key(key)?, context.txn().limits());
+            let is_held = session.advisory_locks.lock().await.lock(key, shared, transactional, wait, limits).await?;
+            if is_held && !transactional {
+                session.note_side_effect();
+            }
+            Ok(if wait { void() } else { is_held.into() })
+        }
+        (Effect::AdvisoryUnlock { shared }, key) => {
+            let key = advisory_key(key)?;
+            session.note_side_effect();
+            Ok(session.advisory_locks.lock().await.unlock(key, shared).await.into())
+        }
+        (Effect::AdvisoryUnlockAll, []) => {
+            session.advisory_locks.lock().await.unlock_all().await;
+            Ok(void())
+        }
+        (Effect::Sleep, [seconds]) => {
+            let duration = Duration::try_from_secs_f64(seconds.as_float()?.clamp(0.0, SLEEP_SECONDS_MAX));
+            env.clock.sleep(duration.unwrap_or_default()).await;
+            Ok(void())
+        }
+        (Effect::CancelBackend | Effect::TerminateBackend, [process_id]) => {
+            signal(session, process_id.as_int()?, effect == Effect::TerminateBackend).map(Datum::Bool)
+        }
+        _ => Err(SqlError::internal(format_args!("{effect:?} was called with {} arguments", args.len()))),
+    }
+}
+
+/// Returns the sequence whose OID is `id`, if the user has one of `privileges` on it.
+fn find_sequence<'a>(id: &Datum, privileges: &[Privilege], env: &'a Environment) -> Result<&'a Sequence> {
+    let id = Oid(u32::try_from(id.as_int()?).unwrap_or(0));
+    let not_a_sequence = |name: &str| error!(WRONG_OBJECT_TYPE, "\"{name}\" is not a sequence");
+    let sequence = match (env.snapshot.relation(id), VirtualTable::by_id(id)) {
+        (Some(Relation::Sequence(sequence)), _) => sequence,
+        (Some(relation), _) => return Err(not_a_sequence(relation.name())),
+        (None, Some(table)) => return Err(not_a_sequence(table.name)),
+        (None, None) => return Err(error!(UNDEFINED_TABLE, "could not open relation with OID {id}")),
+    };
+    if privileges.iter().any(|privilege| env.has_privilege(&env.user, &sequence.header, *privilege))
+        || (privileges.contains(&Privilege::Usage) && may_write_identity(sequence, env))
+    {
+        return Ok(sequence);
+    }
+    Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for sequence {}", sequence.header.name))
+}
+
+/// Returns whether `sequence` belongs to an identity column that the user may write, which needs no other privilege.
+fn may_write_identity(sequence: &Sequence, env: &Environment) -> bool {
+    let Some(owner) = sequence.owned_by else { return false };
+    let Some(table) = env.snapshot.table(owner.table) else { return false };
+    let may = |privilege| env.has_privilege(&env.user, &table.header, privilege);
+    table.column(owner.column).is_ok_and(|column| matches!(column.default, Some(ColumnDefault::Identity { .. })))
+        && (may(Privilege::Insert) || may(Privilege::Update))
+}
+
+fn advisory_key(args: &[Datum]) -> Result<AdvisoryKey> {
+    let half = |value: &Datum| i32::try_from(value.as_int()?).map_err(SqlError::internal);
+    match args {
+        [key] => Ok(AdvisoryKey::One(key.as_int()?)),
+        [first, second] => Ok(AdvisoryKey::Two(half(first)?, half(second)?)),
+        _ => Err(SqlError::internal("an advisory lock has one or two keys")),
+    }
+}
+
+fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> Result<Datum> {
+    if name.is_null() {
+        return Err(error!(NULL_VALUE_NOT_ALLOWED, "SET requires parameter name"));
+    }
+    let (name, value) = (name.as_str()?, if value.is_null() { None } else { Some(value.as_str()?) });
+    let mut settings = lock(&session.settings);
+    settings.set(name, value, is_local, true)?;
+    Ok(settings.current().get(name).into())
+}
+
+/// Cancels or terminates a session of this node. Returns whether it exists.
+fn signal(session: &Shared, process_id: i64, terminate: bool) -> Result<bool> {
+    let Some(target) = i32::try_from(process_id).ok().and_then(|id| session.node.session(id)) else {
+        return Ok(false);
+    };
+    if target.user != session.user && !session.node.is_admin(&session.user) {
+        return Err(error!(INSUFFICIENT_PRIVILEGE, "must be an administrator to signal a session of another user"));
+    }
+    session.note_side_effect();
+    if terminate {
+        target.cancel.terminate(error!(ADMIN_SHUTDOWN, "terminating connection due to administrator command"));
+    } else {
+        target.cancel.cancel();
+    }
+    // A session may signal itself.
+    session.cancel.check().map(|()| true)
+}

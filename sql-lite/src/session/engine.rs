@@ -1,0 +1,173 @@
+//! The state that the sessions of a node share, and the opening of a session.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{JobRunner, Jobs};
+use flotilla_system::{RangeIds, auth};
+use flotilla_types::ClusterVersion;
+use futures::future::BoxFuture;
+use rand::SeedableRng;
+use rand_chacha::ChaCha12Rng;
+
+use super::Session;
+use super::settings::SessionSettings;
+use super::shared::Shared;
+use super::statistics::Statistics;
+use crate::catalog::Catalog;
+use crate::context::{MemoryBudget, lock};
+use crate::ddl::{self, DdlServices};
+use crate::error::{SqlError, error};
+use crate::schema::{Oid, Privilege};
+
+/// Time after which a request outside a transaction fails, such as a read of the catalog.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The limits of an [`Engine`].
+#[derive(Debug, Clone, Copy)]
+pub struct EngineConfig {
+    /// The memory that all statements, portals and prepared statements of the node may hold, in bytes.
+    pub memory_bytes: usize,
+    /// Seeds `random()`, `gen_random_uuid()` and the cancel keys. It must be unpredictable outside tests.
+    pub seed: [u8; 32],
+}
+
+/// The node's cache of users and roles.
+pub trait Roles: Send + Sync + 'static {
+    /// Returns the cached users and roles.
+    fn current(&self) -> Arc<auth::Catalog>;
+    /// Reads them again, after a statement has changed them. A failure is ignored, because the node also polls.
+    fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()>;
+}
+
+/// What an [`Engine`] needs from its node.
+#[derive(Clone)]
+pub struct EngineServices {
+    /// The KV layer, which also provides the clock.
+    pub router: Router,
+    /// The users and roles.
+    pub roles: Arc<dyn Roles>,
+    /// Creates the jobs of schema changes.
+    pub jobs: Jobs,
+    /// Records schema changes.
+    pub events: EventLog,
+    /// Allocates ids for manual splits.
+    pub range_ids: Arc<RangeIds>,
+}
+
+/// The properties of a new connection, whose user has been authenticated.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectOptions {
+    /// The user.
+    pub user: String,
+    /// The database.
+    pub database: String,
+    /// The other parameters of the startup message, such as `application_name` and `options`.
+    pub settings: Vec<(String, String)>,
+    /// The client's address, for `pg_stat_activity`.
+    pub client_address: Option<String>,
+    /// The number that `pg_backend_pid()` returns. It must be positive, and unique among the engine's sessions.
+    pub process_id: i32,
+}
+
+/// The SQL layer of one node or gateway. Cloning is cheap.
+#[derive(Clone)]
+pub struct Engine(Arc<NodeState>);
+
+/// The contents of an [`Engine`].
+pub(super) struct NodeState {
+    pub(super) router: Router,
+    pub(super) roles: Arc<dyn Roles>,
+    pub(super) catalog: Catalog,
+    pub(super) ddl: DdlServices,
+    pub(super) memory: MemoryBudget,
+    pub(super) statistics: Statistics,
+    /// Seeds the generator of each session.
+    rng: Mutex<ChaCha12Rng>,
+    /// The open sessions by process id.
+    sessions: Mutex<BTreeMap<i32, Weak<Shared>>>,
+}
+
+impl Engine {
+    /// Creates the engine. It does nothing until a session runs a statement.
+    #[must_use]
+    pub fn new(services: EngineServices, config: EngineConfig) -> Self {
+        let EngineServices { router, roles, jobs, events, range_ids } = services;
+        Self(Arc::new(NodeState {
+            catalog: Catalog::new(router.clone()),
+            router,
+            roles,
+            ddl: DdlServices { jobs, events, range_ids },
+            memory: MemoryBudget::for_node(config.memory_bytes),
+            statistics: Statistics::default(),
+            rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
+            sessions: Mutex::default(),
+        }))
+    }
+
+    /// Registers the kinds of job that schema changes create.
+    pub fn register_jobs(&self, runner: &mut JobRunner) {
+        ddl::register_jobs(runner, self.0.catalog.clone(), self.0.ddl.clone());
+    }
+
+    /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
+    pub async fn connect(&self, options: ConnectOptions) -> Result<Session, SqlError> {
+        let node = &self.0;
+        if node.router.cluster_version() < ClusterVersion::SQL {
+            return Err(error!(CANNOT_CONNECT_NOW, "SQL is not available at the cluster's current version")
+                .with_hint("Upgrade all nodes, and then finalize the upgrade."));
+        }
+        let name = options.database.clone();
+        let snapshot = node.catalog.current(node.deadline()).await?;
+        let Some(database) = snapshot.lookup(Oid::NONE, &name).and_then(|id| snapshot.get(id)) else {
+            return Err(error!(INVALID_CATALOG_NAME, "database \"{name}\" does not exist"));
+        };
+        let settings = SessionSettings::new(&options.user, node.is_admin(&options.user), &options.settings)?;
+        let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *lock(&node.rng)));
+        let shared = Arc::new(Shared::new(Arc::clone(node), options, database.header().id, settings, rng));
+        if !shared.environment(snapshot.clone()).has_privilege(&shared.user, database.header(), Privilege::Connect) {
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"")
+                .with_detail("User does not have CONNECT privilege."));
+        }
+        lock(&node.sessions).insert(shared.process_id, Arc::downgrade(&shared));
+        metrics::gauge!("flotilla_sql_sessions").increment(1);
+        Ok(Session::new(shared))
+    }
+}
+
+impl NodeState {
+    /// Returns the time on the monotonic clock.
+    pub(super) fn now(&self) -> Duration {
+        self.router.clock().mono()
+    }
+
+    /// Returns the wall time as a `timestamptz`.
+    pub(super) fn wall_time(&self) -> i64 {
+        i64::try_from(self.router.clock().physical().wall / 1000).unwrap_or(i64::MAX)
+    }
+
+    /// Returns the deadline for a request that starts now, outside a transaction.
+    pub(super) fn deadline(&self) -> Duration {
+        self.now() + REQUEST_TIMEOUT
+    }
+
+    pub(super) fn is_admin(&self, user: &str) -> bool {
+        user == auth::ADMIN || self.roles.current().inherited_roles(user).iter().any(|role| role == auth::ADMIN)
+    }
+
+    pub(super) fn session(&self, process_id: i32) -> Option<Arc<Shared>> {
+        lock(&self.sessions).get(&process_id)?.upgrade()
+    }
+
+    pub(super) fn sessions(&self) -> Vec<Arc<Shared>> {
+        lock(&self.sessions).values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(super) fn remove_session(&self, process_id: i32) {
+        lock(&self.sessions).remove(&process_id);
+        metrics::gauge!("flotilla_sql_sessions").decrement(1);
+    }
+}

@@ -1,0 +1,145 @@
+//! Prepared statements, which the protocol's `Parse` message and the `PREPARE` statement create in one namespace.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::Format;
+use super::query::{Query, Scope};
+use super::rows::{Columns, format_at, output_columns};
+use crate::context::{Environment, Reservation, lock};
+use crate::error::{Result, error};
+use crate::plan::Statement;
+use crate::value::{Datum, Type, from_binary, from_text};
+
+/// Maximum number of prepared statements in a session.
+const STATEMENTS_MAX: usize = 10_000;
+
+/// A statement whose parameter and result types the client may rely on.
+pub(super) struct Prepared {
+    /// `None` for an empty query string.
+    pub(super) query: Option<Arc<Query>>,
+    pub(super) parameters: Vec<Type>,
+    /// `None` if the statement returns no rows.
+    pub(super) columns: Option<Columns>,
+}
+
+impl Prepared {
+    /// Returns the plan of `query`, which is this statement's. Fails if a schema change has altered the result.
+    pub(super) fn plan(&self, query: &Query, scope: &Scope) -> Result<Arc<Statement>> {
+        let statement = query.plan(Some(&self.parameters), scope)?;
+        // The result of `EXPLAIN` or `DECLARE` does not depend on the inner query.
+        if query.node().is_some_and(super::query::has_plan) {
+            let planned = statement.output.iter().flatten().map(|column| (&column.name, column.ty));
+            let described = self.columns.iter().flat_map(|columns| columns.iter());
+            if !planned.eq(described.map(|column| (&column.name, column.ty))) {
+                return Err(error!(FEATURE_NOT_SUPPORTED, "cached plan must not change result type"));
+            }
+        }
+        Ok(statement)
+    }
+
+    /// Returns the statement with the types of its plan.
+    pub(super) fn of_plan(query: Arc<Query>, statement: &Statement) -> Self {
+        Self { query: Some(query), parameters: statement.parameters.clone(), columns: output_columns(statement) }
+    }
+
+    /// Decodes the parameters of a `Bind` message for the statement called `name`.
+    pub(super) fn decode_parameters(
+        &self,
+        name: &str,
+        formats: &[Format],
+        values: &[Option<Bytes>],
+        env: &Environment,
+    ) -> Result<Vec<Datum>> {
+        let (given, needed) = (values.len(), self.parameters.len());
+        if formats.len() > 1 && formats.len() != given {
+            let count = formats.len();
+            return Err(error!(PROTOCOL_VIOLATION, "bind message has {count} parameter formats but {given} parameters"));
+        }
+        if given != needed {
+            let requirement = format!("prepared statement \"{name}\" requires {needed}");
+            return Err(error!(PROTOCOL_VIOLATION, "bind message supplies {given} parameters, but {requirement}"));
+        }
+        let decode = |(position, (value, ty)): (usize, (&Option<Bytes>, &Type))| {
+            let Some(bytes) = value else { return Ok(Datum::Null) };
+            let value = match format_at(formats, position) {
+                Format::Text => decode_text(bytes).and_then(|text| from_text(text, *ty, env)),
+                Format::Binary => from_binary(bytes, *ty),
+            };
+            value.map_err(|error| error.with(|fields| fields.context = Some(format!("parameter ${}", position + 1))))
+        };
+        values.iter().zip(&self.parameters).enumerate().map(decode).collect()
+    }
+}
+
+fn decode_text(bytes: &[u8]) -> Result<&str> {
+    let invalid = match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => return Ok(text),
+        Ok(_) => 0,
+        Err(error) => bytes[error.valid_up_to()],
+    };
+    Err(error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": 0x{invalid:02x}"))
+}
+
+/// A prepared statement under its name.
+pub(super) struct Registration {
+    pub(super) statement: Arc<Prepared>,
+    pub(super) time: i64,
+    pub(super) is_from_sql: bool,
+    pub(super) _memory: Option<Reservation>,
+}
+
+/// The prepared statements of a session. The unnamed statement has the empty name.
+#[derive(Default)]
+pub(super) struct PreparedStatements(Mutex<BTreeMap<String, Registration>>);
+
+impl PreparedStatements {
+    pub(super) fn insert(&self, name: &str, registration: Registration) -> Result<()> {
+        let mut statements = lock(&self.0);
+        if !name.is_empty() && statements.contains_key(name) {
+            return Err(error!(DUPLICATE_PREPARED_STATEMENT, "prepared statement \"{name}\" already exists"));
+        }
+        if !name.is_empty() && statements.len() >= STATEMENTS_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a session can have at most {STATEMENTS_MAX} prepared statements")
+                .with_hint("Deallocate the statements that are no longer needed."));
+        }
+        statements.insert(name.to_owned(), registration);
+        Ok(())
+    }
+
+    pub(super) fn get(&self, name: &str) -> Result<Arc<Prepared>> {
+        match lock(&self.0).get(name) {
+            Some(registration) => Ok(Arc::clone(&registration.statement)),
+            None if name.is_empty() => {
+                Err(error!(INVALID_SQL_STATEMENT_NAME, "unnamed prepared statement does not exist"))
+            }
+            None => Err(error!(INVALID_SQL_STATEMENT_NAME, "prepared statement \"{name}\" does not exist")),
+        }
+    }
+
+    pub(super) fn remove(&self, name: &str) {
+        lock(&self.0).remove(name);
+    }
+
+    /// Removes all statements that have a name.
+    pub(super) fn remove_named(&self) {
+        lock(&self.0).retain(|name, _| name.is_empty());
+    }
+
+    /// Returns the rows of `pg_prepared_statements`.
+    pub(super) fn rows(&self) -> Vec<Vec<Datum>> {
+        let row = |(name, registration): (&String, &Registration)| {
+            let Prepared { query, parameters, .. } = &*registration.statement;
+            vec![
+                name.as_str().into(),
+                query.as_ref().map_or("", |query| &query.parsed.text).into(),
+                Datum::Timestamp(registration.time),
+                Datum::array(parameters.iter().map(|ty| ty.oid().into()).collect()),
+                registration.is_from_sql.into(),
+            ]
+        };
+        lock(&self.0).iter().filter(|(name, _)| !name.is_empty()).map(row).collect()
+    }
+}

@@ -1,0 +1,187 @@
+//! The state of one client message while it runs: its output, its time limits and its retries.
+//!
+//! Output is held back up to a limit. As long as none of a statement's output has left, and the statement has had no
+//! side effect, the client cannot tell whether it ran once or several times.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::Backoff;
+
+use super::shared::Shared;
+use super::statistics::Usage;
+use super::{Client, Output};
+use crate::context::TimeLimits;
+use crate::error::{Notice, Result, Severity, SqlError};
+
+/// Maximum size of the output that is held back, in bytes.
+const HELD_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of retries of one transaction within a message.
+const RETRIES_MAX: u32 = 200;
+/// Time from the first conflict after which there is no further retry.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The messages for the client, of which the latest can still be withdrawn.
+pub(super) struct Outbox<'a> {
+    /// `None` for `Sync`, which has no output of its own.
+    client: Option<&'a mut dyn Client>,
+    held: Vec<Output>,
+    held_bytes: usize,
+    /// The number of messages that have been passed to the client.
+    sent: usize,
+}
+
+impl Outbox<'_> {
+    /// Adds a message without waiting for the client.
+    pub(super) fn push(&mut self, message: Output) {
+        self.held_bytes += message_bytes(&message);
+        self.held.push(message);
+    }
+
+    /// Adds a message, and passes all on if too many are held.
+    pub(super) async fn send(&mut self, message: Output) -> Result<()> {
+        self.push(message);
+        self.flush_if_full().await
+    }
+
+    pub(super) async fn flush_if_full(&mut self) -> Result<()> {
+        if self.held_bytes > HELD_BYTES_MAX { self.flush().await } else { Ok(()) }
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        let Some(client) = self.client.as_mut().filter(|_| !self.held.is_empty()) else { return Ok(()) };
+        (self.sent, self.held_bytes) = (self.sent + self.held.len(), 0);
+        client.send(std::mem::take(&mut self.held)).await
+    }
+
+    /// Returns the next piece of `COPY FROM STDIN` data. This passes on the `CopyIn` message, which rules out a retry.
+    pub(super) async fn receive_copy_data(&mut self) -> Result<Option<Bytes>> {
+        self.flush().await?;
+        self.client.as_mut().ok_or_else(|| SqlError::internal("COPY has no client"))?.receive_copy_data().await
+    }
+}
+
+fn message_bytes(message: &Output) -> usize {
+    const HEADER_BYTES: usize = 16;
+    match message {
+        Output::DataRow { data, .. } => HEADER_BYTES + data.len(),
+        Output::CopyData(data) => HEADER_BYTES + data.len(),
+        Output::RowDescription(columns) => 2 * HEADER_BYTES * (1 + columns.len()),
+        _ => HEADER_BYTES,
+    }
+}
+
+/// A point from which a request may be repeated.
+#[derive(Clone, Copy)]
+pub(super) struct Checkpoint {
+    messages: usize,
+    side_effects: u64,
+    started: Duration,
+}
+
+/// What limits the retries of a transaction.
+struct Retries {
+    count: u32,
+    backoff: Backoff,
+    give_up_at: Duration,
+}
+
+pub(super) struct Request<'a> {
+    pub(super) outbox: Outbox<'a>,
+    /// The totals of the current statement.
+    pub(super) usage: Usage,
+    session: Arc<Shared>,
+    /// When the first attempt of the current statement started, on the monotonic clock.
+    started: Duration,
+    limits: TimeLimits,
+    retries: Option<Retries>,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(session: &Arc<Shared>, client: Option<&'a mut dyn Client>) -> Self {
+        session.cancel.reset();
+        let mut request = Self {
+            outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0 },
+            usage: Usage::default(),
+            session: Arc::clone(session),
+            started: session.node.now(),
+            limits: TimeLimits::default(),
+            retries: None,
+        };
+        request.update_limits();
+        request
+    }
+
+    /// Applies the current settings to the statement that starts or is repeated.
+    pub(super) fn update_limits(&mut self) {
+        let settings = self.session.current_settings();
+        let deadline = settings.statement_timeout.map(|timeout| self.started + timeout);
+        self.limits = TimeLimits { deadline, lock_timeout: settings.lock_timeout };
+    }
+
+    pub(super) const fn limits(&self) -> TimeLimits {
+        self.limits
+    }
+
+    /// Returns the duration and totals of the current statement, and starts measuring the next.
+    pub(super) fn end_statement(&mut self) -> (Duration, Usage) {
+        let started = std::mem::replace(&mut self.started, self.session.node.now());
+        (self.started.saturating_sub(started), std::mem::take(&mut self.usage))
+    }
+
+    /// Adds a notice, unless `client_min_messages` hides it.
+    pub(super) fn notify(&mut self, notice: Notice) {
+        if self.session.current_settings().notice_level.is_some_and(|level| notice.severity >= level) {
+            self.outbox.push(Output::Notice(notice));
+        }
+    }
+
+    pub(super) fn warn(&mut self, content: SqlError) {
+        self.notify(Notice { severity: Severity::Warning, content });
+    }
+
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        let messages = self.outbox.sent + self.outbox.held.len();
+        Checkpoint { messages, side_effects: self.session.side_effects(), started: self.started }
+    }
+
+    /// Gives the next transaction its own allowance of retries.
+    pub(super) const fn reset_retries(&mut self) {
+        self.retries = None;
+    }
+
+    /// Returns whether the work since `checkpoint`, which has failed with `error`, may be repeated.
+    pub(super) fn may_retry(&self, checkpoint: Checkpoint, error: &SqlError) -> bool {
+        let is_allowed = |retries: &Retries| retries.count < RETRIES_MAX && self.session.node.now() < retries.give_up_at;
+        error.is_retryable()
+            && self.outbox.sent <= checkpoint.messages
+            && self.session.side_effects() == checkpoint.side_effects
+            && self.retries.as_ref().is_none_or(is_allowed)
+    }
+
+    /// Withdraws the output since `checkpoint`, and waits before the next attempt. [`Self::may_retry`] must hold.
+    pub(super) async fn rewind(&mut self, checkpoint: Checkpoint) -> Result<()> {
+        let (outbox, node) = (&mut self.outbox, &self.session.node);
+        outbox.held.truncate(checkpoint.messages - outbox.sent);
+        outbox.held_bytes = outbox.held.iter().map(message_bytes).sum();
+        self.started = checkpoint.started;
+        self.usage.retries += 1;
+        metrics::counter!("flotilla_sql_retries_total").increment(1);
+        let retries = self.retries.get_or_insert_with(|| Retries {
+            count: 0,
+            backoff: Backoff::new(Duration::from_millis(1), Duration::from_millis(100)),
+            give_up_at: node.now() + RETRY_TIME_MAX,
+        });
+        retries.count += 1;
+        // The first conflict is usually with a transaction that has already committed, so waiting would not help.
+        if retries.count == 1 {
+            return Ok(());
+        }
+        let pause = async {
+            node.router.back_off(&mut retries.backoff).await;
+            Ok(())
+        };
+        self.session.interruptible(self.limits.deadline, pause).await
+    }
+}

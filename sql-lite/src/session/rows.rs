@@ -1,0 +1,242 @@
+//! The result of a statement: its columns, its rows, and their encoding.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+
+use super::request::Request;
+use super::{Column, Format, Output};
+use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimits, Transaction, yield_now};
+use crate::error::{Result, error};
+use crate::exec::{ExecContext, Execution};
+use crate::plan::{Command, Statement};
+use crate::schema::Oid;
+use crate::value::{Datum, Type, write_binary, write_text};
+
+/// Maximum number of rows that are computed before they are encoded.
+const BATCH_ROWS: usize = 256;
+/// Maximum size of an encoded result row, in bytes.
+const ROW_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Debug, Clone)]
+pub(super) struct ResultColumn {
+    pub(super) name: String,
+    pub(super) ty: Type,
+    /// The table and column number, if the column is a plain reference.
+    source: Option<(Oid, u16)>,
+}
+
+pub(super) type Columns = Arc<[ResultColumn]>;
+
+/// Returns the columns of a plan, or `None` if it returns no rows.
+pub(super) fn output_columns(statement: &Statement) -> Option<Columns> {
+    let columns = statement.output.as_ref()?.iter();
+    Some(columns.map(|column| ResultColumn { name: column.name.clone(), ty: column.ty, source: column.source }).collect())
+}
+
+/// Returns the columns of a utility statement.
+pub(super) fn named_columns<'a>(columns: impl IntoIterator<Item = (&'a str, Type)>) -> Columns {
+    columns.into_iter().map(|(name, ty)| ResultColumn { name: name.to_owned(), ty, source: None }).collect()
+}
+
+/// Looks up a list of formats that is empty for all text, or has one entry for all, or one for each.
+pub(super) fn format_at(formats: &[Format], position: usize) -> Format {
+    formats.get(position).or_else(|| formats.first()).copied().unwrap_or(Format::Text)
+}
+
+/// Returns the fields of a `RowDescription` message.
+pub(super) fn describe(columns: &[ResultColumn], formats: &[Format]) -> Vec<Column> {
+    let field = |(position, column): (usize, &ResultColumn)| Column {
+        name: column.name.clone(),
+        table_oid: column.source.map_or(0, |(table, _)| table.0),
+        column_number: column.source.and_then(|(_, number)| i16::try_from(number).ok()).unwrap_or(0),
+        type_oid: column.ty.oid(),
+        type_length: if column.ty.is_array { -1 } else { column.ty.base.info().length },
+        type_modifier: column.ty.modifier,
+        format: format_at(formats, position),
+    };
+    columns.iter().enumerate().map(field).collect()
+}
+
+/// Returns the number of columns as the protocol sends it.
+pub(super) fn column_count(count: usize) -> Result<i16> {
+    i16::try_from(count).map_err(|_| error!(TOO_MANY_COLUMNS, "a result cannot have {count} columns"))
+}
+
+/// The tag of a `CommandComplete` message.
+pub(super) enum Tag {
+    /// A prefix that the number of rows follows.
+    Counted(&'static str),
+    Plain(String),
+}
+
+impl Tag {
+    pub(super) const fn of(command: Command) -> Self {
+        Self::Counted(match command {
+            Command::Select => "SELECT",
+            Command::Insert => "INSERT 0",
+            Command::Update => "UPDATE",
+            Command::Delete => "DELETE",
+        })
+    }
+
+    pub(super) fn text(&self, rows: u64) -> String {
+        match self {
+            Self::Counted(prefix) => format!("{prefix} {rows}"),
+            Self::Plain(tag) => tag.clone(),
+        }
+    }
+}
+
+/// The rows of a result that have not been returned yet. They are computed on demand until they are materialized.
+pub(super) struct Rows {
+    pub(super) columns: Columns,
+    pub(super) tag: Tag,
+    env: Environment,
+    /// Computes the rows after those in `buffer`.
+    source: Option<(Execution, Transaction)>,
+    buffer: VecDeque<Vec<Datum>>,
+    memory: Reservation,
+    /// The number of rows that have been returned.
+    position: u64,
+    /// Set while rows are in transit. If it is found set, an error or an interruption has lost some.
+    is_broken: bool,
+}
+
+impl Rows {
+    /// Returns the result of a plan, of which nothing has run yet.
+    pub(super) fn lazy(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Self {
+        let (columns, tag) = (output_columns(&statement).unwrap_or_default(), Tag::of(statement.command));
+        let (empty, txn) = (Self::empty(columns, tag, context.env.clone(), &context.memory), context.txn().clone());
+        Self { source: Some((Execution::new(statement, parameters, context), txn)), ..empty }
+    }
+
+    /// Returns a result to which [`Self::extend`] adds the rows.
+    pub(super) fn empty(columns: Columns, tag: Tag, env: Environment, budget: &MemoryBudget) -> Self {
+        let memory = budget.reserve();
+        Self { columns, tag, env, source: None, buffer: VecDeque::new(), memory, position: 0, is_broken: false }
+    }
+
+    /// Returns an empty result with the same columns.
+    pub(super) fn empty_like(&self, tag: Tag, budget: &MemoryBudget) -> Self {
+        Self::empty(Arc::clone(&self.columns), tag, self.env.clone(), budget)
+    }
+
+    pub(super) fn extend(&mut self, rows: Vec<Vec<Datum>>) -> Result<()> {
+        self.memory.grow(rows.iter().map(|row| row_bytes(row)).sum())?;
+        self.buffer.extend(rows);
+        Ok(())
+    }
+
+    pub(super) const fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns whether rows are still to be read from the transaction.
+    pub(super) const fn is_lazy(&self) -> bool {
+        self.source.is_some() && !self.is_broken
+    }
+
+    /// Adopts the time limits and output settings of the statement that continues to read.
+    pub(super) fn resume(&mut self, limits: TimeLimits, settings: Arc<Settings>) {
+        self.env.settings = settings;
+        if let Some((_, txn)) = &self.source {
+            txn.set_limits(limits);
+        }
+    }
+
+    /// Computes all remaining rows, so that they no longer depend on the transaction.
+    pub(super) async fn materialize(&mut self) -> Result<()> {
+        self.begin_transfer()?;
+        while let Some(rows) = self.compute(BATCH_ROWS).await? {
+            self.extend(rows)?;
+            yield_now().await;
+        }
+        self.is_broken = false;
+        Ok(())
+    }
+
+    /// Returns at least one and at most `rows_max` rows, or `None` if there are no more or `rows_max` is 0.
+    pub(super) async fn next_batch(&mut self, rows_max: u64) -> Result<Option<Vec<Vec<Datum>>>> {
+        self.begin_transfer()?;
+        let rows_max = usize::try_from(rows_max).unwrap_or(usize::MAX).min(BATCH_ROWS);
+        let batch = if rows_max == 0 {
+            None
+        } else if self.buffer.is_empty() {
+            self.memory.clear();
+            self.compute(rows_max).await?
+        } else {
+            Some(self.buffer.drain(..rows_max.min(self.buffer.len())).collect())
+        };
+        let count = batch.as_ref().map_or(0, Vec::len);
+        if count == BATCH_ROWS {
+            yield_now().await;
+        }
+        self.position += count as u64;
+        self.is_broken = false;
+        Ok(batch)
+    }
+
+    fn begin_transfer(&mut self) -> Result<()> {
+        if std::mem::replace(&mut self.is_broken, true) {
+            return Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "portal cannot be run, because it failed earlier"));
+        }
+        Ok(())
+    }
+
+    async fn compute(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
+        let Some((execution, _)) = &mut self.source else { return Ok(None) };
+        let batch = execution.next_batch(rows_max).await?;
+        if batch.is_none() {
+            self.source = None;
+        }
+        Ok(batch)
+    }
+
+    /// Discards at most `rows_max` rows, and returns their number.
+    pub(super) async fn skip(&mut self, rows_max: u64) -> Result<u64> {
+        let start = self.position;
+        while self.next_batch(rows_max - (self.position - start)).await?.is_some() {}
+        Ok(self.position - start)
+    }
+
+    /// Sends at most `rows_max` rows, and returns their number.
+    pub(super) async fn send(&mut self, rows_max: u64, formats: &[Format], request: &mut Request<'_>) -> Result<u64> {
+        let (start, mut text) = (self.position, String::new());
+        while let Some(batch) = self.next_batch(rows_max - (self.position - start)).await? {
+            for row in batch {
+                request.outbox.send(self.encode(&row, formats, &mut text)?).await?;
+            }
+        }
+        request.usage.rows = self.position - start;
+        Ok(self.position - start)
+    }
+
+    /// Returns the `DataRow` message for `row`. `text` is scratch space.
+    fn encode(&self, row: &[Datum], formats: &[Format], text: &mut String) -> Result<Output> {
+        let (mut data, mut binary) = (BytesMut::with_capacity(16 * row.len()), Vec::new());
+        for (position, (value, column)) in row.iter().zip(&*self.columns).enumerate() {
+            if value.is_null() {
+                data.put_i32(-1);
+                continue;
+            }
+            text.clear();
+            binary.clear();
+            let bytes = match format_at(formats, position) {
+                Format::Text => write_text(value, column.ty, &self.env, text).map(|()| text.as_bytes())?,
+                Format::Binary => write_binary(value, column.ty, &mut binary).map(|()| &binary[..])?,
+            };
+            let length = i32::try_from(bytes.len()).ok().filter(|_| data.len() + bytes.len() <= ROW_BYTES_MAX);
+            let too_large = || error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes");
+            data.put_i32(length.ok_or_else(too_large)?);
+            data.put_slice(bytes);
+        }
+        Ok(Output::DataRow { count: column_count(self.columns.len())?, data })
+    }
+}
+
+/// Estimates the memory of a row, in bytes.
+pub(super) fn row_bytes(row: &[Datum]) -> usize {
+    size_of::<Vec<Datum>>() + row.iter().map(Datum::size_bytes).sum::<usize>()
+}

@@ -1,0 +1,351 @@
+//! Runs statements in transactions: transaction control, commits and retries.
+//!
+//! After a conflict, the smallest unit that can be repeated is tried first:
+//!
+//! 1. The statement, if it is under READ COMMITTED or is the first of its transaction to use the KV layer.
+//! 2. The transaction, if it began in the current message.
+//!
+//! Otherwise the client gets SQLSTATE 40001. An unknown outcome (40003) is never retried.
+
+use std::sync::Arc;
+
+use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
+
+use super::command::{Call, Executor};
+use super::portal::Portals;
+use super::query::Query;
+use super::request::{Checkpoint, Request};
+use super::rows::Rows;
+use super::settings::SessionSettings;
+use super::shared::Shared;
+use super::statistics::StatementKey;
+use super::transaction::{Block, SqlTransaction, Work, needs_block};
+use super::utility::set_modes;
+use super::{Output, TransactionStatus};
+use crate::context::{lock, yield_now};
+use crate::error::{Result, SqlError, error};
+
+/// The part of a session that begins and ends with transactions.
+pub(super) struct Runner {
+    session: Arc<Shared>,
+    pub(super) txn: Option<SqlTransaction>,
+    pub(super) portals: Portals,
+}
+
+/// The state before an attempt to run a statement.
+struct Attempt {
+    checkpoint: Checkpoint,
+    settings: SessionSettings,
+    is_first: bool,
+}
+
+impl Runner {
+    pub(super) fn new(session: Arc<Shared>) -> Self {
+        Self { session, txn: None, portals: Portals::default() }
+    }
+
+    pub(super) fn status(&self) -> TransactionStatus {
+        match self.txn.as_ref().map(|txn| txn.block) {
+            None | Some(Block::Implicit) => TransactionStatus::Idle,
+            Some(Block::Explicit) => TransactionStatus::InTransaction,
+            Some(Block::Failed) => TransactionStatus::Failed,
+        }
+    }
+
+    /// Fails with SQLSTATE 25P02 if the transaction has failed and does not accept `query`.
+    pub(super) fn check_accepts(&self, query: &Query) -> Result<()> {
+        if self.status() == TransactionStatus::Failed && !query.ends_failure() {
+            let message = "current transaction is aborted, commands ignored until end of transaction block";
+            return Err(error!(IN_FAILED_SQL_TRANSACTION, "{message}"));
+        }
+        Ok(())
+    }
+
+    /// Runs the statements of one message. `rows` holds the unsent rows of a portal, before and afterwards.
+    pub(super) async fn run(
+        &mut self,
+        mut calls: &[Call<'_>],
+        rows: &mut Option<Rows>,
+        request: &mut Request<'_>,
+    ) -> Result<()> {
+        while !calls.is_empty() {
+            match self.run_transaction(calls, rows, request).await {
+                Ok(count) => calls = &calls[count..],
+                Err(error) => {
+                    self.record(request, true);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs statements until their transaction ends, with retries. Returns their number.
+    async fn run_transaction(
+        &mut self,
+        calls: &[Call<'_>],
+        rows: &mut Option<Rows>,
+        request: &mut Request<'_>,
+    ) -> Result<usize> {
+        let (checkpoint, begins_here) = (request.checkpoint(), self.txn.is_none());
+        request.reset_retries();
+        loop {
+            match self.attempt_transaction(calls, rows, request).await {
+                Err(error) if begins_here && request.may_retry(checkpoint, &error) => {
+                    *rows = None;
+                    self.roll_back().await;
+                    request.rewind(checkpoint).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn attempt_transaction(
+        &mut self,
+        calls: &[Call<'_>],
+        rows: &mut Option<Rows>,
+        request: &mut Request<'_>,
+    ) -> Result<usize> {
+        for (position, call) in calls.iter().enumerate() {
+            let completion = self.run_statement(call, rows, request).await?;
+            // The client takes the completion of the last statement as the acknowledgement of the commit.
+            if call.is_last {
+                self.commit_implicit(request).await?;
+            }
+            request.outbox.push(completion);
+            self.record(request, false);
+            if position + 1 < calls.len() {
+                *rows = None;
+                self.session.interruptible(None, request.outbox.flush_if_full()).await?;
+                yield_now().await;
+            }
+            if self.txn.is_none() {
+                return Ok(position + 1);
+            }
+        }
+        Ok(calls.len())
+    }
+
+    /// Runs one statement, with retries. Returns the message that completes it.
+    async fn run_statement(
+        &mut self,
+        call: &Call<'_>,
+        rows: &mut Option<Rows>,
+        request: &mut Request<'_>,
+    ) -> Result<Output> {
+        let session = Arc::clone(&self.session);
+        self.show_activity(call.query);
+        self.check_accepts(call.query)?;
+        request.update_limits();
+        let is_alone = self.txn.is_none() && call.is_only;
+        let txn = self.txn.get_or_insert_with(|| SqlTransaction::begin(&session, Block::Implicit));
+        if let Some(control) = call.query.as_control() {
+            let tag = self.control(control, call.query, request).await?;
+            return Ok(Output::CommandComplete(tag.to_owned()));
+        }
+        let result = loop {
+            let attempt = Attempt::begin(&session, txn, request);
+            let deadline = request.limits().deadline;
+            let executor = Executor { session: &session, txn, portals: &mut self.portals, request, call, is_alone };
+            match session.interruptible(deadline, Box::pin(executor.run(rows))).await {
+                Ok(completion) => break Ok(completion),
+                Err(error) => match attempt.prepare_retry(error, &session, txn, request).await {
+                    Ok(()) => {}
+                    Err(error) => break Err(error),
+                },
+            }
+        };
+        txn.end_statement().await;
+        request.usage.round_trips += txn.work.as_mut().map_or(0, Work::take_round_trips);
+        session.sequences.lock().await.end_statement(session.node.deadline()).await;
+        result
+    }
+
+    fn show_activity(&self, query: &Arc<Query>) {
+        let mut activity = lock(&self.session.activity);
+        activity.state = "active";
+        activity.statement_time = self.session.node.wall_time();
+        activity.query = Some(Arc::clone(query));
+    }
+
+    /// Adds the current statement to the statistics.
+    fn record(&self, request: &mut Request<'_>, failed: bool) {
+        let Shared { node, user, database, activity, .. } = &*self.session;
+        let Some(query) = lock(activity).query.clone() else { return };
+        let key = StatementKey { text: Arc::clone(query.normalized()), user: Arc::clone(user), database: *database };
+        let (time, usage) = request.end_statement();
+        node.statistics.record(key, query.kind(), time, usage, failed);
+        metrics::gauge!("flotilla_sql_memory_bytes").set(node.memory.used_bytes() as f64);
+    }
+
+    /// Runs a transaction control statement, and returns its tag.
+    async fn control(
+        &mut self,
+        statement: &TransactionStmt,
+        query: &Query,
+        request: &mut Request<'_>,
+    ) -> Result<&'static str> {
+        use TransactionStmtKind as Kind;
+        let (session, name) = (&self.session, &statement.savepoint_name);
+        let txn = self.txn.as_mut().ok_or_else(|| SqlError::internal("a statement has no transaction"))?;
+        let is_implicit = txn.block == Block::Implicit;
+        match statement.kind() {
+            kind @ (Kind::TransStmtBegin | Kind::TransStmtStart) => {
+                if !is_implicit {
+                    request.warn(error!(ACTIVE_SQL_TRANSACTION, "there is already a transaction in progress"));
+                }
+                set_modes(session, txn, &statement.options, query.parsed.as_of.as_deref())?;
+                txn.block = Block::Explicit;
+                Ok(if kind == Kind::TransStmtBegin { "BEGIN" } else { "START TRANSACTION" })
+            }
+            Kind::TransStmtCommit if is_implicit && statement.chain => Err(needs_block("COMMIT AND CHAIN")),
+            Kind::TransStmtRollback if is_implicit && statement.chain => Err(needs_block("ROLLBACK AND CHAIN")),
+            kind @ (Kind::TransStmtCommit | Kind::TransStmtRollback) => {
+                if is_implicit {
+                    request.warn(error!(NO_ACTIVE_SQL_TRANSACTION, "there is no transaction in progress"));
+                }
+                let commits = kind == Kind::TransStmtCommit && txn.block != Block::Failed;
+                self.end_block(commits, statement.chain, request).await
+            }
+            Kind::TransStmtSavepoint if is_implicit => Err(needs_block("SAVEPOINT")),
+            Kind::TransStmtRelease if is_implicit => Err(needs_block("RELEASE SAVEPOINT")),
+            Kind::TransStmtRollbackTo if is_implicit => Err(needs_block("ROLLBACK TO SAVEPOINT")),
+            Kind::TransStmtSavepoint => {
+                txn.add_savepoint(name, session, self.portals.next_number()).await.map(|()| "SAVEPOINT")
+            }
+            Kind::TransStmtRelease => txn.release_savepoint(name).await.map(|()| "RELEASE"),
+            Kind::TransStmtRollbackTo => {
+                let portal_number = txn.roll_back_to(name, session).await?;
+                self.portals.close_after(portal_number);
+                Ok("ROLLBACK")
+            }
+            _ => Err(SqlError::unsupported("two-phase commit")),
+        }
+    }
+
+    /// Implements `COMMIT` and `ROLLBACK`. With `chain`, begins a block with the same modes.
+    async fn end_block(&mut self, commits: bool, chain: bool, request: &mut Request<'_>) -> Result<&'static str> {
+        let (modes, as_of) = (self.session.current_settings().modes(), self.txn.as_ref().and_then(|txn| txn.as_of));
+        if commits {
+            // The block ends even if the commit fails.
+            self.txn.iter_mut().for_each(|txn| txn.block = Block::Implicit);
+            self.commit_implicit(request).await?;
+        } else {
+            self.roll_back().await;
+        }
+        if chain {
+            self.txn.insert(SqlTransaction::begin(&self.session, Block::Explicit)).as_of = as_of;
+            lock(&self.session.settings).set_modes(modes);
+        }
+        Ok(if commits { "COMMIT" } else { "ROLLBACK" })
+    }
+
+    /// Commits, unless a transaction block is open. After an error, the caller must roll back.
+    pub(super) async fn commit_implicit(&mut self, request: &mut Request<'_>) -> Result<()> {
+        if self.status() != TransactionStatus::Idle {
+            return Ok(());
+        }
+        let (session, deadline) = (Arc::clone(&self.session), request.limits().deadline);
+        self.portals.close_unless_holdable();
+        let mut committed = None;
+        if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
+            session.interruptible(deadline, self.portals.materialize(&session, request.limits())).await?;
+            Box::pin(check_deferred(&session, txn, request)).await?;
+            committed = Box::pin(commit_work(&session, txn, request)).await?;
+        }
+        session.note_side_effect();
+        lock(&session.settings).commit();
+        self.end_transaction(true).await;
+        let Some(Work { schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
+        if changed_roles {
+            session.node.roles.refresh(session.node.deadline()).await;
+        }
+        session.interruptible(deadline, Box::pin(schema_changes.after_commit())).await
+    }
+
+    async fn roll_back(&mut self) {
+        if let Some(txn) = &mut self.txn {
+            *lock(&self.session.settings) = txn.settings_before.clone();
+            txn.discard_work().await;
+        }
+        self.end_transaction(false).await;
+    }
+
+    async fn end_transaction(&mut self, is_committed: bool) {
+        self.portals.end_transaction(is_committed);
+        if self.txn.take().is_some() {
+            lock(&self.session.activity).transaction_time = None;
+            self.session.advisory_locks.lock().await.end_transaction().await;
+        }
+    }
+
+    /// Handles an error: rolls back an implicit transaction, or marks a block as failed.
+    pub(super) async fn fail(&mut self) {
+        let Some(txn) = self.txn.as_mut().filter(|txn| txn.block != Block::Implicit) else {
+            return self.roll_back().await;
+        };
+        txn.block = Block::Failed;
+        // Without a savepoint the block cannot recover, so others need not wait for the client's `ROLLBACK`.
+        if !txn.has_savepoints() {
+            txn.discard_work().await;
+            self.session.advisory_locks.lock().await.end_transaction().await;
+        }
+    }
+}
+
+impl Attempt {
+    fn begin(session: &Shared, txn: &SqlTransaction, request: &Request<'_>) -> Self {
+        let settings = lock(&session.settings).clone();
+        Self { checkpoint: request.checkpoint(), settings, is_first: txn.work.is_none() }
+    }
+
+    /// Returns to the state before the attempt, or returns `error` if the statement cannot be repeated.
+    async fn prepare_retry(
+        self,
+        error: SqlError,
+        session: &Shared,
+        txn: &mut SqlTransaction,
+        request: &mut Request<'_>,
+    ) -> Result<()> {
+        if !request.may_retry(self.checkpoint, &error) || !txn.undo_statement(self.is_first).await {
+            return Err(error);
+        }
+        *lock(&session.settings) = self.settings;
+        request.rewind(self.checkpoint).await
+    }
+}
+
+/// Runs the deferred constraint checks as a statement of their own, so that READ COMMITTED can repeat them.
+async fn check_deferred(session: &Arc<Shared>, txn: &mut SqlTransaction, request: &mut Request<'_>) -> Result<()> {
+    while txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
+        let (attempt, limits) = (Attempt::begin(session, txn, request), request.limits());
+        let check = async {
+            let context = txn.begin_statement(session, limits).await?.context(session);
+            context.deferred.check_all(&context).await
+        };
+        match session.interruptible(limits.deadline, check).await {
+            Ok(()) => break,
+            Err(error) => attempt.prepare_retry(error, session, txn, request).await?,
+        }
+    }
+    txn.end_statement().await;
+    Ok(())
+}
+
+/// Commits the KV transaction, and returns it.
+async fn commit_work(
+    session: &Arc<Shared>,
+    txn: &mut SqlTransaction,
+    request: &mut Request<'_>,
+) -> Result<Option<Work>> {
+    let Some(work) = &mut txn.work else { return Ok(None) };
+    let (context, limits) = (work.context(session), request.limits());
+    context.txn().set_limits(limits);
+    session.interruptible(limits.deadline, work.schema_changes.before_commit(&context)).await?;
+    session.check_interrupts().await?;
+    // An interruption from here on would turn a known outcome into an unknown one.
+    let result = context.catalog.commit().await;
+    request.usage.round_trips += work.take_round_trips();
+    result.map(|_| txn.work.take())
+}

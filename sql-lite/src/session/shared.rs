@@ -1,0 +1,185 @@
+//! The part of a session that its running statements, and other sessions of the node, can reach.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::lock::Mutex as AsyncMutex;
+use rand_chacha::ChaCha12Rng;
+
+use super::engine::NodeState;
+use super::portal::CursorList;
+use super::prepared::PreparedStatements;
+use super::query::Query;
+use super::settings::SessionSettings;
+use super::{CancelHandle, ConnectOptions};
+use crate::catalog::{AdvisoryLocks, Sequences};
+use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, lock};
+use crate::error::Result;
+use crate::introspection;
+use crate::schema::{Oid, Snapshot};
+use crate::value::{BaseType, Datum};
+
+/// Maximum memory of a session's prepared statements and bound parameters, in bytes.
+const SESSION_BYTES_MAX: usize = 128 << 20;
+
+/// Nothing in here may hold an [`Environment`], which would form a reference cycle.
+pub(super) struct Shared {
+    pub(super) node: Arc<NodeState>,
+    pub(super) process_id: i32,
+    pub(super) user: Arc<str>,
+    pub(super) database: Oid,
+    pub(super) cancel: CancelHandle,
+    pub(super) memory: MemoryBudget,
+    pub(super) settings: Mutex<SessionSettings>,
+    pub(super) activity: Mutex<Activity>,
+    pub(super) prepared: PreparedStatements,
+    pub(super) cursors: CursorList,
+    pub(super) sequences: AsyncMutex<Sequences>,
+    pub(super) advisory_locks: AsyncMutex<AdvisoryLocks>,
+    client_address: Option<String>,
+    start_time: i64,
+    rng: Arc<Mutex<ChaCha12Rng>>,
+    side_effects: AtomicU64,
+}
+
+/// What the session is doing. Times are `timestamptz` values.
+pub(super) struct Activity {
+    /// The `state` in `pg_stat_activity`.
+    pub(super) state: &'static str,
+    pub(super) transaction_time: Option<i64>,
+    pub(super) statement_time: i64,
+    /// The running statement, or else the last one.
+    pub(super) query: Option<Arc<Query>>,
+}
+
+impl Shared {
+    pub(super) fn new(
+        node: Arc<NodeState>,
+        options: ConnectOptions,
+        database: Oid,
+        settings: SessionSettings,
+        rng: ChaCha12Rng,
+    ) -> Self {
+        let now = node.wall_time();
+        Self {
+            process_id: options.process_id,
+            user: options.user.into(),
+            database,
+            cancel: CancelHandle::new(),
+            memory: node.memory.for_statement(SESSION_BYTES_MAX),
+            settings: Mutex::new(settings),
+            activity: Mutex::new(Activity { state: "idle", transaction_time: None, statement_time: now, query: None }),
+            prepared: PreparedStatements::default(),
+            cursors: CursorList::default(),
+            sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
+            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(node.router.clone(), database)),
+            client_address: options.client_address,
+            start_time: now,
+            rng: Arc::new(Mutex::new(rng)),
+            side_effects: AtomicU64::new(0),
+            node,
+        }
+    }
+
+    /// Returns the settings that are in effect.
+    pub(super) fn current_settings(&self) -> Arc<Settings> {
+        Arc::clone(lock(&self.settings).current())
+    }
+
+    /// Returns the environment of the current statement.
+    pub(super) fn environment(self: &Arc<Self>, snapshot: Snapshot) -> Environment {
+        let Activity { transaction_time, statement_time, .. } = *lock(&self.activity);
+        Environment {
+            snapshot,
+            database: self.database,
+            user: Arc::clone(&self.user),
+            roles: self.node.roles.current(),
+            settings: self.current_settings(),
+            transaction_time: transaction_time.unwrap_or(statement_time),
+            statement_time,
+            clock: Arc::clone(self.node.router.clock()),
+            rng: Arc::clone(&self.rng),
+            session: Arc::<Self>::clone(self),
+        }
+    }
+
+    /// Returns a new memory budget for a statement.
+    pub(super) fn statement_budget(&self) -> MemoryBudget {
+        self.node.memory.for_statement(self.current_settings().statement_memory)
+    }
+
+    /// Runs `work` until it ends, the session is interrupted, or `deadline` passes.
+    pub(super) async fn interruptible<T>(
+        &self,
+        deadline: Option<Duration>,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        self.cancel.race(&**self.node.router.clock(), deadline, work).await
+    }
+
+    /// Fails if the session is interrupted. Ends it if it has lost an advisory lock, on which the client may rely.
+    pub(super) async fn check_interrupts(&self) -> Result<()> {
+        if let Err(error) = self.advisory_locks.lock().await.check() {
+            self.cancel.terminate(error);
+        }
+        self.cancel.check()
+    }
+
+    /// Records an action that a rollback does not undo and that must not be repeated, such as `FETCH` or a commit. No
+    /// retry goes back to a point before it.
+    pub(super) fn note_side_effect(&self) {
+        self.side_effects.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn side_effects(&self) -> u64 {
+        self.side_effects.load(Ordering::Relaxed)
+    }
+
+    fn activity_row(&self, snapshot: &Snapshot) -> Vec<Datum> {
+        let application = self.current_settings().get("application_name");
+        let activity = lock(&self.activity);
+        vec![
+            self.database.into(),
+            snapshot.get(self.database).map(|database| database.header().name.as_str()).into(),
+            self.process_id.into(),
+            Datum::Text(Arc::clone(&self.user)),
+            application.into(),
+            self.client_address.as_deref().into(),
+            Datum::Timestamp(self.start_time),
+            activity.transaction_time.map_or(Datum::Null, Datum::Timestamp),
+            activity.query.as_ref().map_or(Datum::Null, |_| Datum::Timestamp(activity.statement_time)),
+            activity.state.into(),
+            activity.query.as_ref().map(|query| query.public_text()).unwrap_or_default().into(),
+        ]
+    }
+}
+
+impl SessionState for Shared {
+    fn process_id(&self) -> i32 {
+        self.process_id
+    }
+
+    fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
+        let only_user = (!self.node.is_admin(&self.user)).then_some(&*self.user);
+        match table {
+            SessionTable::Settings => lock(&self.settings).catalog_rows(),
+            SessionTable::PreparedStatements => self.prepared.rows(),
+            SessionTable::Cursors => self.cursors.rows(),
+            SessionTable::StatementStatistics => self.node.statistics.rows(only_user),
+            SessionTable::Activity => {
+                let sessions = self.node.sessions();
+                let visible = sessions.iter().filter(|session| only_user.is_none_or(|user| *session.user == *user));
+                visible.map(|session| session.activity_row(&env.snapshot)).collect()
+            }
+        }
+    }
+
+    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
+        introspection::object_oid(kind, name, env)
+    }
+
+    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
+        introspection::object_name(kind, oid, env)
+    }
+}

@@ -1,0 +1,102 @@
+//! The node's statement statistics (`pg_stat_statements`) and SQL metrics. They are kept in memory.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use md5::{Digest, Md5};
+
+use crate::context::lock;
+use crate::error::SqlError;
+use crate::schema::{Oid, role_oid};
+use crate::value::Datum;
+
+/// Maximum number of entries. When it is reached, the half with the fewest calls is dropped.
+const ENTRIES_MAX: usize = 2048;
+
+/// What statistics are grouped by.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StatementKey {
+    /// The normalized text, which has no constants.
+    pub(super) text: Arc<str>,
+    pub(super) user: Arc<str>,
+    pub(super) database: Oid,
+}
+
+/// What one execution of a statement did.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Usage {
+    pub(super) rows: u64,
+    pub(super) retries: u64,
+    pub(super) round_trips: u64,
+}
+
+#[derive(Default)]
+struct Totals {
+    calls: u64,
+    errors: u64,
+    time: Duration,
+    time_min: Duration,
+    time_max: Duration,
+    usage: Usage,
+}
+
+#[derive(Default)]
+pub(super) struct Statistics(Mutex<BTreeMap<StatementKey, Totals>>);
+
+impl Statistics {
+    pub(super) fn record(&self, key: StatementKey, kind: &'static str, time: Duration, usage: Usage, failed: bool) {
+        metrics::counter!("flotilla_sql_statements_total", "kind" => kind).increment(1);
+        metrics::histogram!("flotilla_sql_statement_seconds").record(time);
+        let mut entries = lock(&self.0);
+        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
+            let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();
+            kept.sort_by_key(|(_, totals)| totals.calls);
+            entries.extend(kept.into_iter().skip(ENTRIES_MAX / 2));
+        }
+        let totals = entries.entry(key).or_insert_with(|| Totals { time_min: time, ..Totals::default() });
+        totals.calls += 1;
+        totals.errors += u64::from(failed);
+        totals.time += time;
+        totals.time_min = totals.time_min.min(time);
+        totals.time_max = totals.time_max.max(time);
+        totals.usage.rows += usage.rows;
+        totals.usage.retries += usage.retries;
+        totals.usage.round_trips += usage.round_trips;
+    }
+
+    /// Returns the rows of `pg_stat_statements` for one user, or for all.
+    pub(super) fn rows(&self, user: Option<&str>) -> Vec<Vec<Datum>> {
+        let entries = lock(&self.0);
+        let visible = entries.iter().filter(|(key, _)| user.is_none_or(|user| *key.user == *user));
+        visible.map(|(key, totals)| totals.row(key)).collect()
+    }
+}
+
+impl Totals {
+    fn row(&self, key: &StatementKey) -> Vec<Datum> {
+        let count = |count: u64| Datum::Int(i64::try_from(count).unwrap_or(i64::MAX));
+        let millis = |time: Duration| Datum::Float(time.as_secs_f64() * 1e3);
+        let query_id = Md5::digest(&*key.text).iter().take(8).fold(0_i64, |id, byte| id << 8 | i64::from(*byte));
+        vec![
+            role_oid(&key.user).into(),
+            key.database.into(),
+            query_id.into(),
+            Datum::Text(Arc::clone(&key.text)),
+            count(self.calls),
+            millis(self.time),
+            millis(self.time_min),
+            millis(self.time_max),
+            millis(self.time.div_f64(self.calls as f64)),
+            count(self.usage.rows),
+            count(self.errors),
+            count(self.usage.retries),
+            count(self.usage.round_trips),
+        ]
+    }
+}
+
+/// Counts an error by the class of its SQLSTATE, which is the first two characters.
+pub(super) fn count_error(error: &SqlError) {
+    metrics::counter!("flotilla_sql_errors_total", "class" => &error.state.code()[..2]).increment(1);
+}

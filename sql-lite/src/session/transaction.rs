@@ -1,0 +1,277 @@
+//! The state of a SQL transaction: its block, its savepoints, and the KV transaction behind it.
+//!
+//! The KV transaction begins with the first statement that needs it. Until then the isolation level can change, and
+//! after a conflict in that statement the KV transaction can be replaced without the client noticing.
+
+use std::sync::Arc;
+
+use flotilla_kv::{AsOf, Savepoint, TxnOptions};
+use flotilla_types::{Isolation, Timestamp};
+
+use super::settings::SessionSettings;
+use super::shared::Shared;
+use crate::catalog::{CatalogSavepoint, TxnCatalog};
+use crate::context::{Environment, TimeLimits, Transaction, TransactionModes, lock};
+use crate::ddl::SchemaChanges;
+use crate::error::{Result, SqlError, error};
+use crate::exec::ExecContext;
+use crate::exec::write::{DeferredChecks, DeferredSavepoint};
+use crate::schema::Snapshot;
+use crate::value::{Type, from_text};
+
+/// Maximum number of savepoints that exist at a time.
+const SAVEPOINTS_MAX: usize = 10_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Block {
+    /// Commits at the end of the query string, or at `Sync`.
+    Implicit,
+    /// Started by `BEGIN`.
+    Explicit,
+    /// An explicit block after an error. It accepts only a rollback.
+    Failed,
+}
+
+/// A KV transaction with everything that commits or rolls back together with it.
+pub(super) struct Work {
+    pub(super) catalog: TxnCatalog,
+    pub(super) deferred: DeferredChecks,
+    pub(super) schema_changes: SchemaChanges,
+    pub(super) changed_roles: bool,
+    is_historical: bool,
+    counted_round_trips: u64,
+}
+
+/// The state of a [`Work`] at one point.
+struct Mark {
+    data: Savepoint,
+    catalog: CatalogSavepoint,
+    deferred: DeferredSavepoint,
+}
+
+impl Work {
+    /// Begins a KV transaction and its first statement.
+    pub(super) async fn begin(session: &Shared, as_of: Option<Timestamp>, limits: TimeLimits) -> Result<Self> {
+        let isolation = session.current_settings().modes().isolation;
+        let options = TxnOptions { isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
+        let txn = Transaction::begin(&session.node.router, options)?;
+        txn.set_limits(limits);
+        let catalog = session.node.catalog.attach(txn, as_of);
+        catalog.begin_statement().await?;
+        Ok(Self {
+            catalog,
+            deferred: DeferredChecks::default(),
+            schema_changes: SchemaChanges::new(session.node.ddl.clone()),
+            changed_roles: false,
+            is_historical: as_of.is_some(),
+            counted_round_trips: 0,
+        })
+    }
+
+    /// Returns whether each statement reads a new snapshot.
+    pub(super) fn is_read_committed(&self) -> bool {
+        self.catalog.txn().isolation() == Isolation::ReadCommitted && !self.is_historical
+    }
+
+    /// Returns the context of the current statement, with the latest descriptors of the transaction.
+    pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
+        let mut env = session.environment(self.catalog.snapshot());
+        if self.is_historical {
+            let modes = TransactionModes { is_read_only: true, ..env.settings.modes() };
+            Arc::make_mut(&mut env.settings).set_modes(modes);
+        }
+        ExecContext {
+            env,
+            catalog: self.catalog.clone(),
+            memory: session.statement_budget(),
+            deferred: self.deferred.clone(),
+            effects: Arc::<Shared>::clone(session),
+        }
+    }
+
+    /// Returns the number of round trips since the last call.
+    pub(super) fn take_round_trips(&mut self) -> u64 {
+        let total = self.catalog.txn().round_trips();
+        total - std::mem::replace(&mut self.counted_round_trips, total)
+    }
+
+    async fn mark(&mut self) -> Result<Mark> {
+        let data = self.catalog.txn().savepoint().await?;
+        Ok(Mark { data, catalog: self.catalog.savepoint(), deferred: self.deferred.savepoint() })
+    }
+
+    async fn roll_back_to(&mut self, mark: &Mark) -> Result<()> {
+        self.catalog.txn().rollback_to(mark.data).await?;
+        self.catalog.rollback_to(&mark.catalog);
+        self.deferred.rollback_to(&mark.deferred);
+        Ok(())
+    }
+
+    async fn release(&mut self, mark: Mark) {
+        self.catalog.txn().release(mark.data).await;
+    }
+}
+
+struct NamedSavepoint {
+    name: String,
+    /// `None` until the KV transaction has begun.
+    mark: Option<Mark>,
+    settings: SessionSettings,
+    portal_number: u64,
+}
+
+pub(super) struct SqlTransaction {
+    pub(super) block: Block,
+    /// The timestamp of `AS OF SYSTEM TIME`.
+    pub(super) as_of: Option<Timestamp>,
+    /// The settings that a rollback restores.
+    pub(super) settings_before: SessionSettings,
+    pub(super) work: Option<Work>,
+    savepoints: Vec<NamedSavepoint>,
+    /// The start of the running statement, under READ COMMITTED.
+    statement_start: Option<Mark>,
+}
+
+impl SqlTransaction {
+    pub(super) fn begin(session: &Shared, block: Block) -> Self {
+        let settings_before = lock(&session.settings).clone();
+        let mut activity = lock(&session.activity);
+        activity.transaction_time = Some(activity.statement_time);
+        Self { block, as_of: None, settings_before, work: None, savepoints: Vec::new(), statement_start: None }
+    }
+
+    /// Returns whether it is too late to choose the isolation level.
+    pub(super) const fn is_started(&self) -> bool {
+        self.work.is_some() || self.has_savepoints()
+    }
+
+    pub(super) const fn has_savepoints(&self) -> bool {
+        !self.savepoints.is_empty()
+    }
+
+    /// Starts a statement that uses the KV transaction, and begins that if necessary.
+    pub(super) async fn begin_statement(&mut self, session: &Shared, limits: TimeLimits) -> Result<&mut Work> {
+        let work = match &mut self.work {
+            Some(work) => {
+                work.catalog.txn().set_limits(limits);
+                work.catalog.begin_statement().await?;
+                work
+            }
+            slot => {
+                let mut work = Work::begin(session, self.as_of, limits).await?;
+                for savepoint in &mut self.savepoints {
+                    savepoint.mark = Some(work.mark().await?);
+                }
+                slot.insert(work)
+            }
+        };
+        if work.is_read_committed() {
+            self.statement_start = Some(work.mark().await?);
+        }
+        Ok(work)
+    }
+
+    /// Ends the running statement, and keeps its changes.
+    pub(super) async fn end_statement(&mut self) {
+        if let (Some(work), Some(mark)) = (&mut self.work, self.statement_start.take()) {
+            work.release(mark).await;
+        }
+    }
+
+    /// Undoes the running statement so that it can be repeated, and returns whether that was possible. `is_first` says
+    /// that the KV transaction had not begun before it.
+    pub(super) async fn undo_statement(&mut self, is_first: bool) -> bool {
+        // A rollback to a savepoint keeps the locks, so the next attempt cannot lose against the same rows' writers.
+        if let (Some(work), Some(mark)) = (&mut self.work, self.statement_start.take())
+            && work.roll_back_to(&mark).await.is_ok()
+        {
+            work.release(mark).await;
+            return true;
+        }
+        if is_first {
+            self.discard_work().await;
+        }
+        is_first
+    }
+
+    /// Rolls back the KV transaction, which releases its locks.
+    pub(super) async fn discard_work(&mut self) {
+        self.statement_start = None;
+        self.savepoints.iter_mut().for_each(|savepoint| savepoint.mark = None);
+        if let Some(Work { catalog, .. }) = self.work.take() {
+            catalog.txn().rollback().await;
+        }
+    }
+
+    pub(super) async fn add_savepoint(&mut self, name: &str, session: &Shared, portal_number: u64) -> Result<()> {
+        if self.savepoints.len() >= SAVEPOINTS_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a transaction can have at most {SAVEPOINTS_MAX} savepoints")
+                .with_hint("Release the savepoints that are no longer needed."));
+        }
+        let mark = match &mut self.work {
+            Some(work) => Some(work.mark().await?),
+            None => None,
+        };
+        let settings = lock(&session.settings).clone();
+        self.savepoints.push(NamedSavepoint { name: name.to_owned(), mark, settings, portal_number });
+        Ok(())
+    }
+
+    /// Removes a savepoint and all later ones.
+    pub(super) async fn release_savepoint(&mut self, name: &str) -> Result<()> {
+        let position = self.find_savepoint(name)?;
+        let mark = self.savepoints.drain(position..).next().and_then(|savepoint| savepoint.mark);
+        if let (Some(work), Some(mark)) = (&mut self.work, mark) {
+            work.release(mark).await;
+        }
+        Ok(())
+    }
+
+    /// Returns to a savepoint, which is kept. Returns the number after which portals must be closed.
+    pub(super) async fn roll_back_to(&mut self, name: &str, session: &Shared) -> Result<u64> {
+        let position = self.find_savepoint(name)?;
+        self.savepoints.truncate(position + 1);
+        let savepoint = &self.savepoints[position];
+        if let (Some(work), Some(mark)) = (&mut self.work, &savepoint.mark) {
+            work.roll_back_to(mark).await?;
+        }
+        *lock(&session.settings) = savepoint.settings.clone();
+        (self.block, self.statement_start) = (Block::Explicit, None);
+        Ok(savepoint.portal_number)
+    }
+
+    fn find_savepoint(&self, name: &str) -> Result<usize> {
+        let position = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
+        position.ok_or_else(|| error!(INVALID_SAVEPOINT_SPECIFICATION, "savepoint \"{name}\" does not exist"))
+    }
+}
+
+/// Fails with SQLSTATE 25006 in a read-only transaction.
+pub(super) fn check_writable(env: &Environment, command: &str) -> Result<()> {
+    if env.settings.modes().is_read_only {
+        return Err(error!(READ_ONLY_SQL_TRANSACTION, "cannot execute {command} in a read-only transaction"));
+    }
+    Ok(())
+}
+
+/// Returns the error for a statement that needs `BEGIN` before it.
+pub(super) fn needs_block(command: &str) -> SqlError {
+    error!(NO_ACTIVE_SQL_TRANSACTION, "{command} can only be used in transaction blocks")
+}
+
+/// Evaluates the argument of `AS OF SYSTEM TIME`: a negative interval, a `timestamptz`, or a KV timestamp.
+pub(super) fn resolve_as_of(text: &str, session: &Arc<Shared>) -> Result<Timestamp> {
+    if let Ok(timestamp) = text.parse() {
+        return Ok(timestamp);
+    }
+    let (env, now) = (session.environment(Snapshot::default()), i128::from(session.node.wall_time()));
+    let micros = if text.trim_start().starts_with('-') || text.trim_end().ends_with("ago") {
+        now + from_text(text, Type::INTERVAL, &env)?.as_interval()?.total_micros()
+    } else {
+        from_text(text, Type::TIMESTAMPTZ, &env)?.as_timestamp()?.into()
+    };
+    let latest = now + i128::try_from(env.clock.max_offset().as_micros()).unwrap_or(0);
+    let nanos = u64::try_from(micros * 1000).ok().filter(|_| (1..=latest).contains(&micros));
+    let invalid = || error!(INVALID_PARAMETER_VALUE, "AS OF SYSTEM TIME '{text}' is in the future or before 1970");
+    nanos.map(Timestamp::from_wall).ok_or_else(invalid)
+}

@@ -1,0 +1,131 @@
+//! `SET`, `RESET` and `SHOW`, including the modes of transactions and constraints.
+
+use std::sync::Arc;
+
+use pg_query::protobuf::{ConstraintsSetStmt, DefElem, RangeVar, VariableSetKind, VariableSetStmt};
+use pg_query::{Node, NodeEnum};
+
+use super::command::{Executor, Outcome};
+use super::rows::{Columns, Tag, named_columns};
+use super::settings::{constant_text, value_text};
+use super::shared::Shared;
+use super::transaction::{SqlTransaction, needs_block, resolve_as_of};
+use crate::context::{Environment, Settings, lock, unknown_setting};
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Deferral, Oid};
+use crate::value::Type;
+
+/// Returns the options in a list.
+pub(super) fn definitions(options: &[Node]) -> impl Iterator<Item = &DefElem> {
+    options.iter().filter_map(|option| match &option.node {
+        Some(NodeEnum::DefElem(definition)) => Some(&**definition),
+        _ => None,
+    })
+}
+
+/// Implements `SET` and `RESET`.
+pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) -> Result<Outcome> {
+    let (session, name, kind) = (executor.session, statement.name.as_str(), statement.kind());
+    if executor.is_alone && (statement.is_local || name == "TRANSACTION") {
+        executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
+    }
+    let is_started = executor.txn.is_started();
+    let assign = |name: &str, value: Option<&str>| lock(&session.settings).set(name, value, statement.is_local, is_started);
+    match kind {
+        VariableSetKind::VarSetValue => assign(name, Some(&value_text(name, &statement.args)?))?,
+        VariableSetKind::VarSetDefault | VariableSetKind::VarReset => assign(name, None)?,
+        VariableSetKind::VarSetCurrent => assign(name, session.current_settings().get(name).as_deref())?,
+        VariableSetKind::VarResetAll => lock(&session.settings).reset_all(),
+        VariableSetKind::VarSetMulti if name == "TRANSACTION" => {
+            set_modes(session, executor.txn, &statement.args, executor.call.query.parsed.as_of.as_deref())?;
+        }
+        VariableSetKind::VarSetMulti if name == "SESSION CHARACTERISTICS" => {
+            for mode in definitions(&statement.args) {
+                assign(&format!("default_{}", mode.defname), mode_value(mode)?.as_deref())?;
+            }
+        }
+        _ => return Err(SqlError::unsupported(format_args!("SET {name}"))),
+    }
+    let is_reset = matches!(kind, VariableSetKind::VarReset | VariableSetKind::VarResetAll);
+    Ok(Outcome::done(if is_reset { "RESET" } else { "SET" }))
+}
+
+/// Applies the modes of `BEGIN` or `SET TRANSACTION`. The grammar names each after its setting.
+pub(super) fn set_modes(
+    session: &Arc<Shared>,
+    txn: &mut SqlTransaction,
+    modes: &[Node],
+    as_of: Option<&str>,
+) -> Result<()> {
+    for mode in definitions(modes) {
+        lock(&session.settings).set(&mode.defname, mode_value(mode)?.as_deref(), true, txn.is_started())?;
+    }
+    if let Some(time) = as_of {
+        if txn.is_started() {
+            return Err(error!(ACTIVE_SQL_TRANSACTION, "AS OF SYSTEM TIME must be set before any query"));
+        }
+        txn.as_of = Some(resolve_as_of(time, session)?);
+    }
+    Ok(())
+}
+
+fn mode_value(mode: &DefElem) -> Result<Option<String>> {
+    mode.arg.as_deref().map(constant_text).transpose()
+}
+
+pub(super) fn show_columns(name: &str) -> Columns {
+    match name {
+        "all" => named_columns(["name", "setting", "description"].map(|name| (name, Type::TEXT))),
+        name => named_columns([(Settings::canonical_name(name), Type::TEXT)]),
+    }
+}
+
+pub(super) fn show(executor: &Executor<'_, '_>, name: &str) -> Result<Outcome> {
+    let settings = executor.session.current_settings();
+    let rows = match name {
+        "all" => settings.show_all(),
+        name => vec![vec![settings.get(name).ok_or_else(|| unknown_setting(name))?.into()]],
+    };
+    executor.result(show_columns(name), Tag::Plain("SHOW".to_owned()), rows)
+}
+
+/// Returns the deferrable foreign keys that `SET CONSTRAINTS` names, or `None` for `ALL`.
+pub(super) fn find_constraints(statement: &ConstraintsSetStmt, env: &Environment) -> Result<Option<Vec<Oid>>> {
+    let mut keys = Vec::new();
+    for node in &statement.constraints {
+        let Some(NodeEnum::RangeVar(name)) = &node.node else { continue };
+        for (id, is_deferrable) in constraints_named(name, env)? {
+            if is_deferrable {
+                keys.push(id);
+            } else if statement.deferred {
+                return Err(error!(WRONG_OBJECT_TYPE, "constraint \"{}\" is not deferrable", name.relname));
+            }
+        }
+    }
+    Ok((!statement.constraints.is_empty()).then_some(keys))
+}
+
+/// Returns the constraints called `name` in the first schema that has any, and whether each is deferrable.
+fn constraints_named(name: &RangeVar, env: &Environment) -> Result<Vec<(Oid, bool)>> {
+    let RangeVar { catalogname, schemaname, relname, .. } = name;
+    if !catalogname.is_empty() && catalogname != env.database_name() {
+        return Err(SqlError::unsupported("a reference to another database"));
+    }
+    let no_schema = || error!(INVALID_SCHEMA_NAME, "schema \"{schemaname}\" does not exist");
+    let schemas =
+        if schemaname.is_empty() { env.search_path() } else { vec![env.schema_id(schemaname).ok_or_else(no_schema)?] };
+    for schema in schemas {
+        let mut found = Vec::new();
+        for table in env.snapshot.children(schema).filter_map(|id| env.snapshot.table(id)) {
+            let keys = table.foreign_keys.iter().filter(|key| key.name == *relname);
+            found.extend(keys.map(|key| (key.id, key.deferral != Deferral::NotDeferrable)));
+            let checks = table.checks.iter().filter(|check| check.name == *relname).map(|check| check.id);
+            let unique = table.indexes.iter().filter(|index| index.name == *relname).filter_map(|index| index.constraint);
+            found.extend(checks.chain(unique).map(|id| (id, false)));
+        }
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    Err(error!(UNDEFINED_OBJECT, "constraint \"{relname}\" does not exist"))
+}
