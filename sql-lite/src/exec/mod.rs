@@ -7,6 +7,7 @@
 //! batch of rows is requested, and it pauses only between two rows. A suspended portal therefore has no KV request in
 //! flight, and other statements can use the transaction.
 
+pub(crate) mod copy;
 mod explain;
 mod operators;
 pub(crate) mod write;
