@@ -16,6 +16,11 @@ macro_rules! sql_states {
     ($($name:ident = $code:literal,)*) => {
         impl SqlState {
             $(#[doc = concat!("SQLSTATE ", $code, ".")] pub const $name: Self = Self($code);)*
+
+            /// Looks up a code, such as `23505`.
+            pub(crate) fn from_code(code: &str) -> Option<Self> {
+                [$($code),*].into_iter().find(|known| *known == code).map(Self)
+            }
         }
     };
 }

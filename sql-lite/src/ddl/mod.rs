@@ -1,18 +1,47 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use crate::catalog::Catalog;
-use crate::error::{Notice, Result};
-use crate::exec::ExecContext;
-use crate::parse::Ast;
-use crate::schema::Table;
-use crate::value::{Datum, Type};
+//! Schema changes, and the other utility statements that concern more than one session.
+//!
+//! Schema changes are transactional. A statement edits descriptors in the transaction's catalog, which writes them at
+//! the commit. It never changes stored rows in place: a rewrite, an index build or `TRUNCATE` switches to new storage
+//! ids, so a rollback only has to forget the new descriptor. A job deletes the storage that is no longer needed once
+//! the outcome of the transaction is known (see [`jobs`]).
+//!
+//! A statement that scans a table first locks it against writers. The exception is a `CREATE INDEX` that is a
+//! transaction by itself, which leaves the scan to a job.
+
+mod comment;
+mod database;
+mod drop;
+mod editor;
+mod extensions;
+mod jobs;
+mod names;
+mod privileges;
+mod rename;
+mod roles;
+mod scan;
+mod sequence;
+mod table;
+mod tree;
+mod view;
+
+use std::sync::Arc;
+
 use flotilla_kv::Router;
 use flotilla_system::RangeIds;
-use flotilla_system::events::EventLog;
-use flotilla_system::jobs::{JobRunner, Jobs};
+use flotilla_system::events::{Event, EventLog};
+use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_types::{Locality, StoreId};
 use pg_query::NodeEnum;
-use std::sync::Arc;
-use std::time::Duration;
+
+use self::editor::Editor;
+pub(crate) use self::extensions::result_columns;
+pub(crate) use self::jobs::register_jobs;
+use self::jobs::{Allocations, garbage, index_build};
+use crate::error::{Notice, Result, SqlError};
+use crate::exec::ExecContext;
+use crate::parse::{Ast, Extension};
+use crate::schema::{Descriptor, Table};
+use crate::value::Datum;
 
 /// The node's services that schema changes use.
 #[derive(Clone)]
@@ -20,11 +49,21 @@ pub(crate) struct DdlServices {
     pub(crate) jobs: Jobs,
     pub(crate) events: EventLog,
     pub(crate) range_ids: Arc<RangeIds>,
+    /// Lists the cluster's stores, against which a placement policy is checked.
+    pub(crate) stores: Arc<dyn Fn() -> Vec<(StoreId, Locality)> + Send + Sync>,
 }
 
 /// Runs the utility statements of one transaction that do not concern only the session: DDL, TRUNCATE, GRANT, COMMENT,
 /// roles, VACUUM, ANALYZE, and the `Extension`s.
-pub(crate) struct SchemaChanges {}
+pub(crate) struct SchemaChanges {
+    services: DdlServices,
+    allocations: Allocations,
+    /// The online index builds that `before_commit` has created.
+    builds: Vec<(Router, JobId)>,
+    /// The events to record if the transaction commits, each with its user.
+    events: Vec<(Arc<str>, Event)>,
+}
+
 /// The result of a utility statement.
 #[derive(Default)]
 pub(crate) struct DdlResult {
@@ -36,27 +75,32 @@ pub(crate) struct DdlResult {
     /// Whether the statement changed users or roles, so that the node should read them again.
     pub(crate) changed_roles: bool,
 }
-/// Returns the result columns of a statement such as `SHOW RANGES`, or `None` if it returns no rows.
-pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
-    todo!()
-}
+
 /// Returns whether a read-only transaction may run the statement.
-pub(crate) fn is_read_only(ast: &Ast) -> bool {
-    todo!()
+pub(crate) const fn is_read_only(ast: &Ast) -> bool {
+    matches!(
+        ast,
+        Ast::Postgres(NodeEnum::VacuumStmt(_)) | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_))
+    )
 }
-/// Registers the kinds of job that schema changes create.
-pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, services: DdlServices) {
-    todo!()
-}
+
 impl SchemaChanges {
     pub(crate) fn new(services: DdlServices) -> Self {
-        todo!()
+        Self { services, allocations: Allocations::new(), builds: Vec::new(), events: Vec::new() }
     }
+
     /// Runs a statement, or fails with 0A000. `is_alone` is set if it is the only statement of an implicit transaction.
     /// `context.env.snapshot` is outdated afterwards.
     pub(crate) async fn execute(&mut self, ast: &Ast, is_alone: bool, context: &ExecContext) -> Result<DdlResult> {
-        todo!()
+        let mut editor = Editor::new(context, &self.services, &mut self.allocations, is_alone);
+        // The futures are large, and would otherwise be part of the future of every statement.
+        let tag = match ast {
+            Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await?,
+            Ast::Extension(statement) => Box::pin(extensions::execute(&mut editor, statement)).await?.to_owned(),
+        };
+        Ok(DdlResult { tag, ..editor.result })
     }
+
     /// Prepares a bulk load, if the transaction has created or truncated `table` and it is still empty: gives its
     /// indexes new, reserved storage and returns the new descriptor.
     pub(crate) async fn begin_bulk_load(
@@ -64,16 +108,88 @@ impl SchemaChanges {
         table: &Arc<Table>,
         context: &ExecContext,
     ) -> Result<Option<Arc<Table>>> {
-        todo!()
+        let is_new = self.allocations.contains(&(table.header.id, table.primary_index().storage));
+        if !is_new || !scan::is_empty(context.txn(), table).await? {
+            return Ok(None);
+        }
+        let mut editor = Editor::new(context, &self.services, &mut self.allocations, false);
+        let table = table::replace_storage(&mut editor, Table::clone(table)).await?;
+        editor.reserve_storage(&table, &table.indexes).await?;
+        Ok(Some(table))
     }
+
     /// Records the jobs and events of the changes in the transaction. Called right before `TxnCatalog::commit`. Costs
     /// nothing if the transaction changed no descriptor.
     pub(crate) async fn before_commit(&mut self, context: &ExecContext) -> Result<()> {
-        todo!()
+        let changes = context.catalog.changes();
+        if changes.is_empty() && self.allocations.is_empty() {
+            return Ok(());
+        }
+        garbage::delete_on_commit(&self.services, context, &changes, &self.allocations).await?;
+        for (before, after) in &changes {
+            if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
+                let jobs = index_build::start(&self.services, context, before, after).await?;
+                self.builds.extend(jobs.into_iter().map(|job| (context.txn().router().clone(), job)));
+            }
+            self.events.extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.user.clone(), event)));
+        }
+        Ok(())
     }
+
     /// Waits for the online index builds that the committed transaction has started, and returns their error. If the
     /// future is dropped, they continue in the background.
     pub(crate) async fn after_commit(self) -> Result<()> {
-        todo!()
+        for (user, event) in self.events {
+            self.services.events.for_user(Some(&user)).record(event);
+        }
+        for (router, job) in &self.builds {
+            index_build::wait(&self.services.jobs, router, *job).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Describes the change of a descriptor. Returns `None` for one that was only touched.
+fn event(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Option<Event> {
+    let (verb, descriptor) = match (before, after) {
+        (None, Some(created)) => ("created", created),
+        (Some(dropped), None) => ("dropped", dropped),
+        (Some(before), Some(after)) if before != after => ("altered", after),
+        _ => return None,
+    };
+    let (kind, header) = (descriptor.kind(), descriptor.header());
+    Some(Event::new(format!("schema.{verb}"), format!("{kind} {} (OID {}) was {verb}", header.name, header.id)))
+}
+
+/// Runs a statement, and returns its command tag.
+async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<String> {
+    let tagged = |tag: &'static str| move |()| tag.to_owned();
+    match statement {
+        NodeEnum::CreatedbStmt(create) => database::create(editor, create).await.map(tagged("CREATE DATABASE")),
+        NodeEnum::DropdbStmt(drop) => database::drop(editor, drop).await.map(tagged("DROP DATABASE")),
+        NodeEnum::CreateSchemaStmt(create) => {
+            database::create_schema(editor, create).await.map(tagged("CREATE SCHEMA"))
+        }
+        NodeEnum::CreateStmt(create) => table::create(editor, create).await.map(tagged("CREATE TABLE")),
+        NodeEnum::CreateTableAsStmt(create) => table::create_as(editor, create).await,
+        NodeEnum::SelectStmt(select) => table::select_into(editor, select).await,
+        NodeEnum::IndexStmt(create) => table::create_index(editor, create).await.map(tagged("CREATE INDEX")),
+        NodeEnum::ViewStmt(create) => view::create(editor, create).await.map(tagged("CREATE VIEW")),
+        NodeEnum::CreateSeqStmt(create) => sequence::create(editor, create).await.map(tagged("CREATE SEQUENCE")),
+        NodeEnum::AlterSeqStmt(alter) => sequence::alter(editor, alter).await.map(tagged("ALTER SEQUENCE")),
+        NodeEnum::AlterTableStmt(alter) => table::alter(editor, alter).await,
+        NodeEnum::RenameStmt(rename) => rename::rename(editor, rename),
+        NodeEnum::AlterObjectSchemaStmt(alter) => rename::set_schema(editor, alter),
+        NodeEnum::AlterOwnerStmt(alter) => privileges::alter_owner(editor, alter).await,
+        NodeEnum::DropStmt(drop) => drop::execute(editor, drop).await,
+        NodeEnum::TruncateStmt(truncate) => table::truncate(editor, truncate).await.map(tagged("TRUNCATE TABLE")),
+        NodeEnum::VacuumStmt(vacuum) => table::vacuum(editor, vacuum),
+        NodeEnum::CommentStmt(comment) => comment::set(editor, comment).map(tagged("COMMENT")),
+        NodeEnum::GrantStmt(grant) => privileges::grant(editor, grant).await,
+        NodeEnum::CreateRoleStmt(create) => roles::create(editor, create).await.map(tagged("CREATE ROLE")),
+        NodeEnum::AlterRoleStmt(alter) => roles::alter(editor, alter).await.map(tagged("ALTER ROLE")),
+        NodeEnum::DropRoleStmt(drop) => roles::drop(editor, drop).await.map(tagged("DROP ROLE")),
+        NodeEnum::GrantRoleStmt(grant) => roles::grant(editor, grant).await,
+        other => Err(SqlError::unsupported(tree::statement_name(other))),
     }
 }

@@ -1,0 +1,91 @@
+//! `CREATE DATABASE`, `DROP DATABASE` and `CREATE SCHEMA`.
+
+use std::sync::Arc;
+
+use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DropdbStmt};
+
+use super::editor::Editor;
+use super::{roles, tree};
+use crate::context::yield_now;
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
+
+pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) -> Result<()> {
+    editor.check_alone("CREATE DATABASE")?;
+    editor.check_admin("create database")?;
+    let mut owner = editor.env().user.to_string();
+    for option in tree::options(&statement.options)?.into_iter().filter(|option| option.arg.is_some()).collect::<Vec<_>>() {
+        let value = tree::option_text(option)?;
+        match (option.defname.as_str(), value.to_lowercase().as_str()) {
+            ("owner", _) => owner = roles::existing(editor, &value).await?,
+            ("encoding", "utf8" | "utf-8" | "unicode")
+            | ("template", "template0" | "template1")
+            | ("locale" | "lc_collate" | "lc_ctype", "c" | "posix" | "c.utf-8" | "c.utf8")
+            | ("tablespace", "pg_default")
+            | ("connection_limit", "-1") => {}
+            (name, _) => return Err(SqlError::unsupported(format!("CREATE DATABASE with {name} = {value}"))),
+        }
+    }
+    check_database_name(editor, &statement.dbname)?;
+    let (id, schema) = (editor.allocate_oid().await?, editor.allocate_oid().await?);
+    let header = |id, parent, name: &str, privilege: Privilege| {
+        let mut header = Header::new(id, parent, name, &owner);
+        header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
+        header
+    };
+    let database = Database { header: header(id, Oid::NONE, &statement.dbname, Privilege::Connect) };
+    editor.put(Descriptor::Database(Arc::new(database)));
+    editor.put(Descriptor::Schema(Arc::new(Schema { header: header(schema, id, "public", Privilege::Usage) })));
+    Ok(())
+}
+
+pub(super) fn check_database_name(editor: &Editor<'_>, name: &str) -> Result<()> {
+    editor.database(name).map_or(Ok(()), |_| Err(error!(DUPLICATE_DATABASE, "database \"{name}\" already exists")))
+}
+
+/// Drops a database even if other sessions use it, as `WITH (FORCE)` does. Their next statements fail.
+pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Result<()> {
+    editor.check_alone("DROP DATABASE")?;
+    let id = match editor.database(&statement.dbname) {
+        Ok(id) => id,
+        Err(error) => return editor.skip_or_fail(statement.missing_ok, error),
+    };
+    editor.check_owner(id)?;
+    if id == editor.env().database {
+        return Err(error!(OBJECT_IN_USE, "cannot drop the currently open database"));
+    }
+    // Nothing outside a database depends on its contents.
+    let snapshot = editor.snapshot();
+    let contents = snapshot.children(id).flat_map(|schema| snapshot.children(schema).chain([schema]));
+    let descriptors: Vec<Oid> = contents.chain([id]).filter(|id| snapshot.get(*id).is_some()).collect();
+    for descriptor in descriptors {
+        editor.remove(descriptor);
+        yield_now().await;
+    }
+    Ok(())
+}
+
+pub(super) async fn create_schema(editor: &mut Editor<'_>, statement: &CreateSchemaStmt) -> Result<()> {
+    tree::reject(&[(!statement.schema_elts.is_empty(), "CREATE SCHEMA with embedded statements")])?;
+    let database = editor.env().database;
+    editor.check_privilege(database, Privilege::Create)?;
+    let owner = match &statement.authrole {
+        Some(role) => roles::new_owner(editor, role).await?,
+        None => editor.env().user.to_string(),
+    };
+    let name = if statement.schemaname.is_empty() { &owner } else { &statement.schemaname };
+    if let Err(error) = check_schema_name(editor, name) {
+        return editor.skip_or_fail(statement.if_not_exists && !name.starts_with("pg_"), error);
+    }
+    let header = Header::new(editor.allocate_oid().await?, database, name, &owner);
+    editor.put(Descriptor::Schema(Arc::new(Schema { header })));
+    Ok(())
+}
+
+pub(super) fn check_schema_name(editor: &Editor<'_>, name: &str) -> Result<()> {
+    if name.starts_with("pg_") {
+        return Err(error!(RESERVED_NAME, "unacceptable schema name \"{name}\"")
+            .with_detail("The prefix \"pg_\" is reserved for system schemas."));
+    }
+    editor.env().schema_id(name).map_or(Ok(()), |_| Err(error!(DUPLICATE_SCHEMA, "schema \"{name}\" already exists")))
+}

@@ -1,0 +1,285 @@
+//! The catalog as one statement changes it: name lookups, permission checks, and the allocation of ids.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_system::auth::ADMIN;
+use pg_query::protobuf::{ObjectType, RangeVar};
+
+use super::jobs::{Allocations, garbage};
+use super::{DdlResult, DdlServices, names, tree};
+use crate::context::{Environment, Transaction};
+use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
+use crate::exec::ExecContext;
+use crate::introspection::{find_relation, resolve_relation};
+use crate::schema::{
+    ColumnDefault, Descriptor, Header, Index, KeyPart, Oid, Privilege, Relation, Snapshot, StorageId, StoredExpr, Table,
+};
+
+/// The state of one utility statement. Its snapshot always includes the changes made so far.
+pub(super) struct Editor<'a> {
+    pub(super) context: ExecContext,
+    pub(super) services: &'a DdlServices,
+    allocations: &'a mut Allocations,
+    /// Whether the statement is the only one of an implicit transaction.
+    pub(super) is_alone: bool,
+    /// The table that the statement is creating. It has no rows, so nothing needs to scan it.
+    pub(super) new_table: Option<Oid>,
+    pub(super) result: DdlResult,
+}
+
+impl<'a> Editor<'a> {
+    pub(super) fn new(
+        context: &ExecContext,
+        services: &'a DdlServices,
+        allocations: &'a mut Allocations,
+        is_alone: bool,
+    ) -> Self {
+        let mut context = context.clone();
+        context.env.snapshot = context.catalog.snapshot();
+        Self { context, services, allocations, is_alone, new_table: None, result: DdlResult::default() }
+    }
+
+    pub(super) const fn env(&self) -> &Environment {
+        &self.context.env
+    }
+
+    pub(super) const fn snapshot(&self) -> &Snapshot {
+        &self.context.env.snapshot
+    }
+
+    pub(super) fn txn(&self) -> &Transaction {
+        self.context.txn()
+    }
+
+    pub(super) fn notice(&mut self, content: SqlError) {
+        self.result.notices.push(Notice { severity: Severity::Notice, content });
+    }
+
+    /// Fails with `error`, or only reports it if the statement has `IF EXISTS` or `IF NOT EXISTS`.
+    pub(super) fn skip_or_fail(&mut self, skips: bool, error: SqlError) -> Result<()> {
+        if !skips {
+            return Err(error);
+        }
+        let exists = error.message.ends_with("already exists");
+        let state = if exists { error.state } else { SqlState::SUCCESSFUL_COMPLETION };
+        self.notice(SqlError::new(state, format!("{}, skipping", error.message)));
+        Ok(())
+    }
+
+    /// Fails in a transaction block. `statement` has effects that a rollback would not undo, or that PostgreSQL's would
+    /// not.
+    pub(super) fn check_alone(&self, statement: &str) -> Result<()> {
+        if self.is_alone {
+            return Ok(());
+        }
+        Err(error!(ACTIVE_SQL_TRANSACTION, "{statement} cannot run inside a transaction block"))
+    }
+
+    pub(super) async fn allocate_oid(&self) -> Result<Oid> {
+        self.context.catalog.catalog().allocate_id(self.txn().deadline()).await.map(Oid)
+    }
+
+    pub(super) async fn allocate_storage(&mut self, relation: Oid) -> Result<StorageId> {
+        let storage = StorageId(self.allocate_oid().await?.0);
+        self.allocations.insert((relation, storage));
+        Ok(storage)
+    }
+
+    /// Allows writes to the new storage of `indexes` outside the transaction, by making sure that they are deleted if
+    /// the statement does not commit.
+    pub(super) async fn reserve_storage(&self, table: &Table, indexes: &[Index]) -> Result<()> {
+        garbage::delete_on_rollback(self.services, &self.context, table, indexes).await
+    }
+
+    /// Returns the header of a new object that the user owns.
+    pub(super) async fn new_header(&self, parent: Oid, name: &str) -> Result<Header> {
+        Ok(Header::new(self.allocate_oid().await?, parent, name, &*self.env().user))
+    }
+
+    /// Adds or replaces a descriptor.
+    pub(super) fn put(&mut self, descriptor: Descriptor) {
+        self.touch_dependencies(descriptor.header().id, Some(&descriptor));
+        self.context.catalog.put(descriptor);
+        self.context.env.snapshot = self.context.catalog.snapshot();
+    }
+
+    pub(super) fn put_table(&mut self, table: Table) -> Arc<Table> {
+        let table = Arc::new(table);
+        self.put(Descriptor::Table(Arc::clone(&table)));
+        table
+    }
+
+    pub(super) fn remove(&mut self, id: Oid) {
+        self.touch_dependencies(id, None);
+        self.context.catalog.remove(id);
+        self.context.env.snapshot = self.context.catalog.snapshot();
+    }
+
+    /// Touches what a descriptor starts or ceases to refer to. Otherwise a concurrent transaction could drop that
+    /// without seeing the new reference, or delete rows without seeing a new foreign key.
+    fn touch_dependencies(&self, id: Oid, new: Option<&Descriptor>) {
+        let [old, new] = [self.snapshot().get(id), new].map(|descriptor| descriptor.map(references).unwrap_or_default());
+        for (target, _) in old.symmetric_difference(&new) {
+            if *target != id && self.snapshot().get(*target).is_some() {
+                self.context.catalog.touch(*target);
+            }
+        }
+    }
+
+    /// Returns a descriptor that is known to exist.
+    pub(super) fn descriptor(&self, id: Oid) -> Result<Descriptor> {
+        self.snapshot().get(id).cloned().ok_or_else(|| SqlError::internal(format!("descriptor {id} does not exist")))
+    }
+
+    /// Returns a table that is known to exist.
+    pub(super) fn table(&self, id: Oid) -> Result<Arc<Table>> {
+        self.snapshot().table(id).cloned().ok_or_else(|| SqlError::internal(format!("table {id} does not exist")))
+    }
+
+    pub(super) fn edit_table(&mut self, id: Oid, edit: impl FnOnce(&mut Table)) -> Result<Arc<Table>> {
+        let mut table = Arc::unwrap_or_clone(self.table(id)?);
+        edit(&mut table);
+        Ok(self.put_table(table))
+    }
+
+    pub(super) fn edit_index(&mut self, table: Oid, id: Oid, edit: impl FnOnce(&mut Index)) -> Result<()> {
+        self.edit_table(table, |table| table.indexes.iter_mut().find(|index| index.id == id).map_or((), edit)).map(drop)
+    }
+
+    pub(super) fn edit_header(&mut self, id: Oid, edit: impl FnOnce(&mut Header)) -> Result<()> {
+        let mut descriptor = self.descriptor(id)?;
+        edit(descriptor.header_mut());
+        self.put(descriptor);
+        Ok(())
+    }
+
+    pub(super) fn check_privilege(&self, id: Oid, privilege: Privilege) -> Result<()> {
+        self.env().check_privilege(&self.env().user, &self.descriptor(id)?, privilege)
+    }
+
+    pub(super) fn is_member(&self, role: &str) -> bool {
+        self.env().is_member(&self.env().user, role)
+    }
+
+    pub(super) fn check_admin(&self, action: &str) -> Result<()> {
+        if self.is_member(ADMIN) { Ok(()) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to {action}")) }
+    }
+
+    /// Checks that the user owns a database, a schema or a relation.
+    pub(super) fn check_owner(&self, id: Oid) -> Result<()> {
+        let (kind, name, owner) = match self.snapshot().relation(id) {
+            Some(Relation::Index(table, index)) => ("index", index.name.clone(), table.header.owner.clone()),
+            _ => self.descriptor(id).map(|it| (it.kind(), it.header().name.clone(), it.header().owner.clone()))?,
+        };
+        if self.is_member(&owner) { Ok(()) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "must be owner of {kind} {name}")) }
+    }
+
+    pub(super) fn database(&self, name: &str) -> Result<Oid> {
+        let id = self.snapshot().lookup(Oid::NONE, name);
+        id.ok_or_else(|| error!(INVALID_CATALOG_NAME, "database \"{name}\" does not exist"))
+    }
+
+    /// Resolves the name of a schema that has a descriptor.
+    pub(super) fn schema(&self, name: &str) -> Result<Oid> {
+        match self.env().schema_id(name) {
+            Some(id) if self.snapshot().get(id).is_some() => Ok(id),
+            Some(_) => Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for schema {name}")),
+            None => Err(error!(INVALID_SCHEMA_NAME, "schema \"{name}\" does not exist")),
+        }
+    }
+
+    /// Returns the schema in which the relation `name` would be created, and checks that the user may do that.
+    pub(super) fn creation_schema(&self, name: &RangeVar) -> Result<Oid> {
+        tree::reject(&[
+            (name.relpersistence == "t" || name.schemaname == "pg_temp", "a temporary relation"),
+            (!name.catalogname.is_empty() && name.catalogname != self.env().database_name(), "a cross-database name"),
+        ])?;
+        let path = self.env().search_path();
+        let default = path.first().and_then(|id| self.env().schema_name(*id));
+        let schema = Some(name.schemaname.as_str()).filter(|schema| !schema.is_empty()).or(default);
+        let schema = schema.ok_or_else(|| error!(INVALID_SCHEMA_NAME, "no schema has been selected to create in"));
+        let id = schema.and_then(|schema| self.schema(schema)).map_err(|error| error.at(name.location))?;
+        self.check_privilege(id, Privilege::Create).map(|()| id)
+    }
+
+    /// Returns the header for a new relation, or `None` if `IF NOT EXISTS` skips it.
+    pub(super) async fn new_relation(&mut self, name: &RangeVar, if_not_exists: bool) -> Result<Option<Header>> {
+        let schema = self.creation_schema(name)?;
+        match names::check_relation_unused(self.snapshot(), schema, &name.relname) {
+            Ok(()) => self.new_header(schema, &name.relname).await.map(Some),
+            Err(error) => self.skip_or_fail(if_not_exists, error).map(|()| None),
+        }
+    }
+
+    /// Resolves the name of a relation. If `kind` is given, it must be of that kind.
+    pub(super) fn relation(&self, name: &RangeVar, kind: Option<ObjectType>) -> Result<Relation<'_>> {
+        let relname = &name.relname;
+        let Some(relation) = self.snapshot().relation(resolve_relation(name, self.env())?) else {
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied: \"{relname}\" is a system catalog"));
+        };
+        let expected = match (kind, relation) {
+            (None, _)
+            | (Some(ObjectType::ObjectTable), Relation::Table(_))
+            | (Some(ObjectType::ObjectView), Relation::View(_))
+            | (Some(ObjectType::ObjectSequence), Relation::Sequence(_))
+            | (Some(ObjectType::ObjectIndex), Relation::Index(..)) => return Ok(relation),
+            (Some(ObjectType::ObjectIndex), _) => "an index".to_owned(),
+            (Some(kind), _) => format!("a {}", tree::object_keyword(kind).to_lowercase()),
+        };
+        Err(error!(WRONG_OBJECT_TYPE, "\"{relname}\" is not {expected}"))
+    }
+
+    pub(super) fn named_table(&self, name: &RangeVar) -> Result<Arc<Table>> {
+        self.table(self.relation(name, Some(ObjectType::ObjectTable))?.id())
+    }
+
+    /// Resolves the relation that an `ALTER` statement names, and checks that the user owns it. Returns `None` if
+    /// `IF EXISTS` skips it. As in PostgreSQL, `ALTER TABLE` accepts every kind of relation.
+    pub(super) fn altered_relation(&mut self, name: &RangeVar, kind: ObjectType, if_exists: bool) -> Result<Option<Oid>> {
+        if if_exists && find_relation(name, self.env())?.is_none() {
+            self.notice(error!(SUCCESSFUL_COMPLETION, "relation \"{}\" does not exist, skipping", name.relname));
+            return Ok(None);
+        }
+        let id = self.relation(name, Some(kind).filter(|kind| *kind != ObjectType::ObjectTable))?.id();
+        self.check_owner(id).map(|()| Some(id))
+    }
+}
+
+/// Returns the expressions of an index: those of its keys, and its predicate.
+pub(super) fn index_expressions(index: &Index) -> impl Iterator<Item = &StoredExpr> {
+    let keys = index.keys.iter().filter_map(|key| match &key.part {
+        KeyPart::Expression(expr, _) => Some(expr),
+        KeyPart::Column(_) => None,
+    });
+    keys.chain(&index.predicate)
+}
+
+/// Returns the descriptors that `descriptor` refers to, each with a number that tells several references apart.
+/// The parent is not among them, because the commit checks it without making its children conflict with each other.
+fn references(descriptor: &Descriptor) -> BTreeSet<(Oid, u32)> {
+    let mut found = BTreeSet::new();
+    match descriptor {
+        Descriptor::Table(table) => {
+            found.extend(table.foreign_keys.iter().map(|key| (key.referenced_table, key.id.0)));
+            let defaults = table.columns.iter().filter_map(|column| match &column.default {
+                Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => Some(expr),
+                _ => None,
+            });
+            let checks = table.checks.iter().map(|check| &check.expr);
+            let expressions = defaults.chain(checks).chain(table.indexes.iter().flat_map(index_expressions));
+            found.extend(expressions.flat_map(StoredExpr::relations).map(|relation| (relation, 0)));
+        }
+        Descriptor::View(view) => {
+            for source in &view.sources {
+                found.insert((source.relation, 0));
+                found.extend(source.used.iter().map(|column| (source.relation, column.0.into())));
+            }
+        }
+        Descriptor::Sequence(sequence) => {
+            found.extend(sequence.owned_by.map(|owner| (owner.table, owner.column.0.into())));
+        }
+        Descriptor::Database(_) | Descriptor::Schema(_) => {}
+    }
+    found
+}

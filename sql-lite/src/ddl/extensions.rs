@@ -1,0 +1,162 @@
+//! The statements that PostgreSQL does not have, which show and control how a table is distributed.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use flotilla_placement::{Member, Policy};
+use flotilla_system::nodes::Memberships;
+use flotilla_system::policies::{self, SetError};
+use flotilla_types::Key;
+use pg_query::NodeEnum;
+use pg_query::protobuf::RangeVar;
+use serde_json::{Map, Value};
+
+use super::editor::Editor;
+use super::{scan, table};
+use crate::bind::bind_table;
+use crate::codec::{IndexCodec, display_key, relation_span, storage_span};
+use crate::error::{Notice, Result, Severity, SqlError, error};
+use crate::exec::Execution;
+use crate::parse::{Ast, Extension};
+use crate::schema::{IndexState, Privilege, Relation, Table};
+use crate::value::{Datum, Type, cast};
+
+/// Returns the result columns of a statement such as `SHOW RANGES`, or `None` if it returns no rows.
+pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
+    match ast {
+        Ast::Extension(Extension::ShowRanges(_)) => Some(vec![
+            ("range_id", Type::INT8),
+            ("start_key", Type::TEXT),
+            ("end_key", Type::TEXT),
+            ("replicas", Type::INT8.array()),
+            ("leaseholder", Type::INT8),
+        ]),
+        Ast::Extension(Extension::CheckTable(_)) => {
+            Some(vec![("index_name", Type::TEXT), ("entries", Type::INT8), ("missing", Type::INT8), ("dangling", Type::INT8)])
+        }
+        _ => None,
+    }
+}
+
+/// Runs a statement, and returns its command tag.
+pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> Result<&'static str> {
+    match statement {
+        Extension::ShowRanges(name) => show_ranges(editor, name).await.map(|()| "SHOW"),
+        Extension::Split { relation, rows } => split(editor, relation, rows).await.map(|()| "ALTER TABLE"),
+        Extension::SetPolicy { table, policy } => set_policy(editor, table, policy.as_deref()).await.map(|()| "ALTER TABLE"),
+        Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
+    }
+}
+
+/// Returns a table with the position of the named index, or of its primary index if `name` is the table.
+fn table_and_index(editor: &Editor<'_>, name: &RangeVar) -> Result<(Arc<Table>, usize)> {
+    match editor.relation(name, None)? {
+        Relation::Table(table) => Ok((Arc::clone(table), 0)),
+        Relation::Index(table, index) => {
+            Ok((Arc::clone(table), table.indexes.iter().take_while(|other| other.id != index.id).count()))
+        }
+        _ => Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a table or an index", name.relname)),
+    }
+}
+
+/// Lists the ranges that hold an index. A bound that lies outside the index is NULL.
+async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
+    let (table, position) = table_and_index(editor, name)?;
+    // The bounds reveal values.
+    editor.check_privilege(table.header.id, Privilege::Select)?;
+    let (index, router) = (&table.indexes[position], editor.txn().router().clone());
+    let span = storage_span(table.header.id, index.storage);
+    let bound = |key: &Key| Datum::from((span.start < *key && *key < span.end).then(|| display_key(&table, index, key)));
+    for range in router.ranges(&span, editor.txn().deadline()).await? {
+        let mut stores: Vec<i64> = range.replicas.iter().map(|replica| replica.store.0 as i64).collect();
+        stores.sort_unstable();
+        let leader = router.cached_leader(&range.span.start).filter(|(cached, _)| cached.range == range.range);
+        editor.result.rows.push(vec![
+            (range.range.0 as i64).into(),
+            bound(&range.span.start),
+            bound(&range.span.end),
+            Datum::array(stores.into_iter().map(Datum::from).collect()),
+            leader.map(|(_, store)| store.0 as i64).into(),
+        ]);
+    }
+    Ok(())
+}
+
+/// Starts a range at each row of `query`, whose values are a prefix of the index key. A rollback does not undo this.
+async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum) -> Result<()> {
+    let (table, position) = table_and_index(editor, name)?;
+    editor.check_owner(table.header.id)?;
+    let (index, router) = (&table.indexes[position], editor.txn().router());
+    let keys = bind_table(&table, editor.env())?.indexes.swap_remove(position).keys;
+    let (query, columns) = table::bind_query(editor, query)?;
+    if columns.len() > keys.len() {
+        return Err(error!(SYNTAX_ERROR, "SPLIT AT has more values than the index has key columns"));
+    }
+    let mut execution = Execution::new(query, Vec::new(), editor.context.clone());
+    while let Some(rows) = execution.next_batch(1).await? {
+        let mut prefix = Vec::new();
+        for ((value, column), key) in rows.into_iter().flatten().zip(&columns).zip(&keys) {
+            prefix.push(cast(value, column.ty, key.ty, true, editor.env())?);
+        }
+        let span = IndexCodec::new(&table, index).span(&prefix, Bound::Unbounded, Bound::Unbounded)?;
+        let span = span.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))?;
+        let right = editor.services.range_ids.next(router, editor.txn().deadline()).await?;
+        router.split(&span.start, right, editor.txn().deadline()).await?;
+    }
+    Ok(())
+}
+
+/// Sets the fields of the table's policy that the JSON object `text` has, or removes the policy.
+async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>) -> Result<()> {
+    editor.check_alone("a change of the placement policy")?;
+    editor.check_admin("change a placement policy")?;
+    let span = relation_span(editor.named_table(name)?.header.id);
+    let (router, deadline) = (editor.txn().router(), editor.txn().deadline());
+    let events = editor.services.events.for_user(Some(&editor.env().user));
+    let Some(text) = text else { return Ok(policies::remove(router, &events, &span, deadline).await.map(drop)?) };
+
+    let fields: Map<String, Value> = serde_json::from_str(text).map_err(invalid_policy)?;
+    with_fields(&Policy::default(), &fields)?;
+    let memberships = Memberships::read(router, deadline).await?;
+    let stores = (editor.services.stores)().into_iter();
+    let members: Vec<_> =
+        stores.map(|(store, locality)| Member { store, locality, membership: memberships.of(store) }).collect();
+    // The fields are independent, so this cannot fail after it has succeeded for the default policy.
+    let change = |policy: &mut Policy| *policy = with_fields(policy, &fields).unwrap_or_else(|_| policy.clone());
+    let stored = policies::set(router, &events, &members, Some(&span), change, deadline).await;
+    let (_, warnings) = stored.map_err(|error| match error {
+        SetError::Rejected(_) => error!(INVALID_PARAMETER_VALUE, "{error}"),
+        SetError::Record(error) => error.into(),
+    })?;
+    let notice = |warning| Notice { severity: Severity::Warning, content: error!(WARNING, "{warning}") };
+    editor.result.notices.extend(warnings.into_iter().map(notice));
+    Ok(())
+}
+
+fn with_fields(policy: &Policy, fields: &Map<String, Value>) -> Result<Policy> {
+    let mut merged = serde_json::to_value(policy).map_err(SqlError::internal)?;
+    for (name, value) in fields {
+        *merged.get_mut(name).ok_or_else(|| invalid_policy(format!("there is no field \"{name}\"")))? = value.clone();
+    }
+    serde_json::from_value(merged).map_err(invalid_policy)
+}
+
+fn invalid_policy(reason: impl std::fmt::Display) -> SqlError {
+    error!(INVALID_PARAMETER_VALUE, "invalid placement policy: {reason}")
+        .with_hint("A policy is a JSON object, such as '{\"replicas\": 5, \"allow\": [\"region=eu\"]}'.")
+}
+
+async fn check_table(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
+    let table = editor.named_table(name)?;
+    editor.check_privilege(table.header.id, Privilege::Select)?;
+    editor.context.catalog.use_relation(table.header.id, false).await?;
+    let target = bind_table(&table, editor.env())?;
+    for (position, index) in table.indexes.iter().enumerate() {
+        if index.state == IndexState::Public && !index.name.is_empty() {
+            let found = scan::compare_index(editor.txn(), &target, position, editor.env()).await?;
+            let counts = [found.entries, found.missing, found.dangling].map(Datum::from);
+            editor.result.rows.push([Datum::text(&*index.name)].into_iter().chain(counts).collect());
+        }
+    }
+    Ok(())
+}

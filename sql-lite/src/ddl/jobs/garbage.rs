@@ -1,0 +1,124 @@
+//! The job that deletes the data of dropped, truncated and rewritten relations, and of bulk loads that did not commit.
+//!
+//! Storage ids are never reused, so storage that has become unused stays unused, and deleting it twice is harmless.
+
+use flotilla_system::jobs::{JobContext, JobKind};
+use flotilla_system::{SystemError, policies};
+use flotilla_types::{Key, KeySpan};
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use super::{Allocations, begin, create, deadline};
+use crate::codec::{relation_span, storage_span};
+use crate::ddl::DdlServices;
+use crate::error::Result;
+use crate::exec::ExecContext;
+use crate::schema::{Descriptor, Index, Oid, StorageId, Table};
+
+pub(super) const KIND: &str = "sql_delete_storage";
+/// Maximum number of keys that are deleted between two checkpoints.
+const STEP_KEYS: u64 = 100_000;
+
+#[derive(Serialize, Deserialize)]
+struct Work {
+    /// The outcome of the transaction with which the storage is unused.
+    if_committed: bool,
+    storage: Vec<(Oid, StorageId)>,
+    /// The dropped tables, whose placement policies are removed.
+    tables: Vec<Oid>,
+}
+
+fn storage_of(descriptor: &Descriptor) -> Vec<(Oid, StorageId)> {
+    match descriptor {
+        Descriptor::Table(table) => table.indexes.iter().map(|index| (table.header.id, index.storage)).collect(),
+        Descriptor::Sequence(sequence) => vec![(sequence.header.id, sequence.storage)],
+        _ => Vec::new(),
+    }
+}
+
+/// Arranges that the storage that the transaction leaves unused is deleted if it commits.
+pub(in crate::ddl) async fn delete_on_commit(
+    services: &DdlServices,
+    context: &ExecContext,
+    changes: &[(Option<Descriptor>, Option<Descriptor>)],
+    allocations: &Allocations,
+) -> Result<()> {
+    let (snapshot, mut storage, mut tables) = (context.catalog.snapshot(), allocations.clone(), Vec::new());
+    for (before, after) in changes {
+        storage.extend(before.iter().flat_map(storage_of));
+        if let (Some(Descriptor::Table(table)), None) = (before, after) {
+            tables.push(table.header.id);
+        }
+    }
+    storage.retain(|pair| snapshot.get(pair.0).is_none_or(|descriptor| !storage_of(descriptor).contains(pair)));
+    if storage.is_empty() {
+        return Ok(());
+    }
+    let description = format!("delete the data of {} dropped or replaced indexes and sequences", storage.len());
+    let work = Work { if_committed: true, storage: storage.into_iter().collect(), tables };
+    create(services, context, KIND, description, work).await.map(drop)
+}
+
+/// Arranges that the storage of `indexes` is deleted unless the current statement commits.
+pub(in crate::ddl) async fn delete_on_rollback(
+    services: &DdlServices,
+    context: &ExecContext,
+    table: &Table,
+    indexes: &[Index],
+) -> Result<()> {
+    let storage = indexes.iter().map(|index| (table.header.id, index.storage)).collect();
+    let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
+    create(services, context, KIND, description, Work { if_committed: false, storage, tables: Vec::new() }).await.map(drop)
+}
+
+/// Deletes some of the keys of `span`, and returns the key at which to continue.
+pub(super) async fn delete_step(context: &JobContext, span: KeySpan) -> Result<Option<Key>, SystemError> {
+    let (router, end) = (context.router(), span.end.clone());
+    let deleted = router.delete_range(router.request_id()?, span, STEP_KEYS, deadline(router)).await?;
+    Ok(deleted.resume.filter(|resume| *resume < end))
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Progress {
+    /// The number of entries of `Work::storage` that are done.
+    done: usize,
+    resume: Option<Key>,
+}
+
+pub(super) struct DeleteStorage;
+
+impl JobKind for DeleteStorage {
+    fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(run(context))
+    }
+
+    /// Cancelling the job leaves the rest of the data in place.
+    fn clean_up<'a>(&'a self, _: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+async fn run(context: &JobContext) -> Result<(), SystemError> {
+    let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
+    if checkpoint.committed != work.if_committed {
+        return Ok(());
+    }
+    while let Some(&(relation, storage)) = work.storage.get(checkpoint.progress.done) {
+        let mut span = storage_span(relation, storage);
+        span.start = checkpoint.progress.resume.take().unwrap_or(span.start);
+        checkpoint.progress.resume = delete_step(context, span).await?;
+        match checkpoint.progress.resume {
+            Some(_) => checkpoint.store(context).await?,
+            None => checkpoint.progress.done += 1,
+        }
+    }
+    let router = context.router();
+    let policies = policies::read(router, deadline(router)).await?;
+    for table in work.tables {
+        let span = relation_span(table);
+        if policies.spans().iter().any(|policy| policy.span == span) {
+            policies::remove(router, context.events(), &span, deadline(router)).await?;
+        }
+    }
+    Ok(())
+}

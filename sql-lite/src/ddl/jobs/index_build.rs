@@ -1,0 +1,348 @@
+//! The job that builds an index while the table is being written.
+//!
+//! `CREATE INDEX` commits the index as write-only. A transaction that has not seen that change cannot commit after it,
+//! so all later writes maintain the index. The job adds the entries of older rows in small transactions that lock the
+//! rows, and then makes the index public. If it fails or is cancelled, it removes the index.
+//!
+//! A unique index needs one more step. While the table has duplicates, deleting one of them removes the entry of the
+//! other. So the job checks at one timestamp that every row has its own entry, and otherwise starts again. From that
+//! timestamp on there are no duplicates, and the writers keep it so.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
+use flotilla_system::jobs::{JobContext, JobId, JobKind, JobState, Jobs};
+use flotilla_system::{SystemError, auth};
+use flotilla_types::{Key, Strength, Wait};
+use futures::future::BoxFuture;
+use rand::SeedableRng;
+use rand_chacha::ChaCha12Rng;
+use serde::{Deserialize, Serialize};
+
+use super::{Checkpoint, begin, create, deadline, garbage};
+use crate::bind::bind_table;
+use crate::catalog::{Catalog, TxnCatalog};
+use crate::codec::{IndexCodec, storage_span};
+use crate::context::{Environment, SessionState, SessionTable, Transaction};
+use crate::ddl::{DdlServices, scan};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::exec::ExecContext;
+use crate::exec::write::{index_entry, unique_violation};
+use crate::introspection;
+use crate::plan::BoundTable;
+use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
+use crate::value::{BaseType, Datum};
+
+pub(super) const KIND: &str = "sql_build_index";
+/// Maximum number of rows that one transaction locks.
+const BATCH_ROWS: u64 = 512;
+const BATCHES_PER_CHECKPOINT: u64 = 16;
+/// Number of times that a step is tried after conflicts before the job runner's backoff takes over.
+const ATTEMPTS_MAX: u32 = 8;
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Serialize, Deserialize)]
+struct Work {
+    table: Oid,
+    index: Oid,
+    storage: StorageId,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Progress {
+    /// The key of the primary index at which the backfill continues.
+    resume: Option<Key>,
+    /// Why the build failed. The job's record has room only for a message.
+    failure: Option<Failure>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Failure {
+    code: String,
+    message: String,
+    detail: Option<String>,
+    constraint: Option<String>,
+}
+
+/// Creates a job for each write-only index that the transaction has added to a table.
+pub(in crate::ddl) async fn start(
+    services: &DdlServices,
+    context: &ExecContext,
+    before: &Table,
+    after: &Table,
+) -> Result<Vec<JobId>> {
+    let mut jobs = Vec::new();
+    for index in &after.indexes {
+        if index.state == IndexState::WriteOnly && before.index(index.id).is_none() {
+            let description = format!("build index {} of table {}", index.name, after.header.name);
+            let work = Work { table: after.header.id, index: index.id, storage: index.storage };
+            jobs.push(create(services, context, KIND, description, work).await?);
+        }
+    }
+    Ok(jobs)
+}
+
+/// Waits until a build has ended, and returns its error.
+pub(in crate::ddl) async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
+    let mut interval = POLL_INTERVAL_MIN;
+    let job = loop {
+        router.clock().sleep(interval).await;
+        interval = (interval * 3 / 2).min(POLL_INTERVAL_MAX);
+        match jobs.get(id, deadline(router)).await {
+            Ok(job) if job.state.is_finished() => break job,
+            Err(error) if !error.is_transient() => return Err(error.into()),
+            _ => {}
+        }
+    };
+    match (job.state, job.checkpoint::<Checkpoint<Progress>>()?.and_then(|checkpoint| checkpoint.progress.failure)) {
+        (JobState::Succeeded, _) => Ok(()),
+        (JobState::Cancelled, _) => Err(error!(QUERY_CANCELED, "job {id}, which built the index, was cancelled")),
+        (_, Some(Failure { code, message, detail, constraint })) => {
+            let error = SqlError::new(SqlState::from_code(&code).unwrap_or(SqlState::INTERNAL_ERROR), message);
+            Err(error.with(|fields| (fields.detail, fields.constraint) = (detail, constraint)))
+        }
+        (_, None) => Err(error!(SYSTEM_ERROR, "job {id} failed: {}", job.error.unwrap_or_default())),
+    }
+}
+
+/// Rewords a unique violation as PostgreSQL reports it when it builds an index.
+pub(in crate::ddl) fn as_build_error(error: SqlError) -> SqlError {
+    if error.state != SqlState::UNIQUE_VIOLATION {
+        return error;
+    }
+    error.with(|fields| {
+        fields.message = format!("could not create unique index \"{}\"", fields.constraint.as_deref().unwrap_or(""));
+        if let Some(key) = fields.detail.as_ref().and_then(|detail| detail.strip_suffix("already exists.")) {
+            fields.detail = Some(format!("{key}is duplicated."));
+        }
+    })
+}
+
+pub(super) struct BuildIndex {
+    pub(super) catalog: Catalog,
+}
+
+impl JobKind for BuildIndex {
+    fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(async move {
+            let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
+            if !checkpoint.committed {
+                return Ok(());
+            }
+            let build = Build { catalog: &self.catalog, router: context.router(), work };
+            let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
+            let (job_error, error) = (job_error(&error), as_build_error(error));
+            if !job_error.is_transient() {
+                let (message, detail, constraint) = (error.message.clone(), error.detail.clone(), error.constraint.clone());
+                let code = error.state.code().to_owned();
+                checkpoint.progress.failure = Some(Failure { code, message, detail, constraint });
+                checkpoint.store(context).await?;
+            }
+            Err(job_error)
+        })
+    }
+
+    fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(async move {
+            let (work, _) = begin::<Work, Progress>(context).await?;
+            let mut span = storage_span(work.table, work.storage);
+            let build = Build { catalog: &self.catalog, router: context.router(), work };
+            if retry(|| build.remove()).await.map_err(|error| job_error(&error))? {
+                while let Some(resume) = garbage::delete_step(context, span.clone()).await? {
+                    span.start = resume;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Converts an error for the job runner, which repeats the job if the cause is the state of the cluster.
+fn job_error(error: &SqlError) -> SystemError {
+    let message = error.to_string();
+    match &error.state.code()[..2] {
+        "40" | "53" | "55" | "58" | "72" => KvError::TxnAborted { message, other: None }.into(),
+        _ => SystemError::Rejected(message),
+    }
+}
+
+async fn retry<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> Result<T> {
+    for _ in 1..ATTEMPTS_MAX {
+        match step().await {
+            Err(error) if error.is_retryable() => {}
+            result => return result,
+        }
+    }
+    step().await
+}
+
+/// The steps of a build. Each is idempotent, and does nothing once the index is public or has been dropped.
+struct Build<'a> {
+    catalog: &'a Catalog,
+    router: &'a Router,
+    work: Work,
+}
+
+/// A transaction in which the index is still write-only.
+struct Step {
+    catalog: TxnCatalog,
+    env: Environment,
+    target: BoundTable,
+    position: usize,
+}
+
+impl Build<'_> {
+    /// Builds the index. The outer error concerns the job's record, and the inner one the build.
+    async fn run(&self, context: &JobContext, checkpoint: &mut Checkpoint<Progress>) -> Result<Result<()>, SystemError> {
+        loop {
+            match self.advance(checkpoint.progress.resume.clone()).await {
+                Ok(ControlFlow::Continue(resume)) => checkpoint.progress.resume = resume,
+                Ok(ControlFlow::Break(())) => return Ok(Ok(())),
+                Err(error) => return Ok(Err(error)),
+            }
+            checkpoint.store(context).await?;
+        }
+    }
+
+    /// Does the work between two checkpoints, and returns where to continue unless the build is complete.
+    async fn advance(&self, mut resume: Option<Key>) -> Result<ControlFlow<(), Option<Key>>> {
+        for _ in 0..BATCHES_PER_CHECKPOINT {
+            let (keys, next) = retry(|| self.list_rows(resume.clone())).await?;
+            retry(|| self.backfill(&keys)).await?;
+            resume = next;
+            if resume.is_none() {
+                if retry(|| self.is_complete()).await? {
+                    return retry(|| self.publish()).await.map(ControlFlow::Break);
+                }
+                break;
+            }
+        }
+        Ok(ControlFlow::Continue(resume))
+    }
+
+    async fn begin_transaction(&self) -> Result<TxnCatalog> {
+        let catalog = self.catalog.attach(Transaction::begin(self.router, TxnOptions::default())?, None);
+        catalog.begin_statement().await.map(|()| catalog)
+    }
+
+    async fn begin_step(&self, writes: bool) -> Result<Option<Step>> {
+        let catalog = self.begin_transaction().await?;
+        let snapshot = catalog.snapshot();
+        let Some(table) = snapshot.table(self.work.table).cloned() else { return Ok(None) };
+        let position = table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
+        let Some(position) = position else { return Ok(None) };
+        catalog.use_relation(self.work.table, writes).await?;
+        // Index expressions are immutable, so only the catalog matters.
+        let env = Environment {
+            database: snapshot.get(table.header.parent).map_or(Oid::NONE, |schema| schema.header().parent),
+            snapshot,
+            user: auth::ROOT.into(),
+            roles: Arc::new(auth::Catalog::builtin()),
+            settings: Arc::default(),
+            transaction_time: 0,
+            statement_time: 0,
+            clock: Arc::clone(self.router.clock()),
+            rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
+            session: Arc::new(NoSession),
+        };
+        Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
+    }
+
+    /// Returns the keys of the next rows, and where to continue. This is not part of the transaction that writes their
+    /// entries, which would otherwise conflict with every insert between them.
+    async fn list_rows(&self, resume: Option<Key>) -> Result<(Vec<Key>, Option<Key>)> {
+        let Some(step) = self.begin_step(false).await? else { return Ok((Vec::new(), None)) };
+        let mut span = storage_span(self.work.table, step.target.table.primary_index().storage);
+        span.start = resume.unwrap_or(span.start);
+        let chunk = step.catalog.txn().scan(span, false, BATCH_ROWS, Wait::Block).await?;
+        Ok((chunk.rows.into_iter().map(|row| row.key).collect(), chunk.resume))
+    }
+
+    /// Writes the entries of the rows with these keys, as far as they still exist.
+    async fn backfill(&self, keys: &[Key]) -> Result<()> {
+        let Some(Step { catalog, env, target, position }) = self.begin_step(true).await? else { return Ok(()) };
+        let (txn, table) = (catalog.txn(), &*target.table);
+        let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), Wait::Block).await?;
+        let found: Vec<_> = keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
+        let rows = scan::decode_rows(table, found.iter().copied())?;
+        let mut entries = BTreeMap::new();
+        for (row, (row_key, _)) in rows.iter().zip(&found) {
+            if let Some((key, value)) = index_entry(&target, position, row, &env)?
+                && entries.insert(key, (value, row, *row_key)).is_some()
+            {
+                return Err(unique_violation(&target, position, row, &env));
+            }
+        }
+        let existing = txn.get_many(entries.keys().cloned().collect(), None, Wait::Block).await?;
+        let mut writes = Vec::new();
+        for ((key, (value, row, row_key)), existing) in entries.into_iter().zip(existing) {
+            let codec = IndexCodec::new(table, &table.indexes[position]);
+            match existing {
+                Some(existing) if existing == value => {}
+                Some(existing) if codec.primary_key(&key, &existing)? != *row_key => {
+                    return Err(unique_violation(&target, position, row, &env));
+                }
+                _ => writes.push(KeyWrite { key, value: Some(value), must_be_absent: false }),
+            }
+        }
+        txn.write_many(writes).await?;
+        catalog.commit().await.map(drop)
+    }
+
+    async fn is_complete(&self) -> Result<bool> {
+        match self.begin_step(false).await? {
+            Some(Step { catalog, env, target, position }) if target.table.indexes[position].unique => {
+                Ok(scan::compare_index(catalog.txn(), &target, position, &env).await?.missing == 0)
+            }
+            _ => Ok(true),
+        }
+    }
+
+    async fn publish(&self) -> Result<()> {
+        let Some(Step { catalog, target, position, .. }) = self.begin_step(false).await? else { return Ok(()) };
+        let mut table = Table::clone(&target.table);
+        table.indexes[position].state = IndexState::Public;
+        catalog.put(Descriptor::Table(Arc::new(table)));
+        catalog.commit().await.map(drop)
+    }
+
+    /// Removes the index unless it is public. Returns whether its original storage is now unused.
+    async fn remove(&self) -> Result<bool> {
+        let catalog = self.begin_transaction().await?;
+        let Some(mut table) = catalog.snapshot().table(self.work.table).map(|table| Table::clone(table)) else {
+            return Ok(true);
+        };
+        match table.index(self.work.index) {
+            None => return Ok(true),
+            Some(index) if index.state == IndexState::Public => return Ok(false),
+            Some(_) => table.indexes.retain(|index| index.id != self.work.index),
+        }
+        catalog.put(Descriptor::Table(Arc::new(table)));
+        catalog.commit().await.map(|_| true)
+    }
+}
+
+/// The session of a job, which has no state.
+struct NoSession;
+
+impl SessionState for NoSession {
+    fn process_id(&self) -> i32 {
+        0
+    }
+
+    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
+        Vec::new()
+    }
+
+    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
+        introspection::object_oid(kind, name, env)
+    }
+
+    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
+        introspection::object_name(kind, oid, env)
+    }
+}

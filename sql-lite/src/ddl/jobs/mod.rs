@@ -1,0 +1,124 @@
+//! The jobs that finish the work of schema changes: deleting unused storage, and building indexes online.
+//!
+//! A job record cannot be written in a SQL transaction, so the job is created before the commit and has to find out
+//! whether that happened. For this, the SQL transaction first writes a *marker* key:
+//!
+//! ```text
+//!  SQL transaction:  write marker ── create job ───────── commit or roll back
+//!  job:                                 └── lock marker (waits) ──┴── present? ── checkpoint ── delete marker ── work
+//! ```
+//!
+//! The marker exists exactly if the statement that wrote it committed, also with savepoints and after a crash.
+
+pub(super) mod garbage;
+pub(super) mod index_build;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
+use flotilla_system::jobs::{JobContext, JobId, JobRunner, JobUpdate, NewJob};
+use flotilla_system::{SystemError, records};
+use flotilla_types::{Key, Strength, Wait, Write};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::DdlServices;
+use crate::catalog::Catalog;
+use crate::codec::relation_span;
+use crate::error::Result;
+use crate::exec::ExecContext;
+use crate::schema::{Oid, StorageId};
+
+/// Time limit for one request of a job. The job runner repeats what fails.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The storage ids that a transaction has allocated, each with its relation.
+pub(super) type Allocations = BTreeSet<(Oid, StorageId)>;
+
+/// Registers the kinds of job that schema changes create.
+pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, _: DdlServices) {
+    runner.register(garbage::KIND, garbage::DeleteStorage);
+    runner.register(index_build::KIND, index_build::BuildIndex { catalog });
+}
+
+#[derive(Serialize, Deserialize)]
+struct Payload<T> {
+    /// The number in the marker key.
+    marker: u32,
+    work: T,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Checkpoint<T> {
+    /// Whether the statement that created the job committed.
+    committed: bool,
+    progress: T,
+}
+
+impl<T: Serialize> Checkpoint<T> {
+    async fn store(&self, context: &JobContext) -> Result<(), SystemError> {
+        context.update(JobUpdate::default().checkpoint(self)?).await
+    }
+}
+
+/// Markers are stored with the catalog, under the table id that no table has.
+fn marker_key(marker: u32) -> Key {
+    Key::new([relation_span(Oid::NONE).start.as_bytes(), b"j", &marker.to_be_bytes()].concat())
+}
+
+fn deadline(router: &Router) -> Duration {
+    router.clock().mono() + REQUEST_TIMEOUT
+}
+
+/// Creates a job that starts its work when the transaction of `context` has ended.
+async fn create(
+    services: &DdlServices,
+    context: &ExecContext,
+    kind: &str,
+    description: String,
+    work: impl Serialize,
+) -> Result<JobId> {
+    let txn = context.txn();
+    let marker = context.catalog.catalog().allocate_id(txn.deadline()).await?;
+    let job = NewJob::new(kind, description, &Payload { marker, work })?;
+    let value = Some(Bytes::from_static(b"committed"));
+    txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;
+    txn.flush().await?;
+    let (jobs, job) = (&services.jobs, &job);
+    let created = records::transact(txn.router(), txn.deadline(), |txn| async move { jobs.create_in(&txn, job.clone()).await });
+    Ok(created.await?.id)
+}
+
+/// Waits until the transaction that created the job has ended, and returns the job's work and checkpoint.
+async fn begin<W, P>(context: &JobContext) -> Result<(W, Checkpoint<P>), SystemError>
+where
+    W: DeserializeOwned,
+    P: Serialize + DeserializeOwned + Default,
+{
+    let (router, Payload { marker, work }) = (context.router(), context.job().payload()?);
+    let checkpoint = match context.job().checkpoint()? {
+        Some(checkpoint) => checkpoint,
+        None => {
+            let checkpoint = Checkpoint { committed: marker_exists(router, marker).await?, progress: P::default() };
+            // A former owner of the job may have found the marker deleted by its successor. It fails here.
+            checkpoint.store(context).await?;
+            checkpoint
+        }
+    };
+    router.write(router.request_id()?, Write::Delete { key: marker_key(marker) }, deadline(router)).await?;
+    Ok((work, checkpoint))
+}
+
+async fn marker_exists(router: &Router, marker: u32) -> Result<bool, KvError> {
+    loop {
+        // Unlike a plain read, a locking read waits for the writer whatever their timestamps are.
+        let mut txn = router.begin(TxnOptions::default())?;
+        let row = txn.get_and_lock(marker_key(marker), Strength::Exclusive, Wait::Block, deadline(router)).await;
+        txn.rollback().await;
+        if !matches!(row, Err(KvError::Locked(_))) {
+            return row.map(|row| row.is_some());
+        }
+    }
+}

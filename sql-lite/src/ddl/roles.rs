@@ -1,0 +1,188 @@
+//! Users and roles. They are the cluster's own, which the key-value API uses too.
+//!
+//! They are stored outside the SQL catalog, so a change takes effect at once and cannot be part of a transaction block.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_security::password::{Password, Verifier};
+use flotilla_system::SystemError;
+use flotilla_system::auth::{self, ADMIN, Actor, Change, Membership};
+use pg_query::NodeEnum;
+use pg_query::protobuf::{
+    AlterRoleStmt, CreateRoleStmt, DefElem, DropRoleStmt, GrantRoleStmt, RoleSpec, RoleSpecType, RoleStmtType,
+};
+
+use super::editor::Editor;
+use super::tree::{self, nodes, required};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::schema::PUBLIC_ROLE;
+
+/// Returns `name` if there is such a role. The node's cache may be outdated, so this reads the current roles.
+pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<String> {
+    if let Some(roles) = auth::read_if_newer(editor.txn().router(), &editor.env().roles, editor.txn().deadline()).await? {
+        editor.context.env.roles = Arc::new(roles);
+    }
+    let exists = editor.env().roles.roles().contains_key(name);
+    exists.then(|| name.to_owned()).ok_or_else(|| error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist"))
+}
+
+pub(super) async fn resolve(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
+    match role.roletype() {
+        RoleSpecType::RolespecCstring => existing(editor, &role.rolename).await,
+        RoleSpecType::RolespecPublic => existing(editor, PUBLIC_ROLE).await,
+        _ => Ok(editor.env().user.to_string()),
+    }
+}
+
+/// Resolves a role to which the user may give an object.
+pub(super) async fn new_owner(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
+    let name = resolve(editor, role).await?;
+    if editor.is_member(&name) { Ok(name) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "must be member of role \"{name}\"")) }
+}
+
+pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) -> Result<()> {
+    editor.check_alone("CREATE ROLE")?;
+    editor.check_admin("create role")?;
+    let name = statement.role.clone();
+    let mut login = statement.stmt_type() == RoleStmtType::RolestmtUser;
+    let (mut password, mut member_of) = (None, BTreeSet::new());
+    for option in tree::options(&statement.options)? {
+        match (option.defname.as_str(), tree::child(&option.arg).ok()) {
+            ("password", _) => password = verifier(option)?,
+            ("canlogin", _) => login = is_enabled(option)?,
+            ("superuser", _) => member_of.extend(is_enabled(option)?.then(|| ADMIN.to_owned())),
+            ("addroleto", Some(NodeEnum::List(roles))) => {
+                for role in nodes!(roles.items, RoleSpec)? {
+                    member_of.insert(resolve(editor, role).await?);
+                }
+            }
+            _ => check_default(option)?,
+        }
+    }
+    let change = Change::Create { name: name.clone(), login, password, member_of, if_not_exists: false };
+    if existing(editor, &name).await.is_ok() {
+        return Err(error!(DUPLICATE_OBJECT, "role \"{name}\" already exists"));
+    }
+    apply(editor, change).await
+}
+
+pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) -> Result<()> {
+    editor.check_alone("ALTER ROLE")?;
+    let name = resolve(editor, required(&statement.role)?).await?;
+    let mut changes = Vec::new();
+    for option in tree::options(&statement.options)? {
+        match option.defname.as_str() {
+            "password" => changes.push(Change::SetPassword { user: name.clone(), password: verifier(option)? }),
+            "superuser" => changes.push(membership(is_enabled(option)?, ADMIN, &name)),
+            "canlogin" if is_enabled(option)? == can_log_in(editor, &name) => {}
+            _ => check_default(option)?,
+        }
+    }
+    if name != *editor.env().user || !matches!(changes[..], [Change::SetPassword { password: Some(_), .. }]) {
+        editor.check_admin("alter role")?;
+    }
+    for change in changes {
+        apply(editor, change).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> Result<()> {
+    editor.check_alone("DROP ROLE")?;
+    editor.check_admin("drop role")?;
+    let mut names = BTreeSet::new();
+    for role in nodes!(statement.roles, RoleSpec)? {
+        match resolve(editor, role).await {
+            Ok(name) => names.extend([check_unused(editor, name)?]),
+            Err(error) => editor.skip_or_fail(statement.missing_ok && error.state == SqlState::UNDEFINED_OBJECT, error)?,
+        }
+    }
+    for name in names {
+        apply(editor, Change::Drop { login: can_log_in(editor, &name), name, if_exists: true }).await?;
+    }
+    Ok(())
+}
+
+/// Returns `name` unless a descriptor refers to it. A later role of that name would inherit those privileges.
+fn check_unused(editor: &Editor<'_>, name: String) -> Result<String> {
+    if name == *editor.env().user {
+        return Err(error!(OBJECT_IN_USE, "current user cannot be dropped"));
+    }
+    for descriptor in editor.snapshot().descriptors() {
+        let header = descriptor.header();
+        if header.owner == name || header.grants.contains_key(&name) {
+            let relation = if header.owner == name { "owner of" } else { "privileges for" };
+            let message = format!("role \"{name}\" cannot be dropped because some objects depend on it");
+            return Err(error!(DEPENDENT_OBJECTS_STILL_EXIST, "{message}")
+                .with_detail(format!("{relation} {} {}", descriptor.kind(), header.name)));
+        }
+    }
+    Ok(name)
+}
+
+/// Runs `GRANT role TO member` or the corresponding `REVOKE`.
+pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantRoleStmt) -> Result<String> {
+    let tag = if statement.is_grant { "GRANT ROLE" } else { "REVOKE ROLE" };
+    editor.check_alone(tag)?;
+    editor.check_admin("change the members of a role")?;
+    tree::reject(&[(!statement.opt.is_empty(), "a membership option"), (statement.grantor.is_some(), "GRANTED BY")])?;
+    let mut changes = Vec::new();
+    for role in nodes!(statement.granted_roles, AccessPriv)? {
+        let role = existing(editor, &role.priv_name).await?;
+        for member in nodes!(statement.grantee_roles, RoleSpec)? {
+            changes.push(membership(statement.is_grant, &role, &resolve(editor, member).await?));
+        }
+    }
+    for change in changes {
+        apply(editor, change).await?;
+    }
+    Ok(tag.to_owned())
+}
+
+fn membership(is_grant: bool, role: &str, member: &str) -> Change {
+    let membership = Membership { role: role.to_owned(), member: member.to_owned() };
+    if is_grant { Change::GrantRole(membership) } else { Change::RevokeRole(membership) }
+}
+
+fn can_log_in(editor: &Editor<'_>, name: &str) -> bool {
+    editor.env().roles.roles().get(name).is_some_and(|role| role.login)
+}
+
+fn is_enabled(option: &DefElem) -> Result<bool> {
+    Ok(tree::option_text(option)? == "true")
+}
+
+/// Accepts an attribute that Flotilla does not store, if it has the value that all roles have.
+fn check_default(option: &DefElem) -> Result<()> {
+    match (option.defname.as_str(), tree::option_text(option).unwrap_or_default().as_str()) {
+        ("createdb" | "createrole" | "isreplication" | "bypassrls", "false")
+        | ("inherit", "true")
+        | ("connectionlimit", "-1")
+        | ("validUntil", "infinity") => Ok(()),
+        (name, _) => Err(SqlError::unsupported(format!("role option \"{name}\""))),
+    }
+}
+
+fn verifier(option: &DefElem) -> Result<Option<Verifier>> {
+    let Some(text) = tree::option_text(option).ok().filter(|text| !text.is_empty()) else { return Ok(None) };
+    let is_md5 = text.strip_prefix("md5").is_some_and(|hash| hash.len() == 32);
+    tree::reject(&[(is_md5 || text.starts_with("SCRAM-SHA-256$"), "a password that is already hashed")])?;
+    let password = Password::new(text).map_err(|error| error!(INVALID_PARAMETER_VALUE, "{error}"))?;
+    Ok(Some(Verifier::new(&password)))
+}
+
+async fn apply(editor: &mut Editor<'_>, change: Change) -> Result<()> {
+    let (router, user) = (editor.txn().router(), &*editor.env().user);
+    let (events, actor) = (editor.services.events.for_user(Some(user)), Actor { user, generation: None });
+    let changed = auth::change(router, &events, actor, router.request_id()?, &change, editor.txn().deadline()).await;
+    let (roles, _) = changed.map_err(|error| match error {
+        SystemError::RoleExists(message) => error!(DUPLICATE_OBJECT, "{message}"),
+        SystemError::RoleNotFound(message) => error!(UNDEFINED_OBJECT, "{message}"),
+        SystemError::Rejected(message) => error!(INVALID_GRANT_OPERATION, "{message}"),
+        other => other.into(),
+    })?;
+    editor.context.env.roles = Arc::new(roles);
+    editor.result.changed_roles = true;
+    Ok(())
+}

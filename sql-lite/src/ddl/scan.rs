@@ -1,0 +1,108 @@
+//! Reads whole tables and indexes in chunks.
+
+use flotilla_types::{Key, KeySpan, Row, Wait};
+
+use crate::codec::{IndexCodec, storage_span};
+use crate::context::{Environment, Transaction, yield_now};
+use crate::error::Result;
+use crate::exec::write::index_entry;
+use crate::plan::BoundTable;
+use crate::schema::{Index, Table};
+use crate::value::Datum;
+
+/// Maximum number of entries in a chunk. It bounds the time between two yields.
+const CHUNK_ROWS: u64 = 2048;
+
+/// A scan of one index.
+pub(super) struct Scan<'a> {
+    txn: Transaction,
+    table: &'a Table,
+    /// What has not been read yet.
+    rest: Option<KeySpan>,
+}
+
+impl<'a> Scan<'a> {
+    /// Starts a scan of the primary index.
+    pub(super) fn new(txn: &Transaction, table: &'a Table) -> Self {
+        Self::of_index(txn, table, table.primary_index())
+    }
+
+    fn of_index(txn: &Transaction, table: &'a Table, index: &Index) -> Self {
+        Self { txn: txn.clone(), table, rest: Some(storage_span(table.header.id, index.storage)) }
+    }
+
+    /// Returns between 1 and `count_max` more entries, or `None` at the end.
+    async fn next_entries(&mut self, count_max: u64) -> Result<Option<Vec<Row>>> {
+        while let Some(span) = self.rest.take() {
+            yield_now().await;
+            let chunk = self.txn.scan(span.clone(), false, count_max, Wait::Block).await?;
+            self.rest = chunk.resume.map(|start| KeySpan { start, ..span });
+            if !chunk.rows.is_empty() {
+                return Ok(Some(chunk.rows));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns at least one more row of the primary index, or `None` at the end.
+    pub(super) async fn next_rows(&mut self) -> Result<Option<Vec<Vec<Datum>>>> {
+        let Some(entries) = self.next_entries(CHUNK_ROWS).await? else { return Ok(None) };
+        decode_rows(self.table, entries.iter().map(|entry| (&entry.key, &*entry.value))).map(Some)
+    }
+}
+
+/// Decodes entries of the primary index into complete rows.
+pub(super) fn decode_rows<'a>(
+    table: &Table,
+    entries: impl Iterator<Item = (&'a Key, &'a [u8])>,
+) -> Result<Vec<Vec<Datum>>> {
+    let positions: Vec<usize> = (0..table.columns.len()).collect();
+    let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions)?;
+    let decode = |(key, value)| {
+        let mut row = vec![Datum::Null; positions.len()];
+        decoder.decode(key, value, |position, value| row[position] = value).map(|()| row)
+    };
+    entries.map(decode).collect()
+}
+
+pub(super) async fn is_empty(txn: &Transaction, table: &Table) -> Result<bool> {
+    Ok(Scan::new(txn, table).next_entries(1).await?.is_none())
+}
+
+/// The result of comparing an index with the rows of its table.
+pub(super) struct Comparison {
+    pub(super) entries: i64,
+    /// The number of rows whose entry is absent or wrong.
+    pub(super) missing: i64,
+    /// The number of entries that belong to no row.
+    pub(super) dangling: i64,
+}
+
+/// Compares the index at `position` with the rows.
+pub(super) async fn compare_index(
+    txn: &Transaction,
+    target: &BoundTable,
+    position: usize,
+    env: &Environment,
+) -> Result<Comparison> {
+    let table = &*target.table;
+    let (mut entries, mut matching, mut missing) = (0, 0, 0);
+    let mut scan = Scan::of_index(txn, table, &table.indexes[position]);
+    while let Some(chunk) = scan.next_entries(CHUNK_ROWS).await? {
+        entries += chunk.len() as i64;
+    }
+    let mut scan = Scan::new(txn, table);
+    while let Some(rows) = scan.next_rows().await? {
+        let mut expected = Vec::new();
+        for row in &rows {
+            expected.extend(index_entry(target, position, row, env)?);
+        }
+        let (keys, values): (Vec<_>, Vec<_>) = expected.into_iter().unzip();
+        for (found, expected) in txn.get_many(keys, None, Wait::Block).await?.into_iter().zip(values) {
+            // The encoding of a row depends on the columns that the table had when it was written.
+            let matches = found.is_some_and(|found| position == 0 || found == expected);
+            *(if matches { &mut matching } else { &mut missing }) += 1;
+        }
+    }
+    Ok(Comparison { entries, missing, dangling: entries - matching })
+}

@@ -1,0 +1,236 @@
+//! `CREATE SEQUENCE` and `ALTER SEQUENCE`, and the sequences of serial and identity columns.
+//!
+//! A counter is not transactional. A change of the values that it yields therefore switches to a new counter, which
+//! starts at `Sequence::first`, and a rollback returns to the old one.
+
+use std::sync::Arc;
+
+use pg_query::protobuf::{AlterSeqStmt, CreateSeqStmt, DefElem, ObjectType};
+use pg_query::{Node, NodeEnum};
+
+use super::editor::Editor;
+use super::tree::{self, required};
+use super::{names, table};
+use crate::catalog::sequence_state;
+use crate::error::{Result, SqlError, error};
+use crate::introspection::resolve_type;
+use crate::schema::{ColumnDefault, ColumnId, Descriptor, Header, Oid, Sequence, SequenceOwner, Snapshot, Table};
+use crate::value::{DefaultFormat, Type, from_text};
+
+pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateSeqStmt) -> Result<()> {
+    match editor.new_relation(required(&statement.sequence)?, statement.if_not_exists).await? {
+        Some(header) => define(editor, header, Type::INT8, None, &tree::options(&statement.options)?).await,
+        None => Ok(()),
+    }
+}
+
+/// Creates the sequence of a serial or identity column.
+pub(super) async fn create_for_column(
+    editor: &mut Editor<'_>,
+    table: &Table,
+    position: usize,
+    options: &[Node],
+) -> Result<Oid> {
+    let (column, mut options) = (&table.columns[position], tree::options(options)?);
+    let name = match options.iter().position(|option| option.defname == "sequence_name") {
+        Some(at) => tree::relation_name(&tree::name_parts(tree::child(&options.remove(at).arg)?)?)?.relname,
+        None => names::for_relation(editor.snapshot(), table, &[&column.name], "seq"),
+    };
+    names::check_relation_unused(editor.snapshot(), table.header.parent, &name)?;
+    if options.iter().any(|option| ["as", "owned_by"].contains(&&*option.defname)) {
+        return Err(error!(SYNTAX_ERROR, "conflicting or redundant options"));
+    }
+    let id = editor.allocate_oid().await?;
+    let header = Header::new(id, table.header.parent, name, &table.header.owner);
+    let owner = SequenceOwner { table: table.header.id, column: column.id };
+    define(editor, header, column.ty, Some(owner), &options).await.map(|()| id)
+}
+
+async fn define(
+    editor: &mut Editor<'_>,
+    header: Header,
+    ty: Type,
+    owned_by: Option<SequenceOwner>,
+    options: &[&DefElem],
+) -> Result<()> {
+    let storage = editor.allocate_storage(header.id).await?;
+    let mut sequence =
+        Sequence { header, storage, ty, start: 1, first: 1, increment: 1, min: 1, max: 1, cache: 1, cycle: false, owned_by };
+    let restart = apply_options(editor, &mut sequence, true, None, options)?;
+    sequence.first = restart.unwrap_or(sequence.start);
+    editor.put(Descriptor::Sequence(Arc::new(sequence)));
+    Ok(())
+}
+
+pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterSeqStmt) -> Result<()> {
+    match editor.altered_relation(required(&statement.sequence)?, ObjectType::ObjectSequence, statement.missing_ok)? {
+        Some(id) => change(editor, id, None, &tree::options(&statement.options)?).await,
+        None => Ok(()),
+    }
+}
+
+fn get(editor: &Editor<'_>, id: Oid) -> Result<Arc<Sequence>> {
+    match editor.descriptor(id)? {
+        Descriptor::Sequence(sequence) => Ok(sequence),
+        _ => Err(SqlError::internal(format!("descriptor {id} is not a sequence"))),
+    }
+}
+
+/// Applies `options` and the type `ty` to an existing sequence.
+pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, options: &[&DefElem]) -> Result<()> {
+    let old = get(editor, id)?;
+    let mut new = Sequence::clone(&old);
+    let mut first = apply_options(editor, &mut new, false, ty, options)?;
+    if new.owned_by != old.owned_by && is_identity(editor.snapshot(), &old) {
+        return Err(error!(FEATURE_NOT_SUPPORTED, "cannot change ownership of identity sequence"));
+    }
+    let progression = |sequence: &Sequence| (sequence.increment, sequence.min, sequence.max, sequence.cycle);
+    if first.is_none() && progression(&new) != progression(&old) {
+        let (last, is_called) = sequence_state(editor.txn().router(), &old, editor.txn().deadline()).await?;
+        check_within("RESTART", last, &new)?;
+        first = Some(if is_called { successor(&new, last)? } else { last });
+    }
+    if let Some(first) = first {
+        (new.first, new.storage) = (first, editor.allocate_storage(id).await?);
+    }
+    editor.put(Descriptor::Sequence(Arc::new(new)));
+    Ok(())
+}
+
+fn successor(sequence: &Sequence, last: i64) -> Result<i64> {
+    let next = last.checked_add(sequence.increment).filter(|next| (sequence.min..=sequence.max).contains(next));
+    let wrapped = sequence.cycle.then_some(if sequence.increment > 0 { sequence.min } else { sequence.max });
+    next.or(wrapped).ok_or_else(|| SqlError::unsupported("a change that leaves a sequence without a next value"))
+}
+
+/// Makes a sequence start again at its start value.
+pub(super) async fn restart(editor: &mut Editor<'_>, id: Oid) -> Result<()> {
+    editor.check_owner(id)?;
+    let old = Arc::unwrap_or_clone(get(editor, id)?);
+    let storage = editor.allocate_storage(id).await?;
+    editor.put(Descriptor::Sequence(Arc::new(Sequence { storage, first: old.start, ..old })));
+    Ok(())
+}
+
+/// Returns the sequences that belong to a table, or to one of its columns.
+pub(super) fn owned_by(snapshot: &Snapshot, table: Oid, column: Option<ColumnId>) -> Vec<Oid> {
+    let is_owner = |owner: SequenceOwner| owner.table == table && column.is_none_or(|column| column == owner.column);
+    let owned = snapshot.descriptors().filter_map(|descriptor| match descriptor {
+        Descriptor::Sequence(sequence) if sequence.owned_by.is_some_and(is_owner) => Some(sequence.header.id),
+        _ => None,
+    });
+    owned.collect()
+}
+
+pub(super) fn is_identity(snapshot: &Snapshot, sequence: &Sequence) -> bool {
+    let column = sequence.owned_by.and_then(|owner| snapshot.table(owner.table)?.column(owner.column).ok());
+    let default = column.and_then(|column| column.default.as_ref());
+    matches!(default, Some(ColumnDefault::Identity { sequence: id, .. }) if *id == sequence.header.id)
+}
+
+/// Changes `sequence`, and returns the value at which it restarts, if it does.
+fn apply_options(
+    editor: &Editor<'_>,
+    sequence: &mut Sequence,
+    is_new: bool,
+    mut ty: Option<Type>,
+    options: &[&DefElem],
+) -> Result<Option<i64>> {
+    // The outer `Option` says whether the clause is present, and the inner one whether it has a number.
+    let (mut min, mut max, mut start, mut restart) = (None, None, None, None);
+    for option in options {
+        let number = || option.arg.as_ref().map(|_| integer(option)).transpose();
+        match (option.defname.as_str(), tree::child(&option.arg).ok()) {
+            ("as", Some(NodeEnum::TypeName(name))) => ty = Some(resolve_type(name)?),
+            ("owned_by", Some(name)) => sequence.owned_by = owner(editor, sequence, &tree::name_parts(name)?)?,
+            ("increment", _) => sequence.increment = integer(option)?,
+            ("cache", _) => sequence.cache = integer(option)?,
+            ("cycle", _) => sequence.cycle = tree::option_text(option)? == "true",
+            ("minvalue", _) => min = Some(number()?),
+            ("maxvalue", _) => max = Some(number()?),
+            ("start", _) => start = number()?,
+            ("restart", _) => restart = Some(number()?),
+            (other, _) => return Err(SqlError::unsupported(format!("sequence option \"{other}\""))),
+        }
+    }
+    let (old_lowest, old_highest) = limits(sequence.ty)?;
+    sequence.ty = ty.unwrap_or(sequence.ty);
+    let (lowest, highest) = limits(sequence.ty)?;
+    let ascends = sequence.increment > 0;
+    // A bound that was the limit of the old type becomes the limit of the new one.
+    sequence.min = match min.or(is_new.then_some(None)) {
+        Some(given) => given.unwrap_or(if ascends { 1 } else { lowest }),
+        None if sequence.min == old_lowest => lowest,
+        None => sequence.min,
+    };
+    sequence.max = match max.or(is_new.then_some(None)) {
+        Some(given) => given.unwrap_or(if ascends { highest } else { -1 }),
+        None if sequence.max == old_highest => highest,
+        None => sequence.max,
+    };
+    let default_start = is_new.then_some(if ascends { sequence.min } else { sequence.max });
+    sequence.start = start.or(default_start).unwrap_or(sequence.start);
+    check(sequence)?;
+    let restart = restart.map(|value| value.unwrap_or(sequence.start));
+    restart.map(|value| check_within("RESTART", value, sequence).map(|()| value)).transpose()
+}
+
+fn integer(option: &DefElem) -> Result<i64> {
+    from_text(&tree::option_text(option)?, Type::INT8, &DefaultFormat)?.as_int()
+}
+
+fn limits(ty: Type) -> Result<(i64, i64)> {
+    match ty {
+        Type::INT2 => Ok((i16::MIN.into(), i16::MAX.into())),
+        Type::INT4 => Ok((i32::MIN.into(), i32::MAX.into())),
+        Type::INT8 => Ok((i64::MIN, i64::MAX)),
+        _ => Err(error!(INVALID_PARAMETER_VALUE, "sequence type must be smallint, integer, or bigint")),
+    }
+}
+
+fn check(sequence: &Sequence) -> Result<()> {
+    let Sequence { ty, increment, min, max, cache, .. } = *sequence;
+    let (lowest, highest) = limits(ty)?;
+    let problem = if increment == 0 {
+        "INCREMENT must not be zero".to_owned()
+    } else if !(lowest..=highest).contains(&max) {
+        format!("MAXVALUE ({max}) is out of range for sequence data type {ty}")
+    } else if !(lowest..=highest).contains(&min) {
+        format!("MINVALUE ({min}) is out of range for sequence data type {ty}")
+    } else if min >= max {
+        format!("MINVALUE ({min}) must be less than MAXVALUE ({max})")
+    } else if cache <= 0 {
+        format!("CACHE ({cache}) must be greater than zero")
+    } else {
+        return check_within("START", sequence.start, sequence);
+    };
+    Err(error!(INVALID_PARAMETER_VALUE, "{problem}"))
+}
+
+fn check_within(clause: &str, value: i64, &Sequence { min, max, .. }: &Sequence) -> Result<()> {
+    if value < min {
+        return Err(error!(INVALID_PARAMETER_VALUE, "{clause} value ({value}) cannot be less than MINVALUE ({min})"));
+    }
+    if value > max {
+        return Err(error!(INVALID_PARAMETER_VALUE, "{clause} value ({value}) cannot be greater than MAXVALUE ({max})"));
+    }
+    Ok(())
+}
+
+/// Resolves the name after `OWNED BY`.
+fn owner(editor: &Editor<'_>, sequence: &Sequence, name: &[&str]) -> Result<Option<SequenceOwner>> {
+    let (table, column) = match name {
+        ["none"] => return Ok(None),
+        [] | [_] => return Err(error!(SYNTAX_ERROR, "invalid OWNED BY option")),
+        [table @ .., column] => (editor.named_table(&tree::relation_name(table)?)?, column),
+    };
+    let problem = if table.header.owner != sequence.header.owner {
+        "have same owner"
+    } else if table.header.parent != sequence.header.parent {
+        "be in same schema"
+    } else {
+        let column = table.columns[table::position(&table, column)?].id;
+        return Ok(Some(SequenceOwner { table: table.header.id, column }));
+    };
+    Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "sequence must {problem} as table it is linked to"))
+}

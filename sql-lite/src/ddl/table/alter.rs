@@ -1,0 +1,318 @@
+//! `ALTER TABLE`, except for renames. The subcommands run one after the other, each with its own scan if it needs one.
+
+use std::sync::Arc;
+
+use pg_query::{Node, NodeEnum};
+use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
+
+use super::{column, constraint, index, rewrite};
+use crate::bind::{bind_standalone, bind_table};
+use crate::context::yield_now;
+use crate::ddl::drop::{self, Object};
+use crate::ddl::editor::{Editor, index_expressions};
+use crate::ddl::tree::{self, nodes, required};
+use crate::ddl::{names, privileges, sequence};
+use crate::error::{Result, SqlError, error};
+use crate::functions::Volatility;
+use crate::introspection::resolve_type;
+use crate::parse::parse_expr;
+use crate::plan::{Expr, ExprKind, Var, to_stored};
+use crate::schema::{Column, ColumnDefault, Descriptor, KeyPart, Oid, StoredExpr, Table, quote_identifier};
+use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
+
+pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTableStmt) -> Result<String> {
+    let (name, tag) = (required(&statement.relation)?, format!("ALTER {}", tree::object_keyword(statement.objtype())));
+    let Some(id) = editor.altered_relation(name, statement.objtype(), statement.missing_ok)? else { return Ok(tag) };
+    let mut commands = nodes!(statement.cmds, AlterTableCmd)?;
+    commands.sort_by_key(|command| phase(command));
+    for command in commands {
+        match command.subtype() {
+            AlterTableType::AtChangeOwner => privileges::set_owner(editor, id, required(&command.newowner)?).await?,
+            AlterTableType::AtSetRelOptions | AlterTableType::AtResetRelOptions => {
+                let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
+                tree::check_storage_parameters(&list.items)?;
+            }
+            _ => apply(editor, &editor.named_table(name)?, command).await?,
+        }
+        yield_now().await;
+    }
+    Ok(tag)
+}
+
+/// Orders the subcommands as PostgreSQL does: what is dropped goes first, and constraints can use new columns.
+fn phase(command: &AlterTableCmd) -> u8 {
+    use AlterTableType as Kind;
+    match (command.subtype(), tree::child(&command.def).ok()) {
+        (Kind::AtDropColumn | Kind::AtDropConstraint | Kind::AtDropNotNull | Kind::AtDropIdentity, _)
+        | (Kind::AtColumnDefault, None) => 0,
+        (Kind::AtAlterColumnType, _) => 1,
+        (Kind::AtAddColumn, _) => 2,
+        (Kind::AtSetNotNull, _) => 3,
+        (_, Some(NodeEnum::Constraint(constraint))) if constraint.pktable.is_some() => 5,
+        (Kind::AtValidateConstraint, _) => 6,
+        _ => 4,
+    }
+}
+
+async fn apply(editor: &mut Editor<'_>, table: &Arc<Table>, command: &AlterTableCmd) -> Result<()> {
+    use AlterTableType as Kind;
+    let (id, cascades) = (table.header.id, tree::cascades(command.behavior()));
+    let position = || column::position(table, &command.name);
+    match (command.subtype(), tree::child(&command.def).ok()) {
+        (Kind::AtAddColumn, Some(NodeEnum::ColumnDef(definition))) => {
+            match column::check_column_name(table, &definition.colname) {
+                Ok(()) => add_column(editor, table, definition).await,
+                Err(error) => editor.skip_or_fail(command.missing_ok, error),
+            }
+        }
+        (Kind::AtDropColumn, _) => match position() {
+            Ok(position) => drop::objects(editor, vec![Object::Column(id, table.columns[position].id)], cascades).await,
+            Err(error) => editor.skip_or_fail(command.missing_ok, error),
+        },
+        (Kind::AtAlterColumnType, Some(NodeEnum::ColumnDef(definition))) => {
+            change_type(editor, table, position()?, definition).await
+        }
+        (Kind::AtColumnDefault, ast) => set_default(editor, table, position()?, ast),
+        (Kind::AtSetNotNull, _) => set_not_null(editor, table, position()?).await,
+        (Kind::AtDropNotNull, _) => drop_not_null(editor, table, position()?),
+        (Kind::AtAddIdentity, Some(NodeEnum::Constraint(identity))) => {
+            let position = position()?;
+            check_can_become_identity(table, &table.columns[position])?;
+            let default = column::identity(editor, table, position, identity).await?;
+            store_default(editor, id, position, Some(default))
+        }
+        (Kind::AtSetIdentity, Some(NodeEnum::List(options))) => {
+            set_identity(editor, table, position()?, &options.items).await
+        }
+        (Kind::AtDropIdentity, _) => match identity_of(table, position()?) {
+            Ok((sequence, _)) => {
+                store_default(editor, id, position()?, None)?;
+                drop::objects(editor, vec![Object::Descriptor(sequence)], false).await
+            }
+            Err(error) => editor.skip_or_fail(command.missing_ok, error),
+        },
+        (Kind::AtAddConstraint, Some(NodeEnum::Constraint(added))) => constraint::add(editor, id, added).await,
+        (Kind::AtDropConstraint, _) => match find_constraint(table, &command.name) {
+            Ok(constraint) => drop::objects(editor, vec![Object::part_of(table, constraint)], cascades).await,
+            Err(error) => editor.skip_or_fail(command.missing_ok, error),
+        },
+        (Kind::AtValidateConstraint, _) => validate_constraint(editor, table, &command.name).await,
+        (other, _) => Err(SqlError::unsupported(format!("ALTER TABLE with {}", tree::keywords(&other, "At")))),
+    }
+}
+
+fn find_constraint(table: &Table, name: &str) -> Result<Oid> {
+    names::find_constraint(table, name).ok_or_else(|| {
+        error!(UNDEFINED_OBJECT, "constraint \"{name}\" of relation \"{}\" does not exist", table.header.name)
+    })
+}
+
+async fn validate_constraint(editor: &mut Editor<'_>, table: &Table, name: &str) -> Result<()> {
+    let id = find_constraint(table, name)?;
+    if table.index(id).is_some() {
+        let subject = format!("constraint \"{name}\" of relation \"{}\"", table.header.name);
+        return Err(error!(WRONG_OBJECT_TYPE, "{subject} is not a foreign key or check constraint"));
+    }
+    constraint::validate(editor, table.header.id, id).await
+}
+
+/// Names a column in a message.
+fn subject(table: &Table, column: &Column) -> String {
+    format!("column \"{}\" of relation \"{}\"", column.name, table.header.name)
+}
+
+/// Adds a column. The rows are rewritten only if they do not all get the same value.
+async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef) -> Result<()> {
+    let id = old.header.id;
+    let position = column::declare(editor, id, definition)?;
+    column::define(editor, id, position, definition).await?;
+    let table = editor.table(id)?;
+    let (column, default) = (&table.columns[position], bind_table(&table, editor.env())?.defaults.swap_remove(position));
+    if matches!(column.default, Some(ColumnDefault::Generated(_) | ColumnDefault::Identity { .. }))
+        || column::volatility(&default) == Volatility::Volatile
+    {
+        rewrite::rewrite(editor, old, Table::clone(&table), None).await?;
+    } else {
+        let value = editor.context.evaluate_on_row(&default, &[]).await?;
+        if !value.is_null() {
+            let text = to_text(&value, column.ty, &DefaultFormat)?;
+            editor.edit_table(id, |table| table.columns[position].missing_value = Some(text))?;
+        } else if column.not_null {
+            rewrite::validate_rows(editor, &table).await?;
+        }
+    }
+    constraint::add_all(editor, id, constraint::of_column(definition)?).await
+}
+
+fn store_default(editor: &mut Editor<'_>, id: Oid, position: usize, default: Option<ColumnDefault>) -> Result<()> {
+    editor.edit_table(id, |table| table.columns[position].default = default).map(|_| ())
+}
+
+fn set_default(editor: &mut Editor<'_>, table: &Table, position: usize, ast: Option<&NodeEnum>) -> Result<()> {
+    let column = &table.columns[position];
+    let kind = match column.default {
+        Some(ColumnDefault::Identity { .. }) => "an identity",
+        Some(ColumnDefault::Generated(_)) => "a generated",
+        _ => {
+            let default = ast.map(|ast| column::bind_default(editor, table, position, ast)).transpose()?;
+            return store_default(editor, table.header.id, position, default.flatten());
+        }
+    };
+    Err(error!(SYNTAX_ERROR, "{} is {kind} column", subject(table, column)))
+}
+
+async fn set_not_null(editor: &mut Editor<'_>, table: &Table, position: usize) -> Result<()> {
+    if table.columns[position].not_null {
+        return Ok(());
+    }
+    let table = editor.edit_table(table.header.id, |table| table.columns[position].not_null = true)?;
+    rewrite::validate_rows(editor, &table).await
+}
+
+fn drop_not_null(editor: &mut Editor<'_>, table: &Table, position: usize) -> Result<()> {
+    let column = &table.columns[position];
+    if matches!(column.default, Some(ColumnDefault::Identity { .. })) {
+        return Err(error!(SYNTAX_ERROR, "{} is an identity column", subject(table, column)));
+    }
+    if table.primary_index().key_columns().any(|key| key == column.id) {
+        return Err(error!(INVALID_TABLE_DEFINITION, "column \"{}\" is in a primary key", column.name));
+    }
+    editor.edit_table(table.header.id, |table| table.columns[position].not_null = false).map(|_| ())
+}
+
+fn check_can_become_identity(table: &Table, column: &Column) -> Result<()> {
+    let problem = match column.default {
+        _ if !column.not_null => "must be declared NOT NULL before identity can be added",
+        Some(ColumnDefault::Identity { .. }) => "is already an identity column",
+        Some(_) => "already has a default value",
+        None => return Ok(()),
+    };
+    Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{} {problem}", subject(table, column)))
+}
+
+/// Returns the sequence of an identity column, and whether it is `GENERATED ALWAYS`.
+fn identity_of(table: &Table, position: usize) -> Result<(Oid, bool)> {
+    match &table.columns[position] {
+        Column { default: Some(ColumnDefault::Identity { sequence, always }), .. } => Ok((*sequence, *always)),
+        column => Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{} is not an identity column", subject(table, column))),
+    }
+}
+
+async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, options: &[Node]) -> Result<()> {
+    let (sequence, mut always) = identity_of(table, position)?;
+    let mut options = tree::options(options)?;
+    if let Some(at) = options.iter().position(|option| option.defname == "generated") {
+        // The parser gives the character code of `attidentity`.
+        always = tree::option_text(options.remove(at))? == b'a'.to_string();
+    }
+    sequence::change(editor, sequence, None, &options).await?;
+    store_default(editor, table.header.id, position, Some(ColumnDefault::Identity { sequence, always }))
+}
+
+/// Changes the type of a column. The rows are rewritten unless the stored values and index entries stay valid.
+async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, definition: &ColumnDef) -> Result<()> {
+    definition.coll_clause.iter().try_for_each(|clause| tree::check_collation(&clause.collname))?;
+    let (column, ty) = (&old.columns[position], resolve_type(required(&definition.type_name)?)?);
+    column::check_type(&column.name, ty)?;
+    let conversion = bind_conversion(editor, old, column, ty, definition)?;
+    check_type_is_free(editor, old, column)?;
+    if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {
+        column::check_identity_type(ty)?;
+        sequence::change(editor, sequence, Some(ty), &[]).await?;
+    }
+    let new = with_type(editor, old, position, ty)?;
+    let is_computed_from =
+        old.indexes.iter().flat_map(index_expressions).flat_map(StoredExpr::columns).any(|used| used == column.id);
+    let rewrites = is_computed_from || !preserves(&conversion, Var(position));
+    if rewrites {
+        rewrite::rewrite(editor, old, new, Some((column.id, &conversion))).await?;
+    } else {
+        let new = editor.put_table(new);
+        if new.checks != old.checks {
+            rewrite::validate_rows(editor, &new).await?;
+        }
+    }
+
+    let table = editor.table(old.header.id)?;
+    let outgoing = table.foreign_keys.iter().filter(|key| key.columns.contains(&column.id)).map(|key| (&table, key));
+    let incoming = editor.snapshot().foreign_keys_to(old.header.id);
+    let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| key.referenced_columns.contains(&column.id))).collect();
+    for (child, key) in keys {
+        constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key)?;
+        if rewrites && key.validated {
+            rewrite::validate_foreign_key(editor, child, key).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Binds the `USING` clause, or else the cast of the column.
+fn bind_conversion(editor: &Editor<'_>, table: &Table, column: &Column, ty: Type, definition: &ColumnDef) -> Result<Expr> {
+    let (name, plain) = (&column.name, ty.without_modifier());
+    let (ast, subject, hint) = match tree::child(&definition.raw_default) {
+        Ok(using) => (using.clone(), "result of USING clause for column", "add an explicit cast".to_owned()),
+        Err(_) => (parse_expr(&quote_identifier(name))?, "column", format!("specify \"USING {name}::{ty}\"")),
+    };
+    column::bind_assignment(editor, table, &ast, ty, "transform expressions", |_| {
+        error!(DATATYPE_MISMATCH, "{subject} \"{name}\" cannot be cast automatically to type {plain}")
+            .with_hint(format!("You might need to {hint}."))
+    })
+}
+
+/// Returns whether `expr` always has the same `Datum` as `column`.
+fn preserves(expr: &Expr, column: Var) -> bool {
+    match &expr.kind {
+        ExprKind::Var(var) => *var == column,
+        ExprKind::Cast { input, .. } => is_noop_cast(input.ty, expr.ty) && preserves(input, column),
+        _ => false,
+    }
+}
+
+fn check_type_is_free(editor: &Editor<'_>, table: &Table, column: &Column) -> Result<()> {
+    if column::generated_inputs(table).any(|(_, input)| input == column.id) {
+        return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of a column used by a generated column"));
+    }
+    for descriptor in editor.snapshot().descriptors() {
+        if let Descriptor::View(view) = descriptor
+            && view.sources.iter().any(|source| source.relation == table.header.id && source.used.contains(&column.id))
+        {
+            return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of a column used by a view or rule")
+                .with_detail(format!("View {} depends on column \"{}\".", view.header.name, column.name)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns `old` with another type for a column, and with the expressions that depend on it bound again.
+fn with_type(editor: &Editor<'_>, old: &Table, position: usize, ty: Type) -> Result<Table> {
+    let env = editor.env();
+    let mut typed = old.clone();
+    typed.columns[position].ty = ty;
+    let (mut new, Column { id, name, .. }) = (typed.clone(), &old.columns[position]);
+    let parse = |expr: &StoredExpr| parse_expr(&expr.to_sql(old, |relation| relation.to_string())?);
+    let depends = |expr: &StoredExpr| expr.columns().any(|used| used == *id);
+    if let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = &mut new.columns[position].default {
+        let bound = column::bind_assignment(editor, &typed, &parse(expr)?, ty, "DEFAULT expressions", |_| {
+            let ty = ty.without_modifier();
+            error!(DATATYPE_MISMATCH, "default for column \"{name}\" cannot be cast automatically to type {ty}")
+        })?;
+        *expr = to_stored(&bound, &typed)?;
+    }
+    for check in new.checks.iter_mut().filter(|check| depends(&check.expr)) {
+        let bound = bind_standalone(&parse(&check.expr)?, Some(&typed), Some(Type::BOOL), "check constraints", env)?;
+        check.expr = to_stored(&bound, &typed)?;
+    }
+    for index in &mut new.indexes {
+        for key in &mut index.keys {
+            if let KeyPart::Expression(expr, _) = &key.part {
+                let bound = index::bind_immutable(&parse(expr)?, &typed, false, env)?;
+                key.part = KeyPart::Expression(to_stored(&bound, &typed)?, bound.ty);
+            }
+        }
+        if let Some(predicate) = &mut index.predicate {
+            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?, &typed, true, env)?, &typed)?;
+        }
+        index::check_keys(&typed, index)?;
+    }
+    Ok(new)
+}

@@ -1,0 +1,232 @@
+//! The definition of columns: their types, defaults, identities and generation expressions.
+
+use pg_query::protobuf::{ColumnDef, ConstrType, Constraint, TypeName};
+use pg_query::NodeEnum;
+
+use crate::bind::bind_standalone;
+use crate::ddl::editor::Editor;
+use crate::ddl::sequence;
+use crate::ddl::tree::{self, nodes, required};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::functions::Volatility;
+use crate::introspection::resolve_type;
+use crate::plan::{self, Expr, ExprKind, to_stored};
+use crate::schema::{Column, ColumnDefault, ColumnId, Fragment, Oid, StoredExpr, Table};
+use crate::value::{BaseType, Datum, Type};
+
+/// Maximum number of columns that a table has ever had, as in PostgreSQL.
+const COLUMNS_MAX: u16 = 1600;
+const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "ctid", "xmin", "xmax", "cmin", "cmax"];
+
+fn new_column(id: ColumnId, name: &str, ty: Type) -> Column {
+    Column { id, name: name.to_owned(), ty, not_null: false, default: None, missing_value: None, comment: None }
+}
+
+pub(super) fn row_id_column() -> Column {
+    Column { not_null: true, ..new_column(ColumnId::ROW_ID, "rowid", Type::INT8) }
+}
+
+/// Returns the position of the column that a statement names.
+pub(in crate::ddl) fn position(table: &Table, name: &str) -> Result<usize> {
+    let missing = || error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{}\" does not exist", table.header.name);
+    table.position_by_name(name).ok_or_else(missing)
+}
+
+/// Checks that a column of `table` may be given this name.
+pub(in crate::ddl) fn check_column_name(table: &Table, name: &str) -> Result<()> {
+    if SYSTEM_COLUMNS.contains(&name) {
+        return Err(error!(DUPLICATE_COLUMN, "column name \"{name}\" conflicts with a system column name"));
+    }
+    if table.position_by_name(name).is_some() {
+        return Err(error!(DUPLICATE_COLUMN, "column \"{name}\" of relation \"{}\" already exists", table.header.name));
+    }
+    Ok(())
+}
+
+pub(super) fn check_type(name: &str, ty: Type) -> Result<()> {
+    if matches!(ty.base, BaseType::Record | BaseType::Void | BaseType::Unknown) {
+        return Err(error!(INVALID_TABLE_DEFINITION, "column \"{name}\" has pseudo-type {ty}"));
+    }
+    Ok(())
+}
+
+/// Adds a nullable column without a default, and returns its position.
+pub(super) fn append(editor: &mut Editor<'_>, id: Oid, name: &str, ty: Type) -> Result<usize> {
+    let table = editor.table(id)?;
+    if editor.new_table == Some(id) && table.position_by_name(name).is_some() {
+        return Err(error!(DUPLICATE_COLUMN, "column \"{name}\" specified more than once"));
+    }
+    check_column_name(&table, name)?;
+    check_type(name, ty)?;
+    if table.next_column_id.0 > COLUMNS_MAX {
+        return Err(error!(TOO_MANY_COLUMNS, "tables can have at most {COLUMNS_MAX} columns"));
+    }
+    editor.edit_table(id, |table| {
+        table.columns.push(new_column(table.next_column_id, name, ty));
+        table.next_column_id.0 += 1;
+    })?;
+    Ok(table.columns.len())
+}
+
+/// Adds the column of `definition` with its name and type, and returns its position.
+pub(super) fn declare(editor: &mut Editor<'_>, table: Oid, definition: &ColumnDef) -> Result<usize> {
+    tree::reject(&[
+        (!definition.compression.is_empty() || !definition.storage_name.is_empty(), "a column storage option"),
+        (!definition.fdwoptions.is_empty(), "a foreign column option"),
+    ])?;
+    definition.coll_clause.iter().try_for_each(|clause| tree::check_collation(&clause.collname))?;
+    let name = required(&definition.type_name)?;
+    let ty = serial_type(name)?.map_or_else(|| resolve_type(name), Ok)?;
+    append(editor, table, &definition.colname, ty)
+}
+
+/// Returns the integer type for which `serial` or one of its variants stands.
+fn serial_type(name: &TypeName) -> Result<Option<Type>> {
+    let ty = match tree::strings(&name.names)?[..] {
+        ["smallserial" | "serial2"] => Type::INT2,
+        ["serial" | "serial4"] => Type::INT4,
+        ["bigserial" | "serial8"] => Type::INT8,
+        _ => return Ok(None),
+    };
+    tree::reject(&[(!name.array_bounds.is_empty(), "an array of serial"), (!name.typmods.is_empty(), "serial(n)")])?;
+    Ok(Some(ty))
+}
+
+/// Gives a declared column the default and the nullability of its definition. Does not look at existing rows.
+pub(super) async fn define(editor: &mut Editor<'_>, id: Oid, position: usize, definition: &ColumnDef) -> Result<()> {
+    let table = editor.table(id)?;
+    let conflict = |what: &str| {
+        error!(SYNTAX_ERROR, "{what} for column \"{}\" of table \"{}\"", definition.colname, table.header.name)
+    };
+    let (mut default, mut has_default, mut not_null, mut nullable) = (None, false, false, false);
+    if serial_type(required(&definition.type_name)?)?.is_some() {
+        let sequence = sequence::create_for_column(editor, &table, position, &[]).await?;
+        let call = [Fragment::Sql("nextval(".to_owned()), Fragment::Relation(sequence), Fragment::Sql(")".to_owned())];
+        (default, has_default, not_null) = (Some(ColumnDefault::Expression(StoredExpr(call.into()))), true, true);
+    }
+    for constraint in nodes!(definition.constraints, Constraint)? {
+        let kind = constraint.contype();
+        if matches!(kind, ConstrType::ConstrDefault | ConstrType::ConstrIdentity | ConstrType::ConstrGenerated)
+            && std::mem::replace(&mut has_default, true)
+        {
+            return Err(conflict("multiple default values specified").at(constraint.location));
+        }
+        match kind {
+            ConstrType::ConstrNull => nullable = true,
+            ConstrType::ConstrNotnull => not_null = true,
+            ConstrType::ConstrDefault => {
+                default = bind_default(editor, &table, position, tree::child(&constraint.raw_expr)?)?;
+            }
+            ConstrType::ConstrIdentity => {
+                (default, not_null) = (Some(identity(editor, &table, position, constraint).await?), true);
+            }
+            ConstrType::ConstrGenerated => default = Some(generated(editor, &table, position, constraint)?),
+            _ => {}
+        }
+    }
+    if nullable && not_null {
+        return Err(conflict("conflicting NULL/NOT NULL declarations"));
+    }
+    let table = editor.edit_table(id, |table| {
+        let column = &mut table.columns[position];
+        (column.default, column.not_null) = (default, not_null);
+    })?;
+    check_generated_inputs(&table)
+}
+
+/// Returns the stored form of a `DEFAULT` clause, or `None` for `DEFAULT NULL`.
+pub(super) fn bind_default(
+    editor: &Editor<'_>,
+    table: &Table,
+    position: usize,
+    ast: &NodeEnum,
+) -> Result<Option<ColumnDefault>> {
+    let column = &table.columns[position];
+    let mismatch = |found| {
+        let (name, ty) = (&column.name, column.ty.without_modifier());
+        error!(DATATYPE_MISMATCH, "column \"{name}\" is of type {ty} but default expression is of type {found}")
+            .with_hint("You will need to rewrite or cast the expression.")
+    };
+    let expr = bind_assignment(editor, table, ast, column.ty, "DEFAULT expressions", mismatch)?;
+    let stored = to_stored(&expr, table)?;
+    if stored.columns().next().is_some() {
+        return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use column reference in DEFAULT expression"));
+    }
+    Ok((!matches!(expr.kind, ExprKind::Constant(Datum::Null))).then_some(ColumnDefault::Expression(stored)))
+}
+
+/// Binds an expression whose value is assigned to a column of type `ty`. If there is no such cast, fails with the
+/// result of `mismatch` for the type of the expression.
+pub(super) fn bind_assignment(
+    editor: &Editor<'_>,
+    table: &Table,
+    ast: &NodeEnum,
+    ty: Type,
+    clause: &'static str,
+    mismatch: impl FnOnce(Type) -> SqlError,
+) -> Result<Expr> {
+
+    let bind = |target| bind_standalone(ast, Some(table), target, clause, editor.env());
+    match bind(Some(ty)) {
+        Err(error) if matches!(error.state, SqlState::DATATYPE_MISMATCH | SqlState::CANNOT_COERCE) => {
+            Err(mismatch(bind(None)?.ty.without_modifier()))
+        }
+        result => result,
+    }
+}
+
+/// Creates the sequence of an identity column, and returns the column's default.
+pub(super) async fn identity(
+    editor: &mut Editor<'_>,
+    table: &Table,
+    position: usize,
+    constraint: &Constraint,
+) -> Result<ColumnDefault> {
+    check_identity_type(table.columns[position].ty)?;
+    let sequence = sequence::create_for_column(editor, table, position, &constraint.options).await?;
+    Ok(ColumnDefault::Identity { sequence, always: constraint.generated_when == "a" })
+}
+
+pub(super) fn check_identity_type(ty: Type) -> Result<()> {
+    if is_integer(ty) {
+        return Ok(());
+    }
+    Err(error!(INVALID_PARAMETER_VALUE, "identity column type must be smallint, integer, or bigint"))
+}
+
+pub(super) fn is_integer(ty: Type) -> bool {
+    [Type::INT2, Type::INT4, Type::INT8].contains(&ty)
+}
+
+pub(super) fn volatility(expr: &Expr) -> Volatility {
+    plan::Node::Expr(expr).volatility()
+}
+
+fn generated(editor: &Editor<'_>, table: &Table, position: usize, constraint: &Constraint) -> Result<ColumnDefault> {
+    tree::reject(&[(constraint.generated_kind != "s", "a virtual generated column")])?;
+    let (ast, ty) = (tree::child(&constraint.raw_expr)?, table.columns[position].ty);
+    let expr = bind_standalone(ast, Some(table), Some(ty), "column generation expressions", editor.env())?;
+    if volatility(&expr) != Volatility::Immutable {
+        return Err(error!(INVALID_OBJECT_DEFINITION, "generation expression is not immutable"));
+    }
+    to_stored(&expr, table).map(ColumnDefault::Generated)
+}
+
+/// Returns each generated column with each column that it is computed from.
+pub(super) fn generated_inputs(table: &Table) -> impl Iterator<Item = (&Column, ColumnId)> {
+    let generated = table.columns.iter().filter_map(|column| match &column.default {
+        Some(ColumnDefault::Generated(expr)) => Some((column, expr)),
+        _ => None,
+    });
+    generated.flat_map(|(column, expr)| expr.columns().map(move |input| (column, input)))
+}
+
+fn check_generated_inputs(table: &Table) -> Result<()> {
+    for (_, input) in generated_inputs(table) {
+        if let Column { name, default: Some(ColumnDefault::Generated(_)), .. } = table.column(input)? {
+            let message = format!("cannot use generated column \"{name}\" in column generation expression");
+            return Err(error!(INVALID_OBJECT_DEFINITION, "{message}"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,287 @@
+//! Primary keys, unique constraints, checks and foreign keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use pg_query::protobuf::{self, ColumnDef, ConstrType, Constraint};
+use pg_query::{Node, NodeEnum};
+
+use super::{column, index, rewrite};
+use crate::bind::bind_standalone;
+use crate::context::yield_now;
+use crate::ddl::editor::Editor;
+use crate::ddl::names;
+use crate::ddl::tree::{self, nodes, required};
+use crate::error::{Result, SqlError, error};
+use crate::plan::to_stored;
+use crate::schema::{
+    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexState, Oid, Privilege, ReferentialAction, Table,
+};
+use crate::value::{CastContext, Type, cast_context};
+
+/// Returns the table constraints that are written as part of a column's definition.
+pub(super) fn of_column(definition: &ColumnDef) -> Result<Vec<Constraint>> {
+    use ConstrType::{ConstrAttrDeferrable, ConstrAttrDeferred, ConstrAttrImmediate, ConstrAttrNotDeferrable};
+    let name = vec![Node { node: Some(NodeEnum::String(protobuf::String { sval: definition.colname.clone() })) }];
+    let mut constraints: Vec<Constraint> = Vec::new();
+    // The parser makes `DEFERRABLE` and its relatives separate entries, which apply to the entry before them.
+    let mut is_after_key = false;
+    for constraint in nodes!(definition.constraints, Constraint)? {
+        let (kind, mut constraint) = (constraint.contype(), (**constraint).clone());
+        match kind {
+            ConstrAttrDeferrable | ConstrAttrNotDeferrable | ConstrAttrDeferred | ConstrAttrImmediate => {
+                let misplaced = || error!(SYNTAX_ERROR, "misplaced DEFERRABLE clause").at(constraint.location);
+                let key = constraints.last_mut().filter(|_| is_after_key).ok_or_else(misplaced)?;
+                key.deferrable |= matches!(kind, ConstrAttrDeferrable | ConstrAttrDeferred);
+                key.initdeferred |= kind == ConstrAttrDeferred;
+                continue;
+            }
+            ConstrType::ConstrAttrNotEnforced => return Err(SqlError::unsupported("NOT ENFORCED")),
+            ConstrType::ConstrPrimary | ConstrType::ConstrUnique => constraint.keys.clone_from(&name),
+            ConstrType::ConstrForeign => constraint.fk_attrs.clone_from(&name),
+            ConstrType::ConstrCheck => {}
+            _ => {
+                is_after_key = false;
+                continue;
+            }
+        }
+        is_after_key = kind != ConstrType::ConstrCheck;
+        constraints.push(constraint);
+    }
+    Ok(constraints)
+}
+
+/// Adds constraints that one statement defines together. Foreign keys come last, since they may refer to the others.
+pub(super) async fn add_all(editor: &mut Editor<'_>, table: Oid, mut constraints: Vec<Constraint>) -> Result<()> {
+    let order = [ConstrType::ConstrCheck, ConstrType::ConstrPrimary, ConstrType::ConstrUnique, ConstrType::ConstrForeign];
+    constraints.sort_by_key(|constraint| order.iter().position(|kind| *kind == constraint.contype()));
+    for (at, constraint) in constraints.iter().enumerate() {
+        if !constraints[..at].iter().any(|earlier| makes_redundant(earlier, constraint)) {
+            add(editor, table, constraint).await?;
+        }
+        yield_now().await;
+    }
+    Ok(())
+}
+
+/// Returns whether `later` is an unnamed unique constraint that would have the same index as `earlier`.
+fn makes_redundant(earlier: &Constraint, later: &Constraint) -> bool {
+    later.contype() == ConstrType::ConstrUnique
+        && later.conname.is_empty()
+        && (&earlier.keys, &earlier.including) == (&later.keys, &later.including)
+        && (earlier.nulls_not_distinct, earlier.deferrable) == (later.nulls_not_distinct, later.deferrable)
+}
+
+/// Adds a constraint, and checks the existing rows unless it is `NOT VALID`.
+pub(super) async fn add(editor: &mut Editor<'_>, id: Oid, constraint: &Constraint) -> Result<()> {
+    let table = editor.table(id)?;
+    match constraint.contype() {
+        ConstrType::ConstrPrimary | ConstrType::ConstrUnique => return add_key(editor, &table, constraint).await,
+        ConstrType::ConstrCheck | ConstrType::ConstrForeign => {}
+        ConstrType::ConstrExclusion => return Err(SqlError::unsupported("an exclusion constraint")),
+        _ => return Err(SqlError::unsupported("NOT NULL as a table constraint")),
+    }
+    tree::reject(&[(!constraint.is_enforced, "NOT ENFORCED")])?;
+    names::check_constraint_unused(&table, &constraint.conname)?;
+    let oid = editor.allocate_oid().await?;
+    if constraint.contype() == ConstrType::ConstrCheck {
+        let check = define_check(editor, &table, oid, constraint)?;
+        editor.edit_table(id, |table| table.checks.push(check))?;
+    } else {
+        let key = define_foreign_key(editor, &table, oid, constraint)?;
+        editor.edit_table(id, |table| table.foreign_keys.push(key))?;
+    }
+    if constraint.skip_validation && editor.new_table != Some(id) { Ok(()) } else { validate(editor, id, oid).await }
+}
+
+/// Checks the existing rows against a check or a foreign key, and marks it as valid.
+pub(super) async fn validate(editor: &mut Editor<'_>, table: Oid, constraint: Oid) -> Result<()> {
+    let table = editor.edit_table(table, |table| {
+        table.checks.iter_mut().for_each(|check| check.validated |= check.id == constraint);
+        table.foreign_keys.iter_mut().for_each(|key| key.validated |= key.id == constraint);
+    })?;
+    match table.foreign_keys.iter().find(|key| key.id == constraint) {
+        Some(key) => rewrite::validate_foreign_key(editor, &table, key).await,
+        None => rewrite::validate_rows(editor, &table).await,
+    }
+}
+
+/// Returns the name that the statement gives a check or a foreign key, or else a generated one.
+fn name(editor: &Editor<'_>, table: &Table, constraint: &Constraint, columns: &[&str], label: &str) -> String {
+    match constraint.conname.as_str() {
+        "" => names::for_constraint(editor.snapshot(), table, columns, label),
+        name => name.to_owned(),
+    }
+}
+
+fn define_check(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &Constraint) -> Result<Check> {
+    let ast = tree::child(&constraint.raw_expr)?;
+    let expr = to_stored(&bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())?, table)?;
+    let used: BTreeSet<ColumnId> = expr.columns().collect();
+    let only = used.first().filter(|_| used.len() == 1).map(|id| table.column(*id)).transpose()?;
+    let name = name(editor, table, constraint, only.map(|column| &*column.name).as_slice(), "check");
+    Ok(Check { id, name, expr, validated: false })
+}
+
+/// Resolves a list of columns. `place` says in an error where they were named.
+fn column_ids(table: &Table, names: &[&str], place: &str) -> Result<Vec<ColumnId>> {
+    let resolve = |name: &&str| {
+        let id = table.position_by_name(name).map(|position| table.columns[position].id);
+        id.ok_or_else(|| error!(UNDEFINED_COLUMN, "column \"{name}\" {place} does not exist"))
+    };
+    names.iter().map(resolve).collect()
+}
+
+async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Constraint) -> Result<()> {
+    tree::reject(&[
+        (constraint.deferrable, "a deferrable unique constraint"),
+        (constraint.without_overlaps, "WITHOUT OVERLAPS"),
+        (!constraint.indexname.is_empty(), "a constraint with USING INDEX"),
+        (!constraint.indexspace.is_empty(), "a tablespace"),
+    ])?;
+    tree::check_storage_parameters(&constraint.options)?;
+    let is_primary = constraint.contype() == ConstrType::ConstrPrimary;
+    if is_primary && table.has_primary_key() {
+        let name = &table.header.name;
+        return Err(error!(INVALID_TABLE_DEFINITION, "multiple primary keys for table \"{name}\" are not allowed"));
+    }
+    let (keys, include) = (tree::strings(&constraint.keys)?, tree::strings(&constraint.including)?);
+    let columns = column_ids(table, &keys, "named in key")?;
+    if let Some(at) = (0..keys.len()).find(|at| keys[..*at].contains(&keys[*at])) {
+        let kind = if is_primary { "primary key" } else { "unique" };
+        return Err(error!(DUPLICATE_COLUMN, "column \"{}\" appears twice in {kind} constraint", keys[at]));
+    }
+    let name = match constraint.conname.as_str() {
+        "" if is_primary => names::for_relation(editor.snapshot(), table, &[], "pkey"),
+        "" => names::for_relation(editor.snapshot(), table, &[&keys[..], &include].concat(), "key"),
+        name => name.to_owned(),
+    };
+    names::check_relation_unused(editor.snapshot(), table.header.parent, &name)?;
+    names::check_constraint_unused(table, &name)?;
+    // A rewrite replaces the storage of the primary index, unless the table is new.
+    let storage = if is_primary { table.primary_index().storage } else { editor.allocate_storage(table.header.id).await? };
+    let index = index::new_index(editor.allocate_oid().await?, storage, columns.into_iter().map(index::ascending).collect());
+    let index = Index {
+        name,
+        include: column_ids(table, &include, "named in key")?,
+        unique: true,
+        nulls_not_distinct: constraint.nulls_not_distinct,
+        constraint: Some(editor.allocate_oid().await?),
+        ..index
+    };
+    index::check_keys(table, &index)?;
+    if !is_primary {
+        return rewrite::add_index(editor, table.header.id, index).await;
+    }
+    let mut new = Table::clone(table);
+    new.columns.retain(|column| column.id != ColumnId::ROW_ID);
+    new.columns.iter_mut().for_each(|column| column.not_null |= index.key_columns().any(|key| key == column.id));
+    new.indexes[0] = index;
+    rewrite::rewrite(editor, table, new, None).await
+}
+
+/// Replaces the primary key by a hidden row id.
+pub(in crate::ddl) async fn drop_primary_key(editor: &mut Editor<'_>, table: &Arc<Table>) -> Result<()> {
+    let mut new = Table::clone(table);
+    new.columns.insert(0, column::row_id_column());
+    new.indexes[0] = index::row_id_index(editor.allocate_oid().await?, table.primary_index().storage);
+    rewrite::rewrite(editor, table, new, None).await
+}
+
+fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &Constraint) -> Result<ForeignKey> {
+    const PLACE: &str = "referenced in foreign key constraint";
+    tree::reject(&[
+        (constraint.fk_with_period || constraint.pk_with_period, "a foreign key with PERIOD"),
+        (!constraint.fk_del_set_cols.is_empty(), "a column list in ON DELETE"),
+    ])?;
+    let parent = editor.named_table(required(&constraint.pktable)?)?;
+    editor.check_privilege(parent.header.id, Privilege::References)?;
+    let names = tree::strings(&constraint.fk_attrs)?;
+    let columns = column_ids(table, &names, PLACE)?;
+    let (index, referenced_columns) =
+        referenced_key(&parent, column_ids(&parent, &tree::strings(&constraint.pk_attrs)?, PLACE)?)?;
+    if columns.len() != referenced_columns.len() {
+        return Err(error!(INVALID_FOREIGN_KEY, "number of referencing and referenced columns for foreign key disagree"));
+    }
+    let key = ForeignKey {
+        id,
+        name: name(editor, table, constraint, &names, "fkey"),
+        columns,
+        referenced_table: parent.header.id,
+        referenced_columns,
+        referenced_index: index,
+        match_full: constraint.fk_matchtype == "f",
+        on_delete: action(&constraint.fk_del_action),
+        on_update: action(&constraint.fk_upd_action),
+        deferral: match (constraint.deferrable, constraint.initdeferred) {
+            (_, true) => Deferral::InitiallyDeferred,
+            (true, false) => Deferral::InitiallyImmediate,
+            (false, false) => Deferral::NotDeferrable,
+        },
+        validated: false,
+    };
+    check_actions(table, &key)?;
+    check_key_types(table, &parent, &key).map(|()| key)
+}
+
+fn action(code: &str) -> ReferentialAction {
+    match code {
+        "r" => ReferentialAction::Restrict,
+        "c" => ReferentialAction::Cascade,
+        "n" => ReferentialAction::SetNull,
+        "d" => ReferentialAction::SetDefault,
+        _ => ReferentialAction::NoAction,
+    }
+}
+
+/// Finds the unique index on `columns`, or the primary key if there are none, and returns it with its columns.
+fn referenced_key(parent: &Table, columns: Vec<ColumnId>) -> Result<(Oid, Vec<ColumnId>)> {
+    let name = &parent.header.name;
+    if columns.is_empty() {
+        let index = parent.has_primary_key().then(|| parent.primary_index());
+        let index = index.ok_or_else(|| error!(UNDEFINED_OBJECT, "there is no primary key for referenced table \"{name}\""))?;
+        return Ok((index.id, index.key_columns().collect()));
+    }
+    let wanted: BTreeSet<ColumnId> = columns.iter().copied().collect();
+    if wanted.len() < columns.len() {
+        return Err(error!(INVALID_FOREIGN_KEY, "foreign key referenced-columns list must not contain duplicates"));
+    }
+    let fits = |index: &&Index| {
+        let is_total = index.unique && index.predicate.is_none() && index.state == IndexState::Public;
+        is_total && index.keys.len() == wanted.len() && index.key_columns().collect::<BTreeSet<_>>() == wanted
+    };
+    let index = parent.visible_indexes().find(fits).ok_or_else(|| {
+        error!(INVALID_FOREIGN_KEY, "there is no unique constraint matching given keys for referenced table \"{name}\"")
+    })?;
+    Ok((index.id, columns))
+}
+
+/// Rejects the actions that would assign to a generated column.
+fn check_actions(table: &Table, key: &ForeignKey) -> Result<()> {
+    use ReferentialAction::{Cascade, SetDefault, SetNull};
+    let clause = match (key.on_update, key.on_delete) {
+        (Cascade | SetNull | SetDefault, _) => "ON UPDATE",
+        (_, SetNull | SetDefault) => "ON DELETE",
+        _ => return Ok(()),
+    };
+    let mut columns = table.columns.iter().filter(|column| key.columns.contains(&column.id));
+    if columns.any(|column| matches!(column.default, Some(ColumnDefault::Generated(_)))) {
+        return Err(error!(SYNTAX_ERROR, "invalid {clause} action for foreign key constraint containing generated column"));
+    }
+    Ok(())
+}
+
+/// Checks that the columns of a foreign key can be compared with those that they refer to.
+pub(super) fn check_key_types(table: &Table, parent: &Table, key: &ForeignKey) -> Result<()> {
+    for (column, referenced) in key.columns.iter().zip(&key.referenced_columns) {
+        let (column, referenced) = (table.column(*column)?, parent.column(*referenced)?);
+        let (from, to) = (column.ty.without_modifier(), referenced.ty.without_modifier());
+        let are_integers = column::is_integer(from) && column::is_integer(to);
+        if from != to && !are_integers && cast_context(from, to) != Some(CastContext::Implicit) {
+            let (left, right) = (&column.name, &referenced.name);
+            return Err(error!(DATATYPE_MISMATCH, "foreign key constraint \"{}\" cannot be implemented", key.name)
+                .with_detail(format!("Key columns \"{left}\" and \"{right}\" are of incompatible types: {from} and {to}.")));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! The definition of indexes, and `CREATE INDEX`.
+
+use flotilla_kv::TxnOptions;
+use pg_query::NodeEnum;
+use pg_query::protobuf::{IndexElem, IndexStmt, SortByDir, SortByNulls};
+
+use super::{column, rewrite};
+use crate::bind::bind_standalone;
+use crate::codec::check_key_type;
+use crate::context::{Environment, Transaction};
+use crate::ddl::editor::{Editor, index_expressions};
+use crate::ddl::tree::{self, nodes, required};
+use crate::ddl::{names, scan};
+use crate::error::{Result, SqlError, error};
+use crate::functions::Volatility;
+use crate::plan::{Expr, ExprKind, to_stored};
+use crate::schema::{Column, ColumnId, Index, IndexKey, IndexState, KeyPart, Oid, Privilege, StorageId, StoredExpr, Table};
+use crate::value::{Category, Type};
+
+/// Maximum number of columns of an index, as in PostgreSQL.
+const INDEX_COLUMNS_MAX: usize = 32;
+
+/// Returns an index without a name that is not unique.
+pub(super) const fn new_index(id: Oid, storage: StorageId, keys: Vec<IndexKey>) -> Index {
+    Index {
+        id,
+        storage,
+        name: String::new(),
+        keys,
+        include: Vec::new(),
+        unique: false,
+        nulls_not_distinct: false,
+        predicate: None,
+        constraint: None,
+        state: IndexState::Public,
+        comment: None,
+    }
+}
+
+pub(super) const fn ascending(column: ColumnId) -> IndexKey {
+    IndexKey { part: KeyPart::Column(column), descending: false, nulls_first: false, operator_class: None }
+}
+
+/// Returns the primary index of a table without a primary key.
+pub(super) fn row_id_index(id: Oid, storage: StorageId) -> Index {
+    Index { unique: true, ..new_index(id, storage, vec![ascending(ColumnId::ROW_ID)]) }
+}
+
+pub(in crate::ddl) fn uses_column(index: &Index, column: ColumnId) -> bool {
+    let computed = index_expressions(index).flat_map(StoredExpr::columns);
+    index.key_columns().chain(index.include.iter().copied()).chain(computed).any(|used| used == column)
+}
+
+/// Checks the number and the types of the columns of an index.
+pub(super) fn check_keys(table: &Table, index: &Index) -> Result<()> {
+    if index.keys.len() + index.include.len() > INDEX_COLUMNS_MAX {
+        return Err(error!(TOO_MANY_COLUMNS, "cannot use more than {INDEX_COLUMNS_MAX} columns in an index"));
+    }
+    for key in &index.keys {
+        let ty = match key.part {
+            KeyPart::Column(column) => table.column(column)?.ty,
+            KeyPart::Expression(_, ty) => ty,
+        };
+        check_key_type(ty)?;
+        if let Some(class) = key.operator_class.as_ref().filter(|_| ty.category() != Category::String) {
+            return Err(error!(DATATYPE_MISMATCH, "operator class \"{class}\" does not accept data type {ty}"));
+        }
+    }
+    Ok(())
+}
+
+pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &IndexStmt) -> Result<()> {
+    if statement.concurrent {
+        editor.check_alone("CREATE INDEX CONCURRENTLY")?;
+    }
+    tree::reject(&[
+        (statement.access_method != "btree", &format!("index access method \"{}\"", statement.access_method)),
+        (!["", "pg_default"].contains(&&*statement.table_space), "a tablespace"),
+    ])?;
+    tree::check_storage_parameters(&statement.options)?;
+    let table = editor.named_table(required(&statement.relation)?)?;
+    editor.check_owner(table.header.id)?;
+    editor.check_privilege(table.header.parent, Privilege::Create)?;
+    if let Err(error) = names::check_relation_unused(editor.snapshot(), table.header.parent, &statement.idxname) {
+        return editor.skip_or_fail(statement.if_not_exists, error);
+    }
+    let (id, storage) = (editor.allocate_oid().await?, editor.allocate_storage(table.header.id).await?);
+    let index = define(statement, &table, new_index(id, storage, Vec::new()), editor.env())?;
+    if editor.is_alone && has_committed_rows(editor, &table).await? {
+        // The commit creates the job that builds the index.
+        let index = Index { state: IndexState::WriteOnly, ..index };
+        return editor.edit_table(table.header.id, |table| table.indexes.push(index)).map(drop);
+    }
+    rewrite::add_index(editor, table.header.id, index).await
+}
+
+/// Reads in a transaction of its own, so that writes to the first row do not restart the statement.
+async fn has_committed_rows(editor: &Editor<'_>, table: &Table) -> Result<bool> {
+    let txn = Transaction::begin(editor.txn().router(), TxnOptions::default())?;
+    txn.set_limits(editor.txn().limits());
+    txn.begin_statement().await?;
+    Ok(!scan::is_empty(&txn, table).await?)
+}
+
+/// Completes `index` from the statement.
+fn define(statement: &IndexStmt, table: &Table, mut index: Index, env: &Environment) -> Result<Index> {
+    let mut labels = Vec::new();
+    for element in nodes!(statement.index_params, IndexElem)? {
+        let (part, label) = key_part(element, table, env)?;
+        index.keys.push(key(element, part)?);
+        labels.push(label);
+    }
+    for element in nodes!(statement.index_including_params, IndexElem)? {
+        let is_ordered = element.ordering() != SortByDir::SortbyDefault
+            || element.nulls_ordering() != SortByNulls::SortbyNullsDefault;
+        tree::reject(&[
+            (element.expr.is_some(), "an expression in INCLUDE"),
+            (is_ordered || !element.opclass.is_empty() || !element.collation.is_empty(), "an option in INCLUDE"),
+        ])?;
+        index.include.push(named_column(table, &element.name)?.id);
+        labels.push(element.name.clone());
+    }
+    if statement.where_clause.is_some() {
+        let predicate = bind_immutable(tree::child(&statement.where_clause)?, table, true, env)?;
+        index.predicate = Some(to_stored(&predicate, table)?);
+    }
+    check_keys(table, &index)?;
+    let name = match statement.idxname.as_str() {
+        "" => {
+            let labels = numbered(&labels);
+            names::for_relation(&env.snapshot, table, &labels.iter().map(String::as_str).collect::<Vec<_>>(), "idx")
+        }
+        name => name.to_owned(),
+    };
+    Ok(Index { name, unique: statement.unique, nulls_not_distinct: statement.nulls_not_distinct, ..index })
+}
+
+/// Appends a number to each label that occurred before.
+fn numbered(labels: &[String]) -> Vec<String> {
+    let number = |(at, label): (usize, &String)| match labels[..at].iter().filter(|other| *other == label).count() {
+        0 => label.clone(),
+        earlier => format!("{label}{earlier}"),
+    };
+    labels.iter().enumerate().map(number).collect()
+}
+
+fn named_column<'a>(table: &'a Table, name: &str) -> Result<&'a Column> {
+    let position = table.position_by_name(name);
+    position.map(|at| &table.columns[at]).ok_or_else(|| error!(UNDEFINED_COLUMN, "column \"{name}\" does not exist"))
+}
+
+/// Returns the value of a key, and the word that stands for it in a generated name.
+fn key_part(element: &IndexElem, table: &Table, env: &Environment) -> Result<(KeyPart, String)> {
+    if element.expr.is_none() {
+        return Ok((KeyPart::Column(named_column(table, &element.name)?.id), element.name.clone()));
+    }
+    let ast = tree::child(&element.expr)?;
+    let expr = bind_immutable(ast, table, false, env)?;
+    let part = match expr.kind {
+        ExprKind::Var(var) => KeyPart::Column(table.columns[var.0].id),
+        _ => KeyPart::Expression(to_stored(&expr, table)?, expr.ty),
+    };
+    Ok((part, label(ast).unwrap_or("expr").to_owned()))
+}
+
+fn label(ast: &NodeEnum) -> Option<&str> {
+    match ast {
+        NodeEnum::FuncCall(call) => tree::strings(&call.funcname).ok()?.pop(),
+        NodeEnum::ColumnRef(column) => tree::strings(&column.fields).ok()?.pop(),
+        NodeEnum::CoalesceExpr(_) => Some("coalesce"),
+        NodeEnum::TypeCast(cast) => {
+            label(tree::child(&cast.arg).ok()?).or_else(|| tree::strings(&cast.type_name.as_ref()?.names).ok()?.pop())
+        }
+        _ => None,
+    }
+}
+
+/// Binds a key expression or the predicate of an index.
+pub(super) fn bind_immutable(ast: &NodeEnum, table: &Table, is_predicate: bool, env: &Environment) -> Result<Expr> {
+    let (target, clause, noun) = match is_predicate {
+        true => (Some(Type::BOOL), "index predicates", "predicate"),
+        false => (None, "index expressions", "expression"),
+    };
+    let expr = bind_standalone(ast, Some(table), target, clause, env)?;
+    if column::volatility(&expr) != Volatility::Immutable {
+        return Err(error!(INVALID_OBJECT_DEFINITION, "functions in index {noun} must be marked IMMUTABLE"));
+    }
+    Ok(expr)
+}
+
+fn key(element: &IndexElem, part: KeyPart) -> Result<IndexKey> {
+    tree::check_collation(&element.collation)?;
+    tree::reject(&[(!element.opclassopts.is_empty(), "an operator class parameter")])?;
+    let operator_class = match tree::strings(&element.opclass)?.pop() {
+        None => None,
+        Some(class @ ("text_pattern_ops" | "varchar_pattern_ops" | "bpchar_pattern_ops")) => Some(class.to_owned()),
+        Some(class) => return Err(SqlError::unsupported(format!("operator class \"{class}\""))),
+    };
+    let descending = element.ordering() == SortByDir::SortbyDesc;
+    let nulls_first = match element.nulls_ordering() {
+        SortByNulls::SortbyNullsFirst => true,
+        SortByNulls::SortbyNullsLast => false,
+        _ => descending,
+    };
+    Ok(IndexKey { part, descending, nulls_first, operator_class })
+}

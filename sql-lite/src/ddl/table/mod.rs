@@ -1,0 +1,20 @@
+//! Statements that create and change tables.
+//!
+//! `CREATE TABLE` starts with a table without columns, and then takes the same steps as `ALTER TABLE`. Each step puts a
+//! valid descriptor, and reads the current one.
+
+mod alter;
+mod column;
+mod constraint;
+mod create;
+mod index;
+mod maintenance;
+mod rewrite;
+
+pub(super) use self::alter::alter;
+pub(super) use self::column::{check_column_name, position};
+pub(super) use self::constraint::drop_primary_key;
+pub(super) use self::create::{bind_query, create, create_as, select_into};
+pub(super) use self::index::{create_index, uses_column};
+pub(super) use self::maintenance::{truncate, vacuum};
+pub(super) use self::rewrite::replace_storage;

@@ -1,0 +1,162 @@
+//! The steps of a schema change that read all rows: validation, index builds and table rewrites.
+//!
+//! Each first locks the table, so that it sees every row that exists when the transaction commits.
+
+use std::sync::Arc;
+
+use crate::bind::bind_table;
+use crate::ddl::editor::Editor;
+use crate::ddl::jobs::index_build::as_build_error;
+use crate::ddl::scan::Scan;
+use crate::error::{Result, error};
+use crate::exec::ExecContext;
+use crate::exec::write::{BulkLoader, check_references};
+use crate::plan::{BoundTable, Expr};
+use crate::schema::{ColumnId, ForeignKey, Index, IndexState, Oid, Table};
+use crate::value::Datum;
+
+/// Locks a table and starts a scan. Returns `None` for the table that the statement is creating.
+async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option<Scan<'a>>> {
+    if editor.new_table == Some(table.header.id) {
+        return Ok(None);
+    }
+    editor.context.catalog.lock_table(table.header.id).await?;
+    Ok(Some(Scan::new(editor.txn(), table)))
+}
+
+/// Checks all rows against `NOT NULL` and the validated checks.
+pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
+    let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    let target = bind_table(table, editor.env())?;
+    while let Some(rows) = scan.next_rows().await? {
+        rows.iter().try_for_each(|row| validate_row(&target, row, &editor.context))?;
+    }
+    Ok(())
+}
+
+fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Result<()> {
+    let table = &target.table.header.name;
+    for (column, value) in target.table.columns.iter().zip(row) {
+        if column.not_null && value.is_null() {
+            let name = &column.name;
+            return Err(error!(NOT_NULL_VIOLATION, "column \"{name}\" of relation \"{table}\" contains null values")
+                .with(|fields| (fields.table, fields.column) = (Some(table.clone()), Some(name.clone()))));
+        }
+    }
+    for (check, expr) in target.table.checks.iter().zip(&target.checks) {
+        if check.validated && matches!(expr.evaluate_on_row(row, &context.env)?, Datum::Bool(false)) {
+            let name = &check.name;
+            let message = format!("check constraint \"{name}\" of relation \"{table}\" is violated by some row");
+            return Err(error!(CHECK_VIOLATION, "{message}")
+                .with(|fields| (fields.table, fields.constraint) = (Some(table.clone()), Some(name.clone()))));
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
+    let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    // Until the commit, a transaction that deletes a referenced row does not know about the key.
+    editor.context.catalog.lock_table(key.referenced_table).await?;
+    while let Some(rows) = scan.next_rows().await? {
+        check_references(table, key, &rows, &editor.context).await?;
+    }
+    Ok(())
+}
+
+/// Adds a secondary index that has new storage, and fills it.
+pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) -> Result<()> {
+    let table = editor.edit_table(id, |table| table.indexes.push(index))?;
+    let Some(mut scan) = locked_scan(editor, &table).await? else { return Ok(()) };
+    let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
+    let position = table.indexes.len() - 1;
+    editor.reserve_storage(&table, &table.indexes[position..]).await?;
+    let mut loader = BulkLoader::new(Arc::new(bind_table(&table, editor.env())?), vec![position], editor.context.clone());
+    while !rows.is_empty() {
+        for row in rows {
+            loader.add(row).await.map_err(as_build_error)?;
+        }
+        rows = scan.next_rows().await?.unwrap_or_default();
+    }
+    loader.finish().await.map_err(as_build_error)
+}
+
+/// Puts `table` with new, empty storage for all its indexes.
+pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
+    for index in &mut table.indexes {
+        index.storage = editor.allocate_storage(table.header.id).await?;
+        // An online build has nothing left to do, because every row will be written with its entry.
+        index.state = IndexState::Public;
+    }
+    table.columns.iter_mut().for_each(|column| column.missing_value = None);
+    Ok(editor.put_table(table))
+}
+
+/// Replaces `old` by `new`, and copies the rows to new storage. Columns that `old` lacks get their default.
+/// `conversion` computes one column from the old row instead.
+pub(super) async fn rewrite(
+    editor: &mut Editor<'_>,
+    old: &Table,
+    new: Table,
+    conversion: Option<(ColumnId, &Expr)>,
+) -> Result<()> {
+    let Some(mut scan) = locked_scan(editor, old).await? else {
+        editor.put_table(new);
+        return Ok(());
+    };
+    let new = replace_storage(editor, new).await?;
+    let target = Arc::new(bind_table(&new, editor.env())?);
+    let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
+    editor.reserve_storage(&new, &new.indexes).await?;
+    let context = &editor.context;
+    let sources = sources(old, &target, conversion);
+    let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
+    let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
+    while !rows.is_empty() {
+        let mut row_ids = match needs_row_ids {
+            true => context.catalog.catalog().allocate_row_ids(rows.len() as u64, context.txn().deadline()).await?,
+            false => 0..0,
+        };
+        for old_row in rows {
+            let mut row = convert(&sources, &old_row, context).await?;
+            if let Some(row_id) = row_ids.next() {
+                row[0] = row_id.into();
+            }
+            for (position, expr) in &target.generated {
+                row[*position] = expr.evaluate_on_row(&row, &context.env)?;
+            }
+            validate_row(&target, &row, context)?;
+            loader.add(row).await.map_err(as_build_error)?;
+        }
+        rows = scan.next_rows().await?.unwrap_or_default();
+    }
+    loader.finish().await.map_err(as_build_error)
+}
+
+/// Where the value of a column of a rewritten row comes from.
+enum Source<'a> {
+    /// A position in the old row.
+    Copy(usize),
+    /// An expression on the old row.
+    Compute(&'a Expr),
+}
+
+fn sources<'a>(old: &Table, target: &'a BoundTable, conversion: Option<(ColumnId, &'a Expr)>) -> Vec<Source<'a>> {
+    let columns = target.table.columns.iter().zip(&target.defaults);
+    let sources = columns.map(|(column, default)| match conversion {
+        Some((converted, expr)) if converted == column.id => Source::Compute(expr),
+        _ => old.position(column.id).map_or(Source::Compute(default), Source::Copy),
+    });
+    sources.collect()
+}
+
+async fn convert(sources: &[Source<'_>], old: &[Datum], context: &ExecContext) -> Result<Vec<Datum>> {
+    let mut row = Vec::with_capacity(sources.len());
+    for source in sources {
+        row.push(match source {
+            Source::Copy(position) => old[*position].clone(),
+            Source::Compute(expr) => context.evaluate_on_row(expr, old).await?,
+        });
+    }
+    Ok(row)
+}

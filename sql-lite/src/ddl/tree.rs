@@ -1,0 +1,155 @@
+//! Access to the parts of the parse tree that several statements share.
+
+use std::fmt::Debug;
+
+use pg_query::protobuf::{DefElem, DropBehavior, ObjectType, RangeVar};
+use pg_query::{Node, NodeEnum};
+
+use crate::error::{Result, SqlError, error};
+
+/// Returns a `Result<Vec<_>>` with the contents of a list of nodes, which must all be of one variant.
+macro_rules! nodes {
+    ($list:expr, $variant:ident) => {
+        $list
+            .iter()
+            .map(|node| match &node.node {
+                Some(pg_query::NodeEnum::$variant(inner)) => Ok(inner),
+                _ => Err($crate::ddl::tree::malformed()),
+            })
+            .collect::<$crate::error::Result<Vec<_>>>()
+    };
+}
+pub(super) use nodes;
+
+pub(super) fn malformed() -> SqlError {
+    SqlError::internal("the parse tree has an unexpected shape")
+}
+
+/// Returns a part that the grammar requires.
+pub(super) fn required<T>(part: &Option<T>) -> Result<&T> {
+    part.as_ref().ok_or_else(malformed)
+}
+
+/// Returns a child node that the grammar requires.
+pub(super) fn child(node: &Option<Box<Node>>) -> Result<&NodeEnum> {
+    required(&required(node)?.node)
+}
+
+/// Fails with SQLSTATE 0A000 for the first feature that is used.
+pub(super) fn reject(features: &[(bool, &str)]) -> Result<()> {
+    features.iter().find(|(is_used, _)| *is_used).map_or(Ok(()), |(_, feature)| Err(SqlError::unsupported(feature)))
+}
+
+pub(super) fn cascades(behavior: DropBehavior) -> bool {
+    behavior == DropBehavior::DropCascade
+}
+
+pub(super) fn strings(list: &[Node]) -> Result<Vec<&str>> {
+    Ok(nodes!(list, String)?.into_iter().map(|string| string.sval.as_str()).collect())
+}
+
+/// Returns the parts of a name that may be qualified.
+pub(super) fn name_parts(node: &NodeEnum) -> Result<Vec<&str>> {
+    match node {
+        NodeEnum::String(name) => Ok(vec![&name.sval]),
+        NodeEnum::List(list) => strings(&list.items),
+        _ => Err(malformed()),
+    }
+}
+
+pub(super) fn relation_name(parts: &[&str]) -> Result<RangeVar> {
+    let (database, schema, name) = match *parts {
+        [name] => ("", "", name),
+        [schema, name] => ("", schema, name),
+        [database, schema, name] => (database, schema, name),
+        _ => return Err(error!(SYNTAX_ERROR, "improper relation name: {}", parts.join("."))),
+    };
+    let (catalogname, schemaname, relname) = (database.to_owned(), schema.to_owned(), name.to_owned());
+    Ok(RangeVar { catalogname, schemaname, relname, location: -1, ..RangeVar::default() })
+}
+
+/// Returns a list of options, each of which may be given once.
+pub(super) fn options(list: &[Node]) -> Result<Vec<&DefElem>> {
+    let mut names = std::collections::BTreeSet::new();
+    let unique = nodes!(list, DefElem)?.into_iter().map(|option| match names.insert(&option.defname) {
+        true => Ok(&**option),
+        false => Err(error!(SYNTAX_ERROR, "conflicting or redundant options").at(option.location)),
+    });
+    unique.collect()
+}
+
+/// Returns the value of an option as text.
+pub(super) fn option_text(option: &DefElem) -> Result<String> {
+    match option.arg.as_ref().and_then(|arg| arg.node.as_ref()) {
+        Some(NodeEnum::String(text)) => Ok(text.sval.clone()),
+        Some(NodeEnum::Integer(number)) => Ok(number.ival.to_string()),
+        Some(NodeEnum::Float(number)) => Ok(number.fval.clone()),
+        Some(NodeEnum::Boolean(value)) => Ok(value.boolval.to_string()),
+        _ => Err(error!(SYNTAX_ERROR, "{} requires a parameter", option.defname)),
+    }
+}
+
+/// Accepts the storage parameters that only tune PostgreSQL's storage, and so cannot affect any result.
+pub(super) fn check_storage_parameters(list: &[Node]) -> Result<()> {
+    const NAMES: [&str; 4] = ["fillfactor", "deduplicate_items", "parallel_workers", "toast_tuple_target"];
+    const PREFIXES: [&str; 3] = ["autovacuum_", "vacuum_", "log_autovacuum_"];
+    for parameter in nodes!(list, DefElem)? {
+        let name = parameter.defname.as_str();
+        if !NAMES.contains(&name) && !PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+            return Err(error!(INVALID_PARAMETER_VALUE, "unrecognized parameter \"{name}\""));
+        }
+    }
+    Ok(())
+}
+
+/// Accepts the names of the only collation, which orders by bytes.
+pub(super) fn check_collation(name: &[Node]) -> Result<()> {
+    match strings(name)?.last() {
+        None | Some(&("C" | "POSIX" | "default" | "ucs_basic")) => Ok(()),
+        Some(other) => Err(SqlError::unsupported(format!("collation \"{other}\""))),
+    }
+}
+
+/// Returns the keywords for a kind of object, such as `FOREIGN TABLE`.
+pub(super) fn object_keyword(kind: ObjectType) -> String {
+    match kind {
+        ObjectType::ObjectMatview => "MATERIALIZED VIEW".to_owned(),
+        kind => keywords(&kind, "Object"),
+    }
+}
+
+/// Returns a name for a statement that is not supported.
+pub(super) fn statement_name(statement: &NodeEnum) -> String {
+    match statement {
+        NodeEnum::CreateTrigStmt(_) => "CREATE TRIGGER".to_owned(),
+        NodeEnum::CreateEnumStmt(_) | NodeEnum::CompositeTypeStmt(_) => "CREATE TYPE".to_owned(),
+        NodeEnum::DefineStmt(define) => format!("CREATE {}", object_keyword(define.kind())),
+        NodeEnum::RuleStmt(_) => "CREATE RULE".to_owned(),
+        other => keywords(other, "").trim_end_matches(" STMT").to_owned(),
+    }
+}
+
+/// Turns the name of an enum's variant into keywords: `AtSetTableSpace` without `At` is `SET TABLE SPACE`.
+pub(super) fn keywords(variant: &impl Debug, prefix: &str) -> String {
+    /// Collects the output up to the end of the first word, and then stops the formatter.
+    struct FirstWord(String);
+
+    impl std::fmt::Write for FirstWord {
+        fn write_str(&mut self, text: &str) -> std::fmt::Result {
+            let end = text.find(|c: char| !c.is_ascii_alphanumeric());
+            self.0.push_str(&text[..end.unwrap_or(text.len())]);
+            end.map_or(Ok(()), |_| Err(std::fmt::Error))
+        }
+    }
+
+    let mut name = FirstWord(String::new());
+    let _ = std::fmt::write(&mut name, format_args!("{variant:?}"));
+    let mut words = String::new();
+    for letter in name.0.trim_start_matches(prefix).chars() {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.push(letter.to_ascii_uppercase());
+    }
+    words
+}

@@ -1,0 +1,82 @@
+//! `CREATE VIEW`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use pg_query::DeparseOptions;
+use pg_query::protobuf::{ViewCheckOption, ViewStmt};
+
+use super::editor::Editor;
+use super::tree::{self, required};
+use crate::bind::bind_view;
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Descriptor, Oid, Snapshot, View, ViewColumn, ViewSource};
+
+pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Result<()> {
+    tree::reject(&[
+        (statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION"),
+        (!statement.options.is_empty(), "a view option"),
+    ])?;
+    let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
+    let (mut columns, sources) = bind_view(ast, editor.env())?;
+    name_columns(&mut columns, &tree::strings(&statement.aliases)?)?;
+    let query = ast.deparse(DeparseOptions::default());
+    let query = query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;
+
+    let existing = editor.snapshot().lookup(editor.creation_schema(name)?, &name.relname);
+    let header = match existing.filter(|_| statement.replace) {
+        Some(id) => {
+            let Some(Descriptor::View(old)) = editor.snapshot().get(id) else {
+                return Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a view", name.relname));
+            };
+            editor.check_owner(id)?;
+            check_replacement(&old.columns, &columns)?;
+            if reaches(editor.snapshot(), &sources, id) {
+                let message = format!("infinite recursion detected in rules for relation \"{}\"", name.relname);
+                return Err(error!(INVALID_OBJECT_DEFINITION, "{message}"));
+            }
+            old.header.clone()
+        }
+        None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
+    };
+    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources })));
+    Ok(())
+}
+
+fn name_columns(columns: &mut [ViewColumn], aliases: &[&str]) -> Result<()> {
+    if aliases.len() > columns.len() {
+        return Err(error!(SYNTAX_ERROR, "CREATE VIEW specifies more column names than columns"));
+    }
+    columns.iter_mut().zip(aliases).for_each(|(column, alias)| column.name = (*alias).to_owned());
+    let mut names = BTreeSet::new();
+    match columns.iter().find(|column| !names.insert(&column.name)) {
+        Some(column) => Err(error!(DUPLICATE_COLUMN, "column \"{}\" specified more than once", column.name)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a new query only adds columns, so that the views that use this one stay valid.
+fn check_replacement(old: &[ViewColumn], new: &[ViewColumn]) -> Result<()> {
+    let problem = match old.iter().zip(new).find(|(old, new)| old != new) {
+        _ if new.len() < old.len() => "drop columns from view".to_owned(),
+        Some((old, new)) if old.name != new.name => {
+            format!("change name of view column \"{}\" to \"{}\"", old.name, new.name)
+        }
+        Some((old, new)) => format!("change data type of view column \"{}\" from {} to {}", old.name, old.ty, new.ty),
+        None => return Ok(()),
+    };
+    Err(error!(INVALID_TABLE_DEFINITION, "cannot {problem}"))
+}
+
+/// Returns whether a query on `sources` reads `view`, possibly through other views.
+fn reaches(snapshot: &Snapshot, sources: &[ViewSource], view: Oid) -> bool {
+    let (mut pending, mut seen) = (vec![sources], BTreeSet::new());
+    while let Some(sources) = pending.pop() {
+        for source in sources.iter().filter(|source| seen.insert(source.relation)) {
+            if let Some(Descriptor::View(inner)) = snapshot.get(source.relation) {
+                pending.push(&inner.sources);
+            }
+        }
+    }
+    seen.contains(&view)
+}
