@@ -11,7 +11,7 @@ SECONDS ?= 300
 IMAGE ?= flotilla:local
 
 .PHONY: help demo test lint build dist dist-binaries image sim fuzz bench instruction-count packages
-.PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd
+.PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql sqllogictest
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -29,6 +29,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
+  e2e-sql            Test psql, pgbench, psycopg, SQLAlchemy and Django against three real processes.  ARGS="--help"
+  sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
                      datacenter and a node, and replace their certificates. Needs root.  ARGS="--help"
@@ -40,8 +42,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, test, sim, fuzz and the e2e targets end with a line `result key=value ...`, and exit with a nonzero status on
-failure.
+demo, test, sim, fuzz, sqllogictest and the e2e targets end with a line `result key=value ...`, and exit with a nonzero
+status on failure.
 endef
 
 help:
@@ -111,6 +113,12 @@ endif
 e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
 
+e2e-sql: build
+	@scripts/e2e/run sql/clients $(ARGS)
+
+sqllogictest: build
+	@scripts/e2e/run sql/logictest $(CORPUS) $(ARGS)
+
 e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd: e2e-%: build
 	@scripts/e2e/run deploy/$* $(ARGS)
 
@@ -133,6 +141,7 @@ packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
+		$(if $(filter e2e-sql sqllogictest,$(MAKECMDGOALS)),postgresql) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \

@@ -1,0 +1,107 @@
+"""Starts the servers that the SQL scenarios connect to, and creates databases in them."""
+
+import contextlib
+import os
+import pathlib
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from cluster import Cluster, Failed, free_addresses, wait_for
+
+
+def accepts_connections(dsn):
+    try:
+        psycopg.connect(dsn, connect_timeout=5).close()
+    except psycopg.OperationalError:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def flotilla(dsn, stores):
+    """Yields one connection string per node of a new three-node cluster, or only `dsn` if that is given."""
+    if dsn:
+        yield [dsn]
+        return
+    cluster = Cluster(stores)
+    addresses = free_addresses(len(cluster.nodes))
+    for node, address in zip(cluster.nodes, addresses):
+        node.extra += ["--sql-listen", address]
+    dsns = [f"postgresql://root@{address}/flotilla" for address in addresses]
+    with cluster:
+        for own in dsns:
+            wait_for(f"{own} to accept connections", lambda: accepts_connections(own), pause=0.2)
+        yield dsns
+        for node in cluster.nodes:
+            # Raises if a statement has crashed the node.
+            node.is_serving()
+
+
+def postgres_program(name):
+    """Finds one of PostgreSQL's server programs, which Debian keeps outside the search path."""
+    installed = sorted(pathlib.Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
+    program = installed[-1] if installed else shutil.which(name)
+    if not program:
+        raise Failed(f"cannot find {name}: install PostgreSQL, or pass --postgres-dsn")
+    return program
+
+
+@contextlib.contextmanager
+def postgres(dsn):
+    """Yields the connection string of a temporary PostgreSQL server, or `dsn` if that is given."""
+    if dsn:
+        yield dsn
+        return
+    with tempfile.TemporaryDirectory(prefix="flotilla-postgres-") as directory:
+        options = {"cwd": directory}
+        # PostgreSQL refuses to run as root.
+        if os.geteuid() == 0:
+            nobody = pwd.getpwnam("nobody")
+            os.chown(directory, nobody.pw_uid, nobody.pw_gid)
+            options.update(user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=[])
+        # The C locale sorts text by bytes, as SQLite and Flotilla do.
+        initdb = [postgres_program("initdb"), "data", "-U", "root", "-A", "trust", "-E", "UTF8", "--locale=C", "-N"]
+        done = subprocess.run(initdb, capture_output=True, text=True, **options)
+        if done.returncode != 0:
+            raise Failed(f"initdb failed: {done.stderr}")
+        # It listens only on a socket in its private directory.
+        command = [postgres_program("postgres"), "-D", "data", "-k", directory, "-h", "", "-p", "5432"]
+        command += ["--fsync=off", "--jit=off", "--log_min_messages=fatal"]
+        dsn = make_conninfo(host=directory, port=5432, user="root", dbname="postgres")
+        with subprocess.Popen(command, **options) as server:
+            try:
+                wait_for("PostgreSQL to accept connections", lambda: accepts_connections(dsn), pause=0.2)
+                yield dsn
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+def execute(dsn, statement):
+    with psycopg.connect(dsn, autocommit=True, connect_timeout=30) as connection:
+        connection.execute(statement)
+
+
+@contextlib.contextmanager
+def fresh_database(dsn, prefix):
+    """Yields the connection string of a new database on the server `dsn`, and drops the database afterwards."""
+    name = f"{prefix}_{secrets.token_hex(4)}"
+    try:
+        execute(dsn, f"CREATE DATABASE {name}")
+    except psycopg.Error as error:
+        raise Failed(f"cannot create database {name}: {error}") from error
+    try:
+        yield make_conninfo(dsn, dbname=name)
+    finally:
+        # Raising here would hide the outcome of the test.
+        try:
+            execute(dsn, f"DROP DATABASE {name}")
+        except psycopg.Error as error:
+            print(f"warning: cannot drop database {name}: {error}", file=sys.stderr)
