@@ -188,38 +188,6 @@ impl Cluster {
         done.is_some_and(|response| response.result.is_ok())
     }
 
-    /// TEMPORARY: returns what a SQL engine on a node needs, or `None` if the node is down.
-    pub fn sql_services(
-        &mut self,
-        node: u64,
-    ) -> Option<(
-        Router,
-        Arc<dyn flotilla_kv::Tasks>,
-        flotilla_system::jobs::Jobs,
-        flotilla_system::events::EventLog,
-        Arc<flotilla_system::RangeIds>,
-    )> {
-        let node = self.world.node(StoreId(node))?;
-        let (events, writer) = flotilla_system::events::EventLog::for_gateway(
-            node.router.clone(),
-            node.router.request_id().map_or(0, |id| {
-                use std::hash::{Hash, Hasher};
-                let mut h = std::hash::DefaultHasher::new();
-                id.hash(&mut h);
-                h.finish() >> 1
-            }),
-        );
-        let tasks = node.router.tasks().clone();
-        tasks.spawn(Box::pin(writer.run()));
-        Some((
-            node.router.clone(),
-            tasks,
-            flotilla_system::jobs::Jobs::new(node.router.clone(), events.clone()),
-            events,
-            Arc::default(),
-        ))
-    }
-
     /// Starts a client call on a gateway without advancing time. `call` receives the gateway's router and a deadline
     /// that is `timeout` from now. Returns `None` if the gateway is down.
     pub fn start<T: Send + 'static, F>(

@@ -11,7 +11,9 @@ use flotilla_sql_lite::{
     Client, ConnectOptions, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, Session, SqlError,
 };
 use flotilla_system::auth;
-use flotilla_system::jobs::{JobRunner, RunnerConfig};
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
+use flotilla_types::StoreId;
 use futures::future::BoxFuture;
 use futures::lock::Mutex;
 
@@ -96,8 +98,11 @@ impl SqlCluster {
 
     /// Starts the engine of a node. Call it again after the node has restarted.
     pub(crate) fn start_engine(&mut self, node: u64) {
-        let (router, tasks, jobs, events, range_ids) = self.cluster.sql_services(node).unwrap();
-        router.raise_cluster_version(flotilla_types::ClusterVersion::SQL);
+        let router = self.cluster.call(node, TIMEOUT, |router, _| async { Ok(router) }).unwrap().result.unwrap();
+        let (events, event_writer) = EventLog::new(router.clone(), StoreId(node).into());
+        let (tasks, range_ids) = (Arc::clone(router.tasks()), Arc::default());
+        let jobs = Jobs::new(router.clone(), events.clone());
+        tasks.spawn(Box::pin(event_writer.run()));
         let roles = Arc::new(StoredRoles(router.clone(), std::sync::Mutex::new(Arc::new(auth::Catalog::builtin()))));
         let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
         let config = EngineConfig { memory_bytes: 256 << 20, seed: [u8::try_from(node).unwrap(); 32] };
