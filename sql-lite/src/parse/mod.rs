@@ -40,6 +40,7 @@ pub(crate) enum Ast {
 
 /// A statement that PostgreSQL does not have.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "it is stored in an `Ast`, which is as large as a `NodeEnum` anyway")]
 pub(crate) enum Extension {
     /// `SHOW RANGES FROM TABLE t` or `SHOW RANGES FROM INDEX i`.
     ShowRanges(RangeVar),

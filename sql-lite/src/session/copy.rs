@@ -35,7 +35,8 @@ pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -
         Some(relation) if statement.is_from => copy_in(executor, relation, &names, options, context).await?,
         Some(relation) => {
             let select = parse_one(&select_text(relation, &names, &context.env)?)?;
-            let statement = query::plan(&select, None, &context.env).map_err(|error| error.with(|e| e.offset = None))?;
+            let statement =
+                query::plan(&select, None, &context.env).map_err(|error| error.with(|e| e.offset = None))?;
             copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
         }
         None => {

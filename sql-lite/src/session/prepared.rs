@@ -56,7 +56,10 @@ impl Prepared {
         let (given, needed) = (values.len(), self.parameters.len());
         if formats.len() > 1 && formats.len() != given {
             let count = formats.len();
-            return Err(error!(PROTOCOL_VIOLATION, "bind message has {count} parameter formats but {given} parameters"));
+            return Err(error!(
+                PROTOCOL_VIOLATION,
+                "bind message has {count} parameter formats but {given} parameters"
+            ));
         }
         if given != needed {
             let requirement = format!("prepared statement \"{name}\" requires {needed}");
@@ -102,8 +105,11 @@ impl PreparedStatements {
             return Err(error!(DUPLICATE_PREPARED_STATEMENT, "prepared statement \"{name}\" already exists"));
         }
         if !name.is_empty() && statements.len() >= STATEMENTS_MAX {
-            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a session can have at most {STATEMENTS_MAX} prepared statements")
-                .with_hint("Deallocate the statements that are no longer needed."));
+            return Err(error!(
+                PROGRAM_LIMIT_EXCEEDED,
+                "a session can have at most {STATEMENTS_MAX} prepared statements"
+            )
+            .with_hint("Deallocate the statements that are no longer needed."));
         }
         statements.insert(name.to_owned(), registration);
         Ok(())

@@ -49,7 +49,8 @@ impl CachedPlan {
     fn is_valid(&self, types: Option<&[Type]>, scope: &Scope) -> bool {
         let (old, new) = (&self.settings, &scope.env.settings);
         (self.declared.as_deref() == types || types == Some(&self.statement.parameters))
-            && (self.snapshot.is_clone_of(&scope.env.snapshot) || self.version.is_some_and(|v| scope.version == Some(v)))
+            && (self.snapshot.is_clone_of(&scope.env.snapshot)
+                || self.version.is_some_and(|v| scope.version == Some(v)))
             && self.roles_version == scope.env.roles.version()
             && old.search_path == new.search_path
             && old.time_zone.name() == new.time_zone.name()

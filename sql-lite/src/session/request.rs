@@ -153,7 +153,8 @@ impl<'a> Request<'a> {
 
     /// Returns whether the work since `checkpoint`, which has failed with `error`, may be repeated.
     pub(super) fn may_retry(&self, checkpoint: Checkpoint, error: &SqlError) -> bool {
-        let is_allowed = |retries: &Retries| retries.count < RETRIES_MAX && self.session.node.now() < retries.give_up_at;
+        let is_allowed =
+            |retries: &Retries| retries.count < RETRIES_MAX && self.session.node.now() < retries.give_up_at;
         error.is_retryable()
             && self.outbox.sent <= checkpoint.messages
             && self.session.side_effects() == checkpoint.side_effects

@@ -32,7 +32,11 @@ pub(super) type Columns = Arc<[ResultColumn]>;
 /// Returns the columns of a plan, or `None` if it returns no rows.
 pub(super) fn output_columns(statement: &Statement) -> Option<Columns> {
     let columns = statement.output.as_ref()?.iter();
-    Some(columns.map(|column| ResultColumn { name: column.name.clone(), ty: column.ty, source: column.source }).collect())
+    Some(
+        columns
+            .map(|column| ResultColumn { name: column.name.clone(), ty: column.ty, source: column.source })
+            .collect(),
+    )
 }
 
 /// Returns the columns of a utility statement.

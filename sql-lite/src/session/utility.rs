@@ -30,7 +30,8 @@ pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) 
         executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
     }
     let is_started = executor.txn.is_started();
-    let assign = |name: &str, value: Option<&str>| lock(&session.settings).set(name, value, statement.is_local, is_started);
+    let assign =
+        |name: &str, value: Option<&str>| lock(&session.settings).set(name, value, statement.is_local, is_started);
     match kind {
         VariableSetKind::VarSetValue => assign(name, Some(&value_text(name, &statement.args)?))?,
         VariableSetKind::VarSetDefault | VariableSetKind::VarReset => assign(name, None)?,
@@ -120,7 +121,8 @@ fn constraints_named(name: &RangeVar, env: &Environment) -> Result<Vec<(Oid, boo
             let keys = table.foreign_keys.iter().filter(|key| key.name == *relname);
             found.extend(keys.map(|key| (key.id, key.deferral != Deferral::NotDeferrable)));
             let checks = table.checks.iter().filter(|check| check.name == *relname).map(|check| check.id);
-            let unique = table.indexes.iter().filter(|index| index.name == *relname).filter_map(|index| index.constraint);
+            let unique =
+                table.indexes.iter().filter(|index| index.name == *relname).filter_map(|index| index.constraint);
             found.extend(checks.chain(unique).map(|id| (id, false)));
         }
         if !found.is_empty() {

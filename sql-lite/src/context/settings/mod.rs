@@ -12,8 +12,8 @@ use flotilla_types::Isolation;
 use rpds::RedBlackTreeMapSync;
 
 use self::kind::Kind;
-use self::table::{DEFINITIONS, Definition, isolation_name};
 pub(crate) use self::kind::parse_bool;
+use self::table::{DEFINITIONS, Definition, isolation_name};
 use crate::error::{Result, Severity, SqlError, error};
 use crate::value::{Datum, TimeZone};
 
