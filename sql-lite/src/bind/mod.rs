@@ -16,6 +16,8 @@ mod parameters;
 mod query;
 mod scope;
 mod stored;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 

@@ -31,6 +31,14 @@ impl Parameters {
         Ok(Expr::new(ExprKind::Parameter(count - 1), ty))
     }
 
+    /// Gives a parameter the type that was inferred since it was bound, as for the second half of `$1 BETWEEN a AND b`.
+    pub(super) fn refresh(&self, mut expr: Expr) -> Expr {
+        if let ExprKind::Parameter(index) = expr.kind {
+            expr.ty = self.types[index];
+        }
+        expr
+    }
+
     /// Gives the parameter at `index` a type, and returns the expression for it.
     pub(super) fn infer(&mut self, index: usize, ty: Type) -> Result<Expr> {
         let known = std::mem::replace(&mut self.types[index], ty);

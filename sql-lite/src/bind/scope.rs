@@ -14,7 +14,7 @@ use crate::schema::Oid;
 /// A table, subquery, function or join in `FROM`, or the target of a modification.
 #[derive(Default)]
 pub(crate) struct Item {
-    /// The name that qualifies its columns. `None` for a join without an alias, and for the inputs of one with an alias.
+    /// The qualifier of its columns. `None` for a join without an alias, and for the inputs of one with an alias.
     pub(super) name: Option<String>,
     /// The schema of a relation without an alias.
     pub(super) schema: Option<Oid>,
@@ -88,7 +88,7 @@ impl Clause {
 #[derive(Default)]
 pub(crate) struct Level {
     pub(super) items: Vec<Item>,
-    /// The items before this position are out of reach, as they are for a join condition or a subquery without `LATERAL`.
+    /// The items before this position are hidden, as they are from a join condition or a subquery without `LATERAL`.
     pub(super) first_visible: usize,
     pub(super) clause: Clause,
     pub(super) deferred: Deferred,

@@ -1,7 +1,7 @@
 //! Comparisons of values and of rows.
 //!
-//! PostgreSQL has an operator for each comparable pair of types. Here both operands are converted to types with the same
-//! `Datum` variant, chosen so that the result is that of PostgreSQL's operator.
+//! PostgreSQL has an operator for each comparable pair of types. Here both operands are converted to types with the
+//! same `Datum` variant, chosen so that the result is that of PostgreSQL's operator.
 
 use pg_query::NodeEnum;
 
@@ -62,6 +62,7 @@ impl Binder<'_> {
 
     /// Converts two operands to the types in which they are compared.
     pub(super) fn comparable(&mut self, op: Comparison, left: Expr, right: Expr) -> Result<(Expr, Expr)> {
+        let (left, right) = (self.parameters.refresh(left), self.parameters.refresh(right));
         let (left_type, right_type) = operand_types(op, left.ty, right.ty)?;
         Ok((
             self.coerce(left, left_type, CastContext::Implicit)?,

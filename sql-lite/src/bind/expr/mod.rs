@@ -1,7 +1,7 @@
 //! Scalar expressions (PostgreSQL manual, section 4.2).
 //!
-//! A quoted literal, NULL or an undeclared parameter is bound with the type `unknown`. Whatever consumes it must convert
-//! it (see `coerce`). Aggregates, window functions and set-returning functions are replaced by variables, and the query
+//! A quoted literal, NULL or an undeclared parameter is bound with the type `unknown`. Its consumer must convert it
+//! (see `coerce`). Aggregates, window functions and set-returning functions are replaced by variables, and the query
 //! that they belong to computes those.
 
 mod call;

@@ -6,7 +6,7 @@ use pg_query::protobuf::{AIndices, ColumnRef, Node, RowExpr};
 use super::{all, is_null, is_repeatable, null_if};
 use crate::bind::columns::Column;
 use crate::bind::limits::check_list_length;
-use crate::bind::scope::{Clause, Item, unique_column, unqualified_columns};
+use crate::bind::scope::{Item, unique_column, unqualified_columns};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::plan::{Expr, ExprKind, Var};
@@ -27,10 +27,6 @@ pub(crate) fn field(record: Expr, position: usize, ty: Type) -> Expr {
 
 impl Binder<'_> {
     pub(super) fn column(&mut self, node: &ColumnRef) -> Result<Expr> {
-        let level = self.scope.current();
-        if matches!(level.clause, Clause::Standalone(name) if name.starts_with("DEFAULT")) && level.items.is_empty() {
-            return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use column reference in DEFAULT expression"));
-        }
         let path = ast::strings(&node.fields);
         if ast::ends_with_star(&node.fields) {
             return self.whole_row(&path, node.location);

@@ -75,7 +75,7 @@ impl Binder<'_> {
         Ok(TargetTable { bound: Arc::new(bind_table(table, self.env)?), alias })
     }
 
-    /// Enters a level whose first item is the target. Returns the plan that finds and locks its rows, and their variables.
+    /// Enters a level whose first item is the target. Returns the plan that locks its rows, and their variables.
     fn locked_rows(
         &mut self,
         target: &TargetTable<'_>,

@@ -16,7 +16,7 @@ use crate::functions::Body;
 use crate::plan::{AggregateCall, Call, Expr, Frame, FrameBound, FrameUnit, Plan, SortKey, Var, Window};
 use crate::value::{CastContext, Type};
 
-/// The bits of `WindowDef::frame_options`. Each bit for the end of a frame is the one for its start shifted left by one.
+/// The bits of `WindowDef::frame_options`. Each bit for a frame's end is the one for its start shifted left by one.
 mod option {
     pub(super) const NON_DEFAULT: i32 = 0x1;
     pub(super) const ROWS: i32 = 0x4;
