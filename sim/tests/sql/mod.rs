@@ -2,4 +2,5 @@
 
 mod cases;
 mod concurrency;
+mod foreign_keys;
 mod harness;
