@@ -99,12 +99,15 @@ impl Server {
     fn engine(&self) -> Option<&Engine> {
         let system = self.context.system()?;
         Some(self.engine.get_or_init(|| {
+            let context = Arc::clone(&self.context);
+            let stores = move || context.members().into_iter().map(|node| (node.node.into(), node.locality)).collect();
             let services = EngineServices {
                 router: system.router,
                 roles: Arc::new(CachedRoles(Arc::clone(self.context.catalog()))),
                 jobs: system.jobs,
                 events: system.events,
                 range_ids: Arc::default(),
+                stores: Arc::new(stores),
             };
             Engine::new(services, EngineConfig { memory_bytes: self.memory_bytes, seed: rand::random() })
         }))

@@ -106,7 +106,8 @@ impl SqlCluster {
         let roles = Arc::new(StoredRoles(router.clone(), std::sync::Mutex::new(Arc::new(auth::Catalog::builtin()))));
         let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
         let config = EngineConfig { memory_bytes: 256 << 20, seed: [u8::try_from(node).unwrap(); 32] };
-        let engine = Engine::new(EngineServices { router, roles, jobs, events, range_ids }, config);
+        let engine =
+            Engine::new(EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) }, config);
         engine.register_jobs(&mut runner);
         tasks.spawn(Box::pin(runner.run()));
         self.engines.insert(node, engine);

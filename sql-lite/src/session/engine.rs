@@ -9,6 +9,7 @@ use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
 use flotilla_types::ClusterVersion;
+use flotilla_types::{Locality, StoreId};
 use futures::future::BoxFuture;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
@@ -56,6 +57,8 @@ pub struct EngineServices {
     pub events: EventLog,
     /// Allocates ids for manual splits.
     pub range_ids: Arc<RangeIds>,
+    /// Lists the cluster's stores, against which a placement policy is checked.
+    pub stores: Arc<dyn Fn() -> Vec<(StoreId, Locality)> + Send + Sync>,
 }
 
 /// The properties of a new connection, whose user has been authenticated.
@@ -95,12 +98,12 @@ impl Engine {
     /// Creates the engine. It does nothing until a session runs a statement.
     #[must_use]
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
-        let EngineServices { router, roles, jobs, events, range_ids } = services;
+        let EngineServices { router, roles, jobs, events, range_ids, stores } = services;
         Self(Arc::new(NodeState {
             catalog: Catalog::new(router.clone()),
             router,
             roles,
-            ddl: DdlServices { jobs, events, range_ids },
+            ddl: DdlServices { jobs, events, range_ids, stores },
             memory: MemoryBudget::for_node(config.memory_bytes),
             statistics: Statistics::default(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
