@@ -14,7 +14,9 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     editor.check_alone("CREATE DATABASE")?;
     editor.check_admin("create database")?;
     let mut owner = editor.env().user.to_string();
-    for option in tree::options(&statement.options)?.into_iter().filter(|option| option.arg.is_some()).collect::<Vec<_>>() {
+    for option in
+        tree::options(&statement.options)?.into_iter().filter(|option| option.arg.is_some()).collect::<Vec<_>>()
+    {
         let value = tree::option_text(option)?;
         match (option.defname.as_str(), value.to_lowercase().as_str()) {
             ("owner", _) => owner = roles::existing(editor, &value).await?,

@@ -117,7 +117,8 @@ fn resolve(editor: &Editor<'_>, kind: ObjectType, name: &NodeEnum) -> Result<Obj
         if !name.schemaname.is_empty() {
             editor.schema(&name.schemaname)?;
         }
-        let state = if kind == ObjectType::ObjectIndex { SqlState::UNDEFINED_OBJECT } else { SqlState::UNDEFINED_TABLE };
+        let state =
+            if kind == ObjectType::ObjectIndex { SqlState::UNDEFINED_OBJECT } else { SqlState::UNDEFINED_TABLE };
         let kind = tree::object_keyword(kind).to_lowercase();
         return Err(SqlError::new(state, format!("{kind} \"{}\" does not exist", name.relname)));
     }
@@ -269,7 +270,8 @@ impl Dependents {
         self.automatic.extend(computed_parts(table, mentions));
         self.automatic.extend(sequence::owned_by(snapshot, id, Some(column)).into_iter().map(Object::Descriptor));
         self.add_computed_columns(table, mentions);
-        let reads = |view: &View| view.sources.iter().any(|source| source.relation == id && source.used.contains(&column));
+        let reads =
+            |view: &View| view.sources.iter().any(|source| source.relation == id && source.used.contains(&column));
         for descriptor in snapshot.descriptors() {
             if matches!(descriptor, Descriptor::View(view) if reads(view)) {
                 self.normal.push(Object::Descriptor(descriptor.header().id));

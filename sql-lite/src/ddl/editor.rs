@@ -119,7 +119,8 @@ impl<'a> Editor<'a> {
     /// Touches what a descriptor starts or ceases to refer to. Otherwise a concurrent transaction could drop that
     /// without seeing the new reference, or delete rows without seeing a new foreign key.
     fn touch_dependencies(&self, id: Oid, new: Option<&Descriptor>) {
-        let [old, new] = [self.snapshot().get(id), new].map(|descriptor| descriptor.map(references).unwrap_or_default());
+        let [old, new] =
+            [self.snapshot().get(id), new].map(|descriptor| descriptor.map(references).unwrap_or_default());
         for (target, _) in old.symmetric_difference(&new) {
             if *target != id && self.snapshot().get(*target).is_some() {
                 self.context.catalog.touch(*target);
@@ -163,7 +164,11 @@ impl<'a> Editor<'a> {
     }
 
     pub(super) fn check_admin(&self, action: &str) -> Result<()> {
-        if self.is_member(ADMIN) { Ok(()) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to {action}")) }
+        if self.is_member(ADMIN) {
+            Ok(())
+        } else {
+            Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to {action}"))
+        }
     }
 
     /// Checks that the user owns a database, a schema or a relation.
@@ -172,7 +177,11 @@ impl<'a> Editor<'a> {
             Some(Relation::Index(table, index)) => ("index", index.name.clone(), table.header.owner.clone()),
             _ => self.descriptor(id).map(|it| (it.kind(), it.header().name.clone(), it.header().owner.clone()))?,
         };
-        if self.is_member(&owner) { Ok(()) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "must be owner of {kind} {name}")) }
+        if self.is_member(&owner) {
+            Ok(())
+        } else {
+            Err(error!(INSUFFICIENT_PRIVILEGE, "must be owner of {kind} {name}"))
+        }
     }
 
     pub(super) fn database(&self, name: &str) -> Result<Oid> {
@@ -236,7 +245,12 @@ impl<'a> Editor<'a> {
 
     /// Resolves the relation that an `ALTER` statement names, and checks that the user owns it. Returns `None` if
     /// `IF EXISTS` skips it. As in PostgreSQL, `ALTER TABLE` accepts every kind of relation.
-    pub(super) fn altered_relation(&mut self, name: &RangeVar, kind: ObjectType, if_exists: bool) -> Result<Option<Oid>> {
+    pub(super) fn altered_relation(
+        &mut self,
+        name: &RangeVar,
+        kind: ObjectType,
+        if_exists: bool,
+    ) -> Result<Option<Oid>> {
         if if_exists && find_relation(name, self.env())?.is_none() {
             self.notice(error!(SUCCESSFUL_COMPLETION, "relation \"{}\" does not exist, skipping", name.relname));
             return Ok(None);

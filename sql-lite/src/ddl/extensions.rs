@@ -31,9 +31,12 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
             ("replicas", Type::INT8.array()),
             ("leaseholder", Type::INT8),
         ]),
-        Ast::Extension(Extension::CheckTable(_)) => {
-            Some(vec![("index_name", Type::TEXT), ("entries", Type::INT8), ("missing", Type::INT8), ("dangling", Type::INT8)])
-        }
+        Ast::Extension(Extension::CheckTable(_)) => Some(vec![
+            ("index_name", Type::TEXT),
+            ("entries", Type::INT8),
+            ("missing", Type::INT8),
+            ("dangling", Type::INT8),
+        ]),
         _ => None,
     }
 }
@@ -43,7 +46,9 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> R
     match statement {
         Extension::ShowRanges(name) => show_ranges(editor, name).await.map(|()| "SHOW"),
         Extension::Split { relation, rows } => split(editor, relation, rows).await.map(|()| "ALTER TABLE"),
-        Extension::SetPolicy { table, policy } => set_policy(editor, table, policy.as_deref()).await.map(|()| "ALTER TABLE"),
+        Extension::SetPolicy { table, policy } => {
+            set_policy(editor, table, policy.as_deref()).await.map(|()| "ALTER TABLE")
+        }
         Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
     }
 }
@@ -66,7 +71,8 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     editor.check_privilege(table.header.id, Privilege::Select)?;
     let (index, router) = (&table.indexes[position], editor.txn().router().clone());
     let span = storage_span(table.header.id, index.storage);
-    let bound = |key: &Key| Datum::from((span.start < *key && *key < span.end).then(|| display_key(&table, index, key)));
+    let bound =
+        |key: &Key| Datum::from((span.start < *key && *key < span.end).then(|| display_key(&table, index, key)));
     for range in router.ranges(&span, editor.txn().deadline()).await? {
         let mut stores: Vec<i64> = range.replicas.iter().map(|replica| replica.store.0 as i64).collect();
         stores.sort_unstable();

@@ -97,7 +97,9 @@ pub(super) async fn alter_owner(editor: &mut Editor<'_>, statement: &AlterOwnerS
     let tag = format!("ALTER {}", tree::object_keyword(statement.object_type()));
     let name = || tree::name_parts(tree::child(&statement.object)?).map(|parts| parts.concat());
     let id = match statement.object_type() {
-        ObjectType::ObjectDatabase => editor.check_admin("change the owner of a database").and(editor.database(&name()?))?,
+        ObjectType::ObjectDatabase => {
+            editor.check_admin("change the owner of a database").and(editor.database(&name()?))?
+        }
         ObjectType::ObjectSchema => editor.schema(&name()?)?,
         _ => return Err(SqlError::unsupported(tag)),
     };

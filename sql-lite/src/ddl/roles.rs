@@ -20,7 +20,9 @@ use crate::schema::PUBLIC_ROLE;
 
 /// Returns `name` if there is such a role. The node's cache may be outdated, so this reads the current roles.
 pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<String> {
-    if let Some(roles) = auth::read_if_newer(editor.txn().router(), &editor.env().roles, editor.txn().deadline()).await? {
+    if let Some(roles) =
+        auth::read_if_newer(editor.txn().router(), &editor.env().roles, editor.txn().deadline()).await?
+    {
         editor.context.env.roles = Arc::new(roles);
     }
     let exists = editor.env().roles.roles().contains_key(name);
@@ -38,7 +40,11 @@ pub(super) async fn resolve(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<
 /// Resolves a role to which the user may give an object.
 pub(super) async fn new_owner(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
     let name = resolve(editor, role).await?;
-    if editor.is_member(&name) { Ok(name) } else { Err(error!(INSUFFICIENT_PRIVILEGE, "must be member of role \"{name}\"")) }
+    if editor.is_member(&name) {
+        Ok(name)
+    } else {
+        Err(error!(INSUFFICIENT_PRIVILEGE, "must be member of role \"{name}\""))
+    }
 }
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) -> Result<()> {
@@ -95,7 +101,9 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
     for role in nodes!(statement.roles, RoleSpec)? {
         match resolve(editor, role).await {
             Ok(name) => names.extend([check_unused(editor, name)?]),
-            Err(error) => editor.skip_or_fail(statement.missing_ok && error.state == SqlState::UNDEFINED_OBJECT, error)?,
+            Err(error) => {
+                editor.skip_or_fail(statement.missing_ok && error.state == SqlState::UNDEFINED_OBJECT, error)?
+            }
         }
     }
     for name in names {
@@ -114,8 +122,11 @@ fn check_unused(editor: &Editor<'_>, name: String) -> Result<String> {
         if header.owner == name || header.grants.contains_key(&name) {
             let relation = if header.owner == name { "owner of" } else { "privileges for" };
             let message = format!("role \"{name}\" cannot be dropped because some objects depend on it");
-            return Err(error!(DEPENDENT_OBJECTS_STILL_EXIST, "{message}")
-                .with_detail(format!("{relation} {} {}", descriptor.kind(), header.name)));
+            return Err(error!(DEPENDENT_OBJECTS_STILL_EXIST, "{message}").with_detail(format!(
+                "{relation} {} {}",
+                descriptor.kind(),
+                header.name
+            )));
         }
     }
     Ok(name)

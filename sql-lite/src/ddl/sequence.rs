@@ -54,8 +54,19 @@ async fn define(
     options: &[&DefElem],
 ) -> Result<()> {
     let storage = editor.allocate_storage(header.id).await?;
-    let mut sequence =
-        Sequence { header, storage, ty, start: 1, first: 1, increment: 1, min: 1, max: 1, cache: 1, cycle: false, owned_by };
+    let mut sequence = Sequence {
+        header,
+        storage,
+        ty,
+        start: 1,
+        first: 1,
+        increment: 1,
+        min: 1,
+        max: 1,
+        cache: 1,
+        cycle: false,
+        owned_by,
+    };
     let restart = apply_options(editor, &mut sequence, true, None, options)?;
     sequence.first = restart.unwrap_or(sequence.start);
     editor.put(Descriptor::Sequence(Arc::new(sequence)));
@@ -212,7 +223,10 @@ fn check_within(clause: &str, value: i64, &Sequence { min, max, .. }: &Sequence)
         return Err(error!(INVALID_PARAMETER_VALUE, "{clause} value ({value}) cannot be less than MINVALUE ({min})"));
     }
     if value > max {
-        return Err(error!(INVALID_PARAMETER_VALUE, "{clause} value ({value}) cannot be greater than MAXVALUE ({max})"));
+        return Err(error!(
+            INVALID_PARAMETER_VALUE,
+            "{clause} value ({value}) cannot be greater than MAXVALUE ({max})"
+        ));
     }
     Ok(())
 }

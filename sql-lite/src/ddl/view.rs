@@ -21,7 +21,8 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
     let (mut columns, sources) = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases)?)?;
     let query = ast.deparse(DeparseOptions::default());
-    let query = query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;
+    let query =
+        query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;
 
     let existing = editor.snapshot().lookup(editor.creation_schema(name)?, &name.relname);
     let header = match existing.filter(|_| statement.replace) {

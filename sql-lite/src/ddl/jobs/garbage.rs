@@ -68,7 +68,9 @@ pub(in crate::ddl) async fn delete_on_rollback(
 ) -> Result<()> {
     let storage = indexes.iter().map(|index| (table.header.id, index.storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
-    create(services, context, KIND, description, Work { if_committed: false, storage, tables: Vec::new() }).await.map(drop)
+    create(services, context, KIND, description, Work { if_committed: false, storage, tables: Vec::new() })
+        .await
+        .map(drop)
 }
 
 /// Deletes some of the keys of `span`, and returns the key at which to continue.

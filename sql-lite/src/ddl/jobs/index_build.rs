@@ -137,7 +137,8 @@ impl JobKind for BuildIndex {
             let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
             let (job_error, error) = (job_error(&error), as_build_error(error));
             if !job_error.is_transient() {
-                let (message, detail, constraint) = (error.message.clone(), error.detail.clone(), error.constraint.clone());
+                let (message, detail, constraint) =
+                    (error.message.clone(), error.detail.clone(), error.constraint.clone());
                 let code = error.state.code().to_owned();
                 checkpoint.progress.failure = Some(Failure { code, message, detail, constraint });
                 checkpoint.store(context).await?;
@@ -197,7 +198,11 @@ struct Step {
 
 impl Build<'_> {
     /// Builds the index. The outer error concerns the job's record, and the inner one the build.
-    async fn run(&self, context: &JobContext, checkpoint: &mut Checkpoint<Progress>) -> Result<Result<()>, SystemError> {
+    async fn run(
+        &self,
+        context: &JobContext,
+        checkpoint: &mut Checkpoint<Progress>,
+    ) -> Result<Result<()>, SystemError> {
         loop {
             match self.advance(checkpoint.progress.resume.clone()).await {
                 Ok(ControlFlow::Continue(resume)) => checkpoint.progress.resume = resume,
@@ -233,7 +238,8 @@ impl Build<'_> {
         let catalog = self.begin_transaction().await?;
         let snapshot = catalog.snapshot();
         let Some(table) = snapshot.table(self.work.table).cloned() else { return Ok(None) };
-        let position = table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
+        let position =
+            table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
         let Some(position) = position else { return Ok(None) };
         catalog.use_relation(self.work.table, writes).await?;
         // Index expressions are immutable, so only the catalog matters.
@@ -267,7 +273,8 @@ impl Build<'_> {
         let Some(Step { catalog, env, target, position }) = self.begin_step(true).await? else { return Ok(()) };
         let (txn, table) = (catalog.txn(), &*target.table);
         let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), Wait::Block).await?;
-        let found: Vec<_> = keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
+        let found: Vec<_> =
+            keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
         let rows = scan::decode_rows(table, found.iter().copied())?;
         let mut entries = BTreeMap::new();
         for (row, (row_key, _)) in rows.iter().zip(&found) {

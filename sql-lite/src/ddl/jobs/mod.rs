@@ -87,7 +87,8 @@ async fn create(
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;
     txn.flush().await?;
     let (jobs, job) = (&services.jobs, &job);
-    let created = records::transact(txn.router(), txn.deadline(), |txn| async move { jobs.create_in(&txn, job.clone()).await });
+    let created =
+        records::transact(txn.router(), txn.deadline(), |txn| async move { jobs.create_in(&txn, job.clone()).await });
     Ok(created.await?.id)
 }
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use pg_query::{Node, NodeEnum};
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
+use pg_query::{Node, NodeEnum};
 
 use super::{column, constraint, index, rewrite};
 use crate::bind::{bind_standalone, bind_table};
@@ -127,7 +127,8 @@ async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef
     let position = column::declare(editor, id, definition)?;
     column::define(editor, id, position, definition).await?;
     let table = editor.table(id)?;
-    let (column, default) = (&table.columns[position], bind_table(&table, editor.env())?.defaults.swap_remove(position));
+    let (column, default) =
+        (&table.columns[position], bind_table(&table, editor.env())?.defaults.swap_remove(position));
     if matches!(column.default, Some(ColumnDefault::Generated(_) | ColumnDefault::Identity { .. }))
         || column::volatility(&default) == Volatility::Volatile
     {
@@ -236,7 +237,8 @@ async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, defi
     let table = editor.table(old.header.id)?;
     let outgoing = table.foreign_keys.iter().filter(|key| key.columns.contains(&column.id)).map(|key| (&table, key));
     let incoming = editor.snapshot().foreign_keys_to(old.header.id);
-    let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| key.referenced_columns.contains(&column.id))).collect();
+    let keys: Vec<_> =
+        outgoing.chain(incoming.filter(|(_, key)| key.referenced_columns.contains(&column.id))).collect();
     for (child, key) in keys {
         constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key)?;
         if rewrites && key.validated {
@@ -247,7 +249,13 @@ async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, defi
 }
 
 /// Binds the `USING` clause, or else the cast of the column.
-fn bind_conversion(editor: &Editor<'_>, table: &Table, column: &Column, ty: Type, definition: &ColumnDef) -> Result<Expr> {
+fn bind_conversion(
+    editor: &Editor<'_>,
+    table: &Table,
+    column: &Column,
+    ty: Type,
+    definition: &ColumnDef,
+) -> Result<Expr> {
     let (name, plain) = (&column.name, ty.without_modifier());
     let (ast, subject, hint) = match tree::child(&definition.raw_default) {
         Ok(using) => (using.clone(), "result of USING clause for column", "add an explicit cast".to_owned()),

@@ -1,7 +1,7 @@
 //! The definition of columns: their types, defaults, identities and generation expressions.
 
-use pg_query::protobuf::{ColumnDef, ConstrType, Constraint, TypeName};
 use pg_query::NodeEnum;
+use pg_query::protobuf::{ColumnDef, ConstrType, Constraint, TypeName};
 
 use crate::bind::bind_standalone;
 use crate::ddl::editor::Editor;
@@ -165,7 +165,6 @@ pub(super) fn bind_assignment(
     clause: &'static str,
     mismatch: impl FnOnce(Type) -> SqlError,
 ) -> Result<Expr> {
-
     let bind = |target| bind_standalone(ast, Some(table), target, clause, editor.env());
     match bind(Some(ty)) {
         Err(error) if matches!(error.state, SqlState::DATATYPE_MISMATCH | SqlState::CANNOT_COERCE) => {

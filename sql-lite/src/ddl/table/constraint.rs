@@ -53,7 +53,8 @@ pub(super) fn of_column(definition: &ColumnDef) -> Result<Vec<Constraint>> {
 
 /// Adds constraints that one statement defines together. Foreign keys come last, since they may refer to the others.
 pub(super) async fn add_all(editor: &mut Editor<'_>, table: Oid, mut constraints: Vec<Constraint>) -> Result<()> {
-    let order = [ConstrType::ConstrCheck, ConstrType::ConstrPrimary, ConstrType::ConstrUnique, ConstrType::ConstrForeign];
+    let order =
+        [ConstrType::ConstrCheck, ConstrType::ConstrPrimary, ConstrType::ConstrUnique, ConstrType::ConstrForeign];
     constraints.sort_by_key(|constraint| order.iter().position(|kind| *kind == constraint.contype()));
     for (at, constraint) in constraints.iter().enumerate() {
         if !constraints[..at].iter().any(|earlier| makes_redundant(earlier, constraint)) {
@@ -116,7 +117,8 @@ fn name(editor: &Editor<'_>, table: &Table, constraint: &Constraint, columns: &[
 
 fn define_check(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &Constraint) -> Result<Check> {
     let ast = tree::child(&constraint.raw_expr)?;
-    let expr = to_stored(&bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())?, table)?;
+    let expr =
+        to_stored(&bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())?, table)?;
     let used: BTreeSet<ColumnId> = expr.columns().collect();
     let only = used.first().filter(|_| used.len() == 1).map(|id| table.column(*id)).transpose()?;
     let name = name(editor, table, constraint, only.map(|column| &*column.name).as_slice(), "check");
@@ -159,8 +161,10 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     names::check_relation_unused(editor.snapshot(), table.header.parent, &name)?;
     names::check_constraint_unused(table, &name)?;
     // A rewrite replaces the storage of the primary index, unless the table is new.
-    let storage = if is_primary { table.primary_index().storage } else { editor.allocate_storage(table.header.id).await? };
-    let index = index::new_index(editor.allocate_oid().await?, storage, columns.into_iter().map(index::ascending).collect());
+    let storage =
+        if is_primary { table.primary_index().storage } else { editor.allocate_storage(table.header.id).await? };
+    let index =
+        index::new_index(editor.allocate_oid().await?, storage, columns.into_iter().map(index::ascending).collect());
     let index = Index {
         name,
         include: column_ids(table, &include, "named in key")?,
@@ -201,7 +205,10 @@ fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &
     let (index, referenced_columns) =
         referenced_key(&parent, column_ids(&parent, &tree::strings(&constraint.pk_attrs)?, PLACE)?)?;
     if columns.len() != referenced_columns.len() {
-        return Err(error!(INVALID_FOREIGN_KEY, "number of referencing and referenced columns for foreign key disagree"));
+        return Err(error!(
+            INVALID_FOREIGN_KEY,
+            "number of referencing and referenced columns for foreign key disagree"
+        ));
     }
     let key = ForeignKey {
         id,
@@ -239,7 +246,8 @@ fn referenced_key(parent: &Table, columns: Vec<ColumnId>) -> Result<(Oid, Vec<Co
     let name = &parent.header.name;
     if columns.is_empty() {
         let index = parent.has_primary_key().then(|| parent.primary_index());
-        let index = index.ok_or_else(|| error!(UNDEFINED_OBJECT, "there is no primary key for referenced table \"{name}\""))?;
+        let index =
+            index.ok_or_else(|| error!(UNDEFINED_OBJECT, "there is no primary key for referenced table \"{name}\""))?;
         return Ok((index.id, index.key_columns().collect()));
     }
     let wanted: BTreeSet<ColumnId> = columns.iter().copied().collect();
@@ -266,7 +274,10 @@ fn check_actions(table: &Table, key: &ForeignKey) -> Result<()> {
     };
     let mut columns = table.columns.iter().filter(|column| key.columns.contains(&column.id));
     if columns.any(|column| matches!(column.default, Some(ColumnDefault::Generated(_)))) {
-        return Err(error!(SYNTAX_ERROR, "invalid {clause} action for foreign key constraint containing generated column"));
+        return Err(error!(
+            SYNTAX_ERROR,
+            "invalid {clause} action for foreign key constraint containing generated column"
+        ));
     }
     Ok(())
 }
@@ -280,7 +291,9 @@ pub(super) fn check_key_types(table: &Table, parent: &Table, key: &ForeignKey) -
         if from != to && !are_integers && cast_context(from, to) != Some(CastContext::Implicit) {
             let (left, right) = (&column.name, &referenced.name);
             return Err(error!(DATATYPE_MISMATCH, "foreign key constraint \"{}\" cannot be implemented", key.name)
-                .with_detail(format!("Key columns \"{left}\" and \"{right}\" are of incompatible types: {from} and {to}.")));
+                .with_detail(format!(
+                    "Key columns \"{left}\" and \"{right}\" are of incompatible types: {from} and {to}."
+                )));
         }
     }
     Ok(())

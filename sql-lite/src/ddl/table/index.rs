@@ -14,7 +14,9 @@ use crate::ddl::{names, scan};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
 use crate::plan::{Expr, ExprKind, to_stored};
-use crate::schema::{Column, ColumnId, Index, IndexKey, IndexState, KeyPart, Oid, Privilege, StorageId, StoredExpr, Table};
+use crate::schema::{
+    Column, ColumnId, Index, IndexKey, IndexState, KeyPart, Oid, Privilege, StorageId, StoredExpr, Table,
+};
 use crate::value::{Category, Type};
 
 /// Maximum number of columns of an index, as in PostgreSQL.

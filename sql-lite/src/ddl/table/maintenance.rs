@@ -44,9 +44,12 @@ fn truncated_tables(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result
                 continue;
             }
             if !tree::cascades(statement.behavior()) {
-                return Err(error!(FEATURE_NOT_SUPPORTED, "cannot truncate a table referenced in a foreign key constraint")
-                    .with_detail(format!("Table \"{name}\" references \"{}\".", parent.header.name))
-                    .with_hint(format!("Truncate table \"{name}\" at the same time, or use TRUNCATE ... CASCADE.")));
+                return Err(error!(
+                    FEATURE_NOT_SUPPORTED,
+                    "cannot truncate a table referenced in a foreign key constraint"
+                )
+                .with_detail(format!("Table \"{name}\" references \"{}\".", parent.header.name))
+                .with_hint(format!("Truncate table \"{name}\" at the same time, or use TRUNCATE ... CASCADE.")));
             }
             editor.notice(error!(SUCCESSFUL_COMPLETION, "truncate cascades to table \"{name}\""));
             tables.push(child.header.id);

@@ -71,7 +71,8 @@ pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) ->
     let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
     let position = table.indexes.len() - 1;
     editor.reserve_storage(&table, &table.indexes[position..]).await?;
-    let mut loader = BulkLoader::new(Arc::new(bind_table(&table, editor.env())?), vec![position], editor.context.clone());
+    let mut loader =
+        BulkLoader::new(Arc::new(bind_table(&table, editor.env())?), vec![position], editor.context.clone());
     while !rows.is_empty() {
         for row in rows {
             loader.add(row).await.map_err(as_build_error)?;
