@@ -18,6 +18,7 @@ mod string;
 
 use std::fmt;
 
+pub(crate) use self::catalog::{definitions, function_by_oid, functions_with_oids, role_name};
 pub(crate) use self::resolve::{CallKind, Resolved, resolve};
 use crate::context::Environment;
 use crate::error::Result;
@@ -32,6 +33,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
         aggregate::STATISTICS,
         array::FUNCTIONS,
         catalog::FUNCTIONS,
+        catalog::privileges::FUNCTIONS,
         datetime::FUNCTIONS,
         json::FUNCTIONS,
         json::PREDICATES,

@@ -5,6 +5,11 @@ use std::borrow::Cow;
 use md5::{Digest, Md5};
 use pg_query::protobuf::KeywordKind;
 
+use crate::error::{Result, error};
+
+/// Longer identifiers are truncated.
+const IDENTIFIER_BYTES_MAX: usize = 63;
+
 /// Puts `name` in double quotes if it would otherwise not be parsed as that identifier.
 pub(crate) fn quote_identifier(name: &str) -> Cow<'_, str> {
     let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
@@ -26,4 +31,41 @@ pub(crate) fn quote_literal(text: &str) -> String {
 pub(crate) fn role_oid(name: &str) -> u32 {
     let hash = Md5::digest(name);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 2 | 1 << 30
+}
+
+/// Splits a possibly qualified name, such as `sales."Order"`, into its identifiers. Unquoted ones are folded to lower
+/// case. Unlike in a statement, keywords need no quotes.
+pub(crate) fn split_qualified_name(text: &str) -> Result<Vec<String>> {
+    let invalid = || error!(INVALID_NAME, "invalid name syntax");
+    let (mut parts, mut rest) = (Vec::new(), text);
+    loop {
+        let (mut part, after) = take_identifier(rest.trim_ascii_start()).ok_or_else(invalid)?;
+        while part.len() > IDENTIFIER_BYTES_MAX {
+            part.pop();
+        }
+        parts.push(part);
+        match after.trim_ascii_start() {
+            "" => return Ok(parts),
+            _ if parts.len() == 3 && after.trim_ascii_start().starts_with('.') => {
+                return Err(error!(SYNTAX_ERROR, "improper relation name (too many dotted names): {text}"));
+            }
+            after => rest = after.strip_prefix('.').ok_or_else(invalid)?,
+        }
+    }
+}
+
+/// Returns the identifier at the start of `text`, and what follows it.
+fn take_identifier(text: &str) -> Option<(String, &str)> {
+    let Some(mut rest) = text.strip_prefix('"') else {
+        let end = text.find(|c: char| c == '.' || c.is_ascii_whitespace()).unwrap_or(text.len());
+        return (end > 0).then(|| (text[..end].to_ascii_lowercase(), &text[end..]));
+    };
+    let mut name = String::new();
+    loop {
+        let (piece, after) = rest.split_once('"')?;
+        name.push_str(piece);
+        let Some(after) = after.strip_prefix('"') else { return Some((name, after)) };
+        name.push('"');
+        rest = after;
+    }
 }

@@ -116,6 +116,32 @@ fn interval_fields_name(fields: i32) -> Option<&'static str> {
     INTERVAL_FIELDS.iter().find(|(mask, _)| *mask == fields).map(|(_, name)| *name)
 }
 
+impl Type {
+    /// Returns the declared length of `varchar(n)` or `char(n)`.
+    pub(crate) fn declared_length(self) -> Option<i32> {
+        let is_string = !self.is_array && matches!(self.base, BaseType::Varchar | BaseType::Bpchar);
+        (is_string && self.modifier > OFFSET).then(|| self.modifier - OFFSET)
+    }
+
+    /// Returns the declared precision and scale of `numeric(p, s)`.
+    pub(crate) fn declared_digits(self) -> Option<(i32, i32)> {
+        (self.without_modifier() == Self::NUMERIC && self.modifier >= OFFSET)
+            .then(|| precision_and_scale(self.modifier))
+    }
+
+    /// Returns the number of fractional digits of the seconds, for a date, time or interval type.
+    pub(crate) fn seconds_precision(self) -> Option<i32> {
+        match self.base {
+            _ if self.is_array => None,
+            BaseType::Date => Some(0),
+            BaseType::Time | BaseType::Timestamp | BaseType::Timestamptz | BaseType::Interval => {
+                Some((self.modifier & NO_PRECISION).min(TIME_PRECISION_MAX))
+            }
+            _ => None,
+        }
+    }
+}
+
 pub(super) fn write_name(ty: Type, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let (name, modifier) = (ty.base.info().sql_name, ty.modifier);
     match ty.base {

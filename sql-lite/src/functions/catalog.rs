@@ -1,5 +1,0 @@
-//! STUB
-#![allow(unused_variables, unused_imports)]
-use super::Function;
-use super::declared::*;
-pub(super) const FUNCTIONS: &[Function] = &[];

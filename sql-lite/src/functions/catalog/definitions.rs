@@ -1,0 +1,234 @@
+//! Writes the definitions of indexes, constraints and views as SQL.
+//!
+//! Clients parse this text with regular expressions, so keywords, spaces and parentheses are where PostgreSQL has them.
+
+use super::pretty::simplify;
+use crate::context::Environment;
+use crate::error::{Result, SqlError};
+use crate::schema::{
+    Check, ColumnId, Deferral, Descriptor, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction, Relation,
+    StoredExpr, Table, View, quote_identifier,
+};
+use crate::value::{BaseType, FormatContext};
+
+/// The OIDs of the catalogs that list objects with comments.
+pub(crate) const PG_CLASS: Oid = Oid(1259);
+pub(crate) const PG_DATABASE: Oid = Oid(1262);
+pub(crate) const PG_NAMESPACE: Oid = Oid(2615);
+
+/// PostgreSQL's number for the only encoding.
+pub(crate) const UTF8: i32 = 6;
+
+/// A row of `pg_constraint`.
+#[derive(Clone, Copy)]
+pub(crate) enum Constraint<'a> {
+    PrimaryKey(&'a Index),
+    Unique(&'a Index),
+    Check(&'a Check),
+    ForeignKey(&'a ForeignKey),
+}
+
+impl<'a> Constraint<'a> {
+    pub(crate) fn all(table: &'a Table) -> impl Iterator<Item = Self> {
+        let indexes = table.indexes.iter().enumerate().filter(|(_, index)| index.constraint.is_some());
+        let keys = indexes.map(|(at, index)| if at == 0 { Self::PrimaryKey(index) } else { Self::Unique(index) });
+        keys.chain(table.checks.iter().map(Self::Check)).chain(table.foreign_keys.iter().map(Self::ForeignKey))
+    }
+
+    pub(crate) fn id(self) -> Oid {
+        match self {
+            Self::PrimaryKey(index) | Self::Unique(index) => index.constraint.unwrap_or(Oid::NONE),
+            Self::Check(check) => check.id,
+            Self::ForeignKey(key) => key.id,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'a str {
+        match self {
+            Self::PrimaryKey(index) | Self::Unique(index) => &index.name,
+            Self::Check(check) => &check.name,
+            Self::ForeignKey(key) => &key.name,
+        }
+    }
+
+    pub(crate) const fn keyword(self) -> &'static str {
+        match self {
+            Self::PrimaryKey(_) => "PRIMARY KEY",
+            Self::Unique(_) => "UNIQUE",
+            Self::Check(_) => "CHECK",
+            Self::ForeignKey(_) => "FOREIGN KEY",
+        }
+    }
+
+    /// Returns the constrained columns, in the order in which the definition first mentions them.
+    pub(crate) fn columns(self) -> Vec<ColumnId> {
+        match self {
+            Self::PrimaryKey(index) | Self::Unique(index) => index.key_columns().collect(),
+            Self::Check(check) => {
+                let mut seen = std::collections::BTreeSet::new();
+                check.expr.columns().filter(|column| seen.insert(*column)).collect()
+            }
+            Self::ForeignKey(key) => key.columns.clone(),
+        }
+    }
+
+    pub(crate) const fn deferral(self) -> Deferral {
+        if let Self::ForeignKey(key) = self { key.deferral } else { Deferral::NotDeferrable }
+    }
+
+    pub(crate) const fn is_validated(self) -> bool {
+        match self {
+            Self::PrimaryKey(_) | Self::Unique(_) => true,
+            Self::Check(check) => check.validated,
+            Self::ForeignKey(key) => key.validated,
+        }
+    }
+
+    /// Returns the result of `pg_get_constraintdef`.
+    pub(super) fn definition(self, table: &Table, pretty: bool, env: &Environment) -> Result<String> {
+        let body = match self {
+            Self::PrimaryKey(index) | Self::Unique(index) => {
+                let nulls = if index.nulls_not_distinct { "NULLS NOT DISTINCT " } else { "" };
+                format!("{nulls}({}){}", column_list(table, &self.columns())?, include_clause(table, index)?)
+            }
+            Self::Check(check) => format!("({})", styled(&check.expr, table, pretty, env)?),
+            Self::ForeignKey(key) => foreign_key(table, key, env)?,
+        };
+        Ok(format!("{} {body}{}", self.keyword(), if self.is_validated() { "" } else { " NOT VALID" }))
+    }
+}
+
+fn foreign_key(table: &Table, key: &ForeignKey, env: &Environment) -> Result<String> {
+    let mut sql = format!(
+        "({}) REFERENCES {}({}){}",
+        column_list(table, &key.columns)?,
+        relation_name(key.referenced_table, env),
+        column_list(referenced_table(key, env)?, &key.referenced_columns)?,
+        if key.match_full { " MATCH FULL" } else { "" },
+    );
+    for (event, reaction) in [(" ON UPDATE ", key.on_update), (" ON DELETE ", key.on_delete)] {
+        if reaction != ReferentialAction::NoAction {
+            sql.extend([event, action(reaction)]);
+        }
+    }
+    sql.push_str(match key.deferral {
+        Deferral::NotDeferrable => "",
+        Deferral::InitiallyImmediate => " DEFERRABLE",
+        Deferral::InitiallyDeferred => " DEFERRABLE INITIALLY DEFERRED",
+    });
+    Ok(sql)
+}
+
+pub(crate) fn referenced_table<'a>(key: &ForeignKey, env: &'a Environment) -> Result<&'a Table> {
+    let missing = || SqlError::internal(format!("foreign key {} refers to a missing table", key.name));
+    Ok(env.snapshot.table(key.referenced_table).ok_or_else(missing)?)
+}
+
+pub(crate) const fn action(action: ReferentialAction) -> &'static str {
+    match action {
+        ReferentialAction::NoAction => "NO ACTION",
+        ReferentialAction::Restrict => "RESTRICT",
+        ReferentialAction::Cascade => "CASCADE",
+        ReferentialAction::SetNull => "SET NULL",
+        ReferentialAction::SetDefault => "SET DEFAULT",
+    }
+}
+
+/// Returns the `CREATE INDEX` statement. If it is `pretty`, the table is qualified only where necessary.
+pub(crate) fn index(table: &Table, index: &Index, pretty: bool, env: &Environment) -> Result<String> {
+    let keys = index.keys.iter().map(|key| Ok(index_part(table, &key.part, pretty, env)? + &key_options(key)));
+    let mut sql = format!(
+        "CREATE {}INDEX {} ON {} USING btree ({}){}{}",
+        if index.unique { "UNIQUE " } else { "" },
+        quote_identifier(&index.name),
+        if pretty {
+            relation_name(table.header.id, env)
+        } else {
+            qualified(table.header.parent, &table.header.name, env)
+        },
+        keys.collect::<Result<Vec<_>>>()?.join(", "),
+        include_clause(table, index)?,
+        if index.nulls_not_distinct { " NULLS NOT DISTINCT" } else { "" },
+    );
+    if let Some(predicate) = &index.predicate {
+        sql.extend([" WHERE ", &styled(predicate, table, pretty, env)?]);
+    }
+    Ok(sql)
+}
+
+/// Returns the columns of an index: its keys, followed by those of the `INCLUDE` clause.
+pub(crate) fn index_parts(index: &Index) -> impl Iterator<Item = KeyPart> {
+    index.keys.iter().map(|key| key.part.clone()).chain(index.include.iter().copied().map(KeyPart::Column))
+}
+
+pub(super) fn index_part(table: &Table, part: &KeyPart, pretty: bool, env: &Environment) -> Result<String> {
+    match part {
+        KeyPart::Column(id) => column_list(table, &[*id]),
+        KeyPart::Expression(expr, _) => {
+            let is_call = called_function(&expression(expr, table, env)?).is_some();
+            let sql = styled(expr, table, pretty, env)?;
+            Ok(if is_call { sql } else { format!("({sql})") })
+        }
+    }
+}
+
+/// Returns the name of the function if `sql`, which has all its parentheses, is a call.
+pub(crate) fn called_function(sql: &str) -> Option<&str> {
+    let name = sql.strip_suffix(')')?.split_once('(')?.0.trim_matches('"');
+    (!name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')).then_some(name)
+}
+
+fn key_options(key: &IndexKey) -> String {
+    let order = match (key.descending, key.nulls_first) {
+        (false, false) => "",
+        (false, true) => " NULLS FIRST",
+        (true, false) => " DESC NULLS LAST",
+        (true, true) => " DESC",
+    };
+    key.operator_class.as_ref().map_or_else(|| order.to_owned(), |class| format!(" {class}{order}"))
+}
+
+fn include_clause(table: &Table, index: &Index) -> Result<String> {
+    Ok(if index.include.is_empty() {
+        String::new()
+    } else {
+        format!(" INCLUDE ({})", column_list(table, &index.include)?)
+    })
+}
+
+fn column_list(table: &Table, columns: &[ColumnId]) -> Result<String> {
+    let names = columns.iter().map(|id| Ok(quote_identifier(&table.column(*id)?.name)));
+    Ok(names.collect::<Result<Vec<_>>>()?.join(", "))
+}
+
+pub(crate) fn view(view: &View) -> String {
+    format!(" {};", view.query)
+}
+
+/// Returns the text of a stored expression, with the current names of its columns and relations.
+pub(crate) fn expression(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<String> {
+    expr.to_sql(table, |id| relation_name(id, env))
+}
+
+fn styled(expr: &StoredExpr, table: &Table, pretty: bool, env: &Environment) -> Result<String> {
+    expression(expr, table, env).map(|sql| if pretty { simplify(&sql) } else { sql })
+}
+
+fn relation_name(id: Oid, env: &Environment) -> String {
+    env.object_name(BaseType::Regclass, id.0).unwrap_or_else(|| id.to_string())
+}
+
+pub(super) fn qualified(schema: Oid, name: &str, env: &Environment) -> String {
+    format!("{}.{}", quote_identifier(env.schema_name(schema).unwrap_or_default()), quote_identifier(name))
+}
+
+/// Returns the OID of the catalog that lists an object, and the object's comment.
+pub(crate) fn comment(id: Oid, env: &Environment) -> Option<(Oid, &str)> {
+    let (catalog, comment) = match (env.snapshot.get(id), env.snapshot.relation(id)) {
+        (Some(Descriptor::Database(database)), _) => (PG_DATABASE, &database.header.comment),
+        (Some(Descriptor::Schema(schema)), _) => (PG_NAMESPACE, &schema.header.comment),
+        (_, Some(Relation::Index(_, index))) => (PG_CLASS, &index.comment),
+        (_, relation) => (PG_CLASS, &relation?.header().comment),
+    };
+    Some((catalog, comment.as_deref()?))
+}
