@@ -1,4 +1,4 @@
-//! The views of `information_schema`. Unlike `pg_catalog`, they list only the objects on which the user has a privilege.
+//! The views of `information_schema`. They list only the objects on which the user has a privilege.
 
 use super::Row;
 use super::built_in::type_name;
