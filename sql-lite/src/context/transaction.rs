@@ -235,7 +235,8 @@ impl Transaction {
             state.txn()?;
             let State { txn: Some(txn), is_writing } = &mut *state else { return Err(mismatch()) };
             *is_writing = step.writes();
-            let result = self.counted(step.send(txn, policy, self.deadline().min(lock_deadline))).await;
+            let deadline = self.deadline().min(lock_deadline);
+            let result = self.counted(step.send(txn, policy, deadline)).await;
             *is_writing = false;
             match result {
                 Ok(response) => return Ok(response),
@@ -243,14 +244,14 @@ impl Transaction {
                     return Err(error!(LOCK_NOT_AVAILABLE, "could not obtain lock on row")
                         .with_detail(format!("Transaction {} holds the lock.", by.holder)));
                 }
-                Err(KvError::Locked(_) | KvError::DeadlineExceeded { .. }) if self.now() >= lock_deadline => {
-                    return Err(error!(LOCK_NOT_AVAILABLE, "canceling statement due to lock timeout"));
+                Err(KvError::Locked(_)) if policy == Wait::Error => {
+                    (policy, lock_deadline) = (Wait::Block, self.now() + lock_timeout.unwrap_or_default());
                 }
-                Err(KvError::Locked(_)) if !self.has_timed_out() => {
-                    if let Some(timeout) = lock_timeout.filter(|_| policy == Wait::Error) {
-                        (policy, lock_deadline) = (Wait::Block, self.now() + timeout);
-                    }
-                }
+                // A range ends a wait shortly before the deadline. Another attempt would have no time for its response.
+                Err(KvError::Locked(_)) if deadline == lock_deadline => return Err(lock_timed_out()),
+                Err(KvError::Locked(_)) if Some(deadline) == self.limits().deadline => return Err(statement_timeout()),
+                Err(KvError::Locked(_)) => {}
+                Err(_) if self.now() >= lock_deadline => return Err(lock_timed_out()),
                 Err(error) => return Err(self.convert(error)),
             }
         }
@@ -328,6 +329,10 @@ impl Transaction {
 /// Returns the error for a statement that has exceeded `statement_timeout`.
 pub(crate) fn statement_timeout() -> SqlError {
     error!(QUERY_CANCELED, "canceling statement due to statement timeout")
+}
+
+fn lock_timed_out() -> SqlError {
+    error!(LOCK_NOT_AVAILABLE, "canceling statement due to lock timeout")
 }
 
 fn check_key_size(key: &Key) -> Result<()> {

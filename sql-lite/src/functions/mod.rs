@@ -19,7 +19,7 @@ mod string;
 use std::fmt;
 
 pub(crate) use self::catalog::{definitions, function_by_oid, functions_with_oids, role_name};
-pub(crate) use self::resolve::{CallKind, Resolved, resolve};
+pub(crate) use self::resolve::{CallKind, resolve};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::value::{Datum, Type};

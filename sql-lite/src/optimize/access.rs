@@ -81,7 +81,9 @@ fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex
         return Ok(bind_table(table, env)?.indexes);
     }
     let column = |id| table.position(id).map(|position| Expr::var(Var(position), table.columns[position].ty));
-    let bind = |index: &Index| Ok(BoundIndex { keys: index.key_columns().map(column).collect::<Result<_>>()?, predicate: None });
+    let bind = |index: &Index| {
+        Ok(BoundIndex { keys: index.key_columns().map(column).collect::<Result<_>>()?, predicate: None })
+    };
     table.indexes.iter().map(bind).collect()
 }
 
@@ -124,7 +126,9 @@ impl Matcher<'_> {
                 && branches.len() <= BRANCHES_MAX
             {
                 let range = |branch: &Expr| match &branch.kind {
-                    ExprKind::And(parts) => self.range(&parts.iter().chain(conditions.iter().copied()).collect::<Vec<_>>()),
+                    ExprKind::And(parts) => {
+                        self.range(&parts.iter().chain(conditions.iter().copied()).collect::<Vec<_>>())
+                    }
                     _ => self.range(&[&[branch], &conditions[..]].concat()),
                 };
                 let ranges: Vec<_> = branches.iter().map(range).collect();
@@ -155,7 +159,8 @@ impl Matcher<'_> {
                 }
             }
             if let Some(prefix) = conditions.iter().find_map(|condition| like_prefix(key, condition)) {
-                range.upper = successor(&prefix).map_or(range.upper, |end| Bound::Excluded(Expr::constant(end, Type::TEXT)));
+                range.upper =
+                    successor(&prefix).map_or(range.upper, |end| Bound::Excluded(Expr::constant(end, Type::TEXT)));
                 range.lower = Bound::Included(Expr::constant(prefix, Type::TEXT));
             }
             break;
@@ -172,7 +177,9 @@ impl Matcher<'_> {
             {
                 Some(KeyValues::AnyOf((**array).clone()))
             }
-            _ if key.ty == Type::BOOL && is_key(key, condition) => Some(KeyValues::Equal(Expr::constant(true, Type::BOOL))),
+            _ if key.ty == Type::BOOL && is_key(key, condition) => {
+                Some(KeyValues::Equal(Expr::constant(true, Type::BOOL)))
+            }
             _ => match self.comparison(key, condition)? {
                 (Comparison::Equal, value) => Some(KeyValues::Equal(value.clone())),
                 _ => None,
@@ -230,7 +237,8 @@ impl Matcher<'_> {
             [range] => matches!(range.prefix.get(position), Some(KeyValues::Equal(_) | KeyValues::Null)),
             _ => false,
         };
-        let is_var = |position: usize, var| self.keys[position].as_ref().is_some_and(|key| key.kind == ExprKind::Var(var));
+        let is_var =
+            |position: usize, var| self.keys[position].as_ref().is_some_and(|key| key.kind == ExprKind::Var(var));
         let (fixed, varying): (Vec<_>, Vec<_>) = (0..self.keys.len()).partition(|position| is_fixed(*position));
         let (mut varying, mut reverse) = (varying.into_iter(), None);
         order.first()?;
@@ -238,7 +246,10 @@ impl Matcher<'_> {
             let key = &self.index.keys[varying.next().filter(|position| is_var(*position, wanted.var))?];
             let is_reversed = key.descending != wanted.descending;
             let has_null_order = (key.nulls_first != wanted.nulls_first) == is_reversed;
-            if !has_null_order || *reverse.get_or_insert(is_reversed) != is_reversed || !matches!(key.part, KeyPart::Column(_)) {
+            if !has_null_order
+                || *reverse.get_or_insert(is_reversed) != is_reversed
+                || !matches!(key.part, KeyPart::Column(_))
+            {
                 return None;
             }
         }

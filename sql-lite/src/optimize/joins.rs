@@ -35,7 +35,9 @@ impl Planner<'_> {
                 let rows = self.estimate(&left)?;
                 self.join(kind, self.plan(left)?, rows, right, conjuncts(condition))
             }
-            Plan::Filter { input, predicate } if !matches!(&*input, Plan::Join(join) if is_reorderable(join)) || is_volatile(&predicate) => {
+            Plan::Filter { input, predicate }
+                if !matches!(&*input, Plan::Join(join) if is_reorderable(join)) || is_volatile(&predicate) =>
+            {
                 self.filtered(self.plan(*input)?, vec![predicate])
             }
             plan => {
@@ -56,8 +58,10 @@ impl Planner<'_> {
         let mut conditions: Vec<_> = conditions.into_iter().map(|expr| (within(Node::Expr(&expr)), expr)).collect();
         let (mut joined, mut vars, mut rows) = (None, VarSet::new(), 1.0_f64);
         while !inputs.is_empty() {
-            let applies = |used: &VarSet, input: &Input| used.iter().all(|var| vars.contains(var) || input.outputs.contains(var));
-            let is_connected = |input: &Input| !input.needs.is_empty() || conditions.iter().any(|(used, _)| applies(used, input));
+            let applies =
+                |used: &VarSet, input: &Input| used.iter().all(|var| vars.contains(var) || input.outputs.contains(var));
+            let is_connected =
+                |input: &Input| !input.needs.is_empty() || conditions.iter().any(|(used, _)| applies(used, input));
             let candidates = inputs.iter().enumerate().filter(|(_, input)| input.needs.is_subset(&vars));
             let ranked = candidates.map(|(position, input)| (position, !is_connected(input), input.rows));
             let best = ranked.min_by(|a, b| a.1.cmp(&b.1).then(a.2.total_cmp(&b.2)));
@@ -99,7 +103,8 @@ impl Planner<'_> {
         on.retain(|condition| {
             let ExprKind::Compare { op: Comparison::Equal, left: a, right: b } = &condition.kind else { return true };
             let is_key = |expr: &Expr, own, other| uses_any(expr, own) && !uses_any(expr, other);
-            let is_pair = |(l, r): &(&Expr, &Expr)| is_key(l, &left_vars, &right_vars) && is_key(r, &right_vars, &left_vars);
+            let is_pair =
+                |(l, r): &(&Expr, &Expr)| is_key(l, &left_vars, &right_vars) && is_key(r, &right_vars, &left_vars);
             match [(&**a, &**b), (&**b, &**a)].into_iter().find(is_pair) {
                 Some((left_key, right_key)) if !is_volatile(condition) && !has_subquery(condition) => {
                     left_keys.push(left_key.clone());
@@ -109,7 +114,11 @@ impl Planner<'_> {
                 _ => true,
             }
         });
-        finish(right, on, if left_keys.is_empty() { JoinMethod::NestedLoop } else { JoinMethod::Hash { left_keys, right_keys } })
+        finish(
+            right,
+            on,
+            if left_keys.is_empty() { JoinMethod::NestedLoop } else { JoinMethod::Hash { left_keys, right_keys } },
+        )
     }
 
     /// Estimates the number of rows of a plan that has not been planned yet.

@@ -42,7 +42,9 @@ impl Planner<'_> {
                 let (input, is_ordered) = self.plan_ordered(*input, Order { keys: &keys, is_limited })?;
                 return Ok(if is_ordered { input } else { Plan::Sort { input: Box::new(input), keys } });
             }
-            Plan::Lock { input, targets } => return Ok(lock(self.plan_limited(*input, is_limited)?, targets, is_limited)),
+            Plan::Lock { input, targets } => {
+                return Ok(lock(self.plan_limited(*input, is_limited)?, targets, is_limited));
+            }
             plan => plan,
         };
         let is_limited = matches!(plan, Plan::Limit { .. }) || (is_limited && matches!(plan, Plan::Compute { .. }));
@@ -97,7 +99,10 @@ fn lock(mut input: Plan, targets: Vec<LockTarget>, is_limited: bool) -> Plan {
             Plan::Compute { exprs, .. } if exprs.iter().any(|(_, expr)| is_volatile(expr)) => break,
             Plan::Compute { input, .. } => source = input,
             Plan::Filter { input, predicate } => {
-                is_exact &= matches!(predicate.kind, ExprKind::Quantified { .. } | ExprKind::Compare { op: Comparison::Equal, .. });
+                is_exact &= matches!(
+                    predicate.kind,
+                    ExprKind::Quantified { .. } | ExprKind::Compare { op: Comparison::Equal, .. }
+                );
                 source = input;
             }
             Plan::Scan(scan) => {

@@ -66,7 +66,9 @@ fn push_into_join(mut join: Join, conditions: Vec<Expr>) -> Plan {
     for condition in movable {
         match join.kind {
             JoinKind::Inner => conditions.push(condition),
-            JoinKind::Left | JoinKind::Semi | JoinKind::Anti if !uses_any(&condition, &left_vars) => right.push(condition),
+            JoinKind::Left | JoinKind::Semi | JoinKind::Anti if !uses_any(&condition, &left_vars) => {
+                right.push(condition)
+            }
             _ => on.push(condition),
         }
     }

@@ -108,7 +108,14 @@ pub(super) fn constant_text(node: &Node) -> Result<String> {
 
 /// Joins the arguments of `SET name = ...` into the text of the value.
 pub(super) fn value_text(name: &str, args: &[Node]) -> Result<String> {
-    let values = args.iter().map(constant_text).collect::<Result<Vec<_>>>()?;
+    let text = |arg: &Node| match &arg.node {
+        // The grammar allows a cast only in `SET TIME ZONE INTERVAL '...'`.
+        Some(NodeEnum::TypeCast(cast)) => {
+            Ok(format!("interval '{}'", constant_text(cast.arg.as_deref().unwrap_or(arg))?))
+        }
+        _ => constant_text(arg),
+    };
+    let values = args.iter().map(text).collect::<Result<Vec<_>>>()?;
     match Settings::canonical_name(name) {
         "search_path" => Ok(values.iter().map(|value| quote_identifier(value)).collect::<Vec<_>>().join(", ")),
         name if name == "DateStyle" || values.len() == 1 => Ok(values.join(", ")),

@@ -92,7 +92,9 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         B::Uuid => Datum::Uuid(reader.array()?),
         B::Jsonb => match reader.array()? {
             [JSONB_VERSION] => text::parse(reader.text()?, ty, &DefaultFormat)?,
-            [version] => return Err(error!(INVALID_BINARY_REPRESENTATION, "unsupported jsonb version number {version}")),
+            [version] => {
+                return Err(error!(INVALID_BINARY_REPRESENTATION, "unsupported jsonb version number {version}"));
+            }
         },
         B::Int2Vector => read_array(reader, Type::INT2, true)?,
         B::OidVector => read_array(reader, Type::OID, true)?,
