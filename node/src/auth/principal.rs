@@ -73,8 +73,8 @@ impl Principal {
         Self::new(credential, connection.remote, SQL_PATH, catalog)
     }
 
-    /// Returns the principal of a SQL connection that has proved the password with this `generation`. It is treated like
-    /// a stream that was opened with a token, whose expiry does not matter any more.
+    /// Returns the principal of a SQL connection that has proved the password with this `generation`. It is treated
+    /// like a stream that was opened with a token, whose expiry does not matter any more.
     pub(crate) fn of_sql_password(
         user: &str,
         generation: u64,

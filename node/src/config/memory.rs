@@ -1,8 +1,8 @@
 //! The memory budget of a process, and its division among the components that hold memory.
 //!
 //! Each component gets a fixed fraction of the budget and enforces its own limit, by evicting or by rejecting work.
-//! Except for the block cache and SQL, the shares stop growing at sizes beyond which they gain nothing, all of which a budget
-//! of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
+//! Except for the block cache and SQL, the shares stop growing at sizes beyond which they gain nothing, all of which a
+//! budget of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
 //!
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;

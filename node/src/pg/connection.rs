@@ -1,7 +1,7 @@
 //! The message loop of an authenticated connection.
 //!
-//! The socket is read while a statement runs, so that a disconnect cancels the statement. Output is sent only at `Sync`,
-//! at `Flush`, and when the buffer is full, so a pipeline of requests is answered with few writes.
+//! The socket is read while a statement runs, so that a disconnect cancels the statement. Output is sent only at
+//! `Sync`, at `Flush`, and when the buffer is full, so a pipeline of requests is answered with few writes.
 
 use std::collections::VecDeque;
 use std::pin::pin;

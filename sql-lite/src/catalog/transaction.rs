@@ -3,8 +3,8 @@
 //! The transaction takes a version from the node's cache, and guards the descriptor of each relation that it uses. It
 //! therefore restarts if that relation changes before it commits, and is not affected by changes to other relations.
 //!
-//! Its own schema changes stay in memory, so they block nobody. The commit locks the catalog's state record, checks them
-//! against the changes that others have committed since, and writes them.
+//! Its own schema changes stay in memory, so they block nobody. The commit locks the catalog's state record, checks
+//! them against the changes that others have committed since, and writes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -190,8 +190,8 @@ impl TxnCatalog {
         self.change(id, |snapshot| snapshot.remove(id));
     }
 
-    /// Gives an unchanged descriptor a new version, so that this transaction conflicts with concurrent changes to it and
-    /// with the transactions that use it.
+    /// Gives an unchanged descriptor a new version, so that this transaction conflicts with concurrent changes to it
+    /// and with the transactions that use it.
     pub(crate) fn touch(&self, id: Oid) {
         self.change(id, |_| {});
     }
@@ -209,8 +209,8 @@ impl TxnCatalog {
         }
     }
 
-    /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their committed
-    /// writes. A schema change calls this before it scans the table.
+    /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
+    /// committed writes. A schema change calls this before it scans the table.
     ///
     /// The lock only ensures progress. What ensures correctness is a guard on the rows: at every isolation level, the
     /// commit fails with a retryable error if another transaction has written one after all.

@@ -1,7 +1,7 @@
 //! A session's handle to its KV transaction.
 //!
-//! It adds what SQL needs to [`Txn`]: shared use by several operators, PostgreSQL's timeouts, batches of any size, and a
-//! check of the guards after every read.
+//! It adds what SQL needs to [`Txn`]: shared use by several operators, PostgreSQL's timeouts, batches of any size, and
+//! a check of the guards after every read.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use super::{Interval, Json, Numeric, Type};
 use crate::error::{Result, SqlError};
 
-/// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its [`Type`].
+/// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its
+/// [`Type`].
 ///
 /// `Ord`, `Eq` and `Hash` are those of `ORDER BY` and `GROUP BY`: NULL equals NULL and sorts last, NaN equals NaN,
 /// 1.0 equals 1.00, and `char(n)` ignores trailing spaces. Text is ordered by its bytes (collation "C").
