@@ -4,3 +4,4 @@ mod cases;
 mod concurrency;
 mod foreign_keys;
 mod harness;
+mod limits;

@@ -48,6 +48,8 @@ struct View {
 struct Changes {
     snapshot: Snapshot,
     ids: BTreeSet<Oid>,
+    /// The tables whose rows are guarded.
+    scanned: BTreeSet<Oid>,
 }
 
 /// The use of a committed relation.
@@ -85,6 +87,10 @@ impl TxnCatalog {
 
     pub(crate) fn txn(&self) -> &Transaction {
         &self.0.txn
+    }
+
+    pub(crate) fn is_historical(&self) -> bool {
+        self.0.as_of.is_some()
     }
 
     fn router(&self) -> &Router {
@@ -199,7 +205,7 @@ impl TxnCatalog {
     fn change(&self, id: Oid, change: impl FnOnce(&mut Snapshot)) {
         let mut view = lock(&self.0.view);
         let snapshot = view.committed();
-        let changes = view.changes.get_or_insert(Changes { snapshot, ids: BTreeSet::new() });
+        let changes = view.changes.get_or_insert(Changes { snapshot, ids: BTreeSet::new(), scanned: BTreeSet::new() });
         changes.ids.insert(id);
         change(&mut changes.snapshot);
         if !std::mem::replace(&mut view.has_announced, true) {
@@ -228,7 +234,9 @@ impl TxnCatalog {
         let now = window::now(self.router())?;
         txn.forward_to(now).await?;
         let storage = table.primary_index().storage;
-        if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
+        // Raising the guard would hide the writes since the first scan.
+        let is_first = lock(&self.0.view).changes.as_mut().is_some_and(|changes| changes.scanned.insert(id));
+        if is_first && self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
         }
         Ok(())
@@ -237,7 +245,7 @@ impl TxnCatalog {
     /// Returns each changed descriptor as it was before the transaction and as it is now.
     pub(crate) fn changes(&self) -> Vec<(Option<Descriptor>, Option<Descriptor>)> {
         let view = lock(&self.0.view);
-        let Some(Changes { snapshot, ids }) = &view.changes else { return Vec::new() };
+        let Some(Changes { snapshot, ids, .. }) = &view.changes else { return Vec::new() };
         let before = view.committed();
         let pairs = ids.iter().map(|id| (before.get(*id).cloned(), snapshot.get(*id).cloned()));
         pairs.filter(|(before, after)| before.is_some() || after.is_some()).collect()

@@ -143,7 +143,6 @@ mod fixture {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::schema::DEFAULT_DATABASE;
     use crate::value::DefaultFormat;
 
     /// A clock that stands still, and a session that has no state.
@@ -194,7 +193,7 @@ mod fixture {
         pub(crate) fn for_test() -> Self {
             let snapshot = Snapshot::initial();
             Self {
-                database: snapshot.lookup(Oid::NONE, DEFAULT_DATABASE).unwrap(),
+                database: snapshot.lookup(Oid::NONE, "flotilla").unwrap(),
                 snapshot,
                 user: auth::ROOT.into(),
                 roles: Arc::new(auth::Catalog::builtin()),

@@ -91,7 +91,8 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
 /// Starts a range at each row of `query`, whose values are a prefix of the index key. A rollback does not undo this.
 async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum) -> Result<()> {
     let (table, position) = table_and_index(editor, name)?;
-    editor.check_owner(table.header.id)?;
+    // Ranges are never merged, so their cost to the cluster is permanent.
+    editor.check_admin("split a range")?;
     let (index, router) = (&table.indexes[position], editor.txn().router());
     let keys = bind_table(&table, editor.env())?.indexes.swap_remove(position).keys;
     let (query, columns) = table::bind_query(editor, query)?;

@@ -99,7 +99,11 @@ pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, o
     if first.is_none() && progression(&new) != progression(&old) {
         let (last, is_called) = sequence_state(editor.txn().router(), &old, editor.txn().deadline()).await?;
         check_within("RESTART", last, &new)?;
-        first = Some(if is_called { successor(&new, last)? } else { last });
+        // Values that are drawn before the commit would be lost with the old counter, so keep it if possible. One that
+        // has reached a bound may have run past it.
+        if new.increment != old.increment || (is_called && [old.min, old.max][usize::from(old.increment > 0)] == last) {
+            first = Some(if is_called { successor(&new, last)? } else { last });
+        }
     }
     if let Some(first) = first {
         (new.first, new.storage) = (first, editor.allocate_storage(id).await?);

@@ -64,7 +64,15 @@ impl ExecContext {
         for access in &statement.accesses {
             // Virtual tables have no descriptor, and everyone may read them.
             let Some(descriptor) = self.env.snapshot.get(access.relation) else { continue };
-            self.env.check_privilege(access.role.as_deref().unwrap_or(&self.env.user), descriptor, access.privilege)?;
+            let role = access.role.as_deref().unwrap_or(&self.env.user);
+            self.env.check_privilege(role, descriptor, access.privilege)?;
+            if self.catalog.is_historical() {
+                // A read of the past must not get around a later `REVOKE`. A dropped relation has only its owner left.
+                let current = self.catalog.catalog().current(self.txn().deadline()).await?;
+                let mut dropped = descriptor.clone();
+                dropped.header_mut().grants.clear();
+                self.env.check_privilege(role, current.get(access.relation).unwrap_or(&dropped), access.privilege)?;
+            }
             self.catalog.use_relation(access.relation, access.privilege != Privilege::Select).await?;
         }
         Ok(())

@@ -20,6 +20,8 @@ pub const STACK_BYTES: usize = 256 << 20;
 pub(crate) const DEPTH_MAX: usize = 1000;
 /// Maximum size of a query string, in bytes.
 const QUERY_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of tokens in a query string. The parse tree takes several hundred bytes for each.
+const TOKENS_MAX: usize = 300_000;
 
 /// One statement of a query string.
 #[derive(Debug, Clone)]
@@ -57,6 +59,10 @@ pub(crate) fn parse(sql: &str) -> Result<Vec<Parsed>> {
     if sql.len() > QUERY_BYTES_MAX {
         let bytes = sql.len();
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
+    }
+    if sql.len() > TOKENS_MAX && pg_query::scan_tokens(sql).is_ok_and(|tokens| tokens.len() > TOKENS_MAX) {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
+            .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));
     }
     match parse_postgres(sql, sql) {
         Ok(statements) => Ok(statements.into_iter().map(|(_, statement)| statement).collect()),

@@ -13,9 +13,9 @@ use smallvec::SmallVec;
 
 use super::{Call, Expr, ExprKind, QuantifiedOp, Subquery, Var};
 use crate::context::Environment;
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, Effect, Volatility};
-use crate::value::{self, Datum, Field, check_value_size};
+use crate::value::{self, Datum, Field, VALUE_BYTES_MAX, check_value_size};
 
 /// The reason why an evaluation produced no value.
 pub(crate) enum Interrupt<'p> {
@@ -69,7 +69,7 @@ pub(crate) struct Inputs<'a> {
 impl Expr {
     /// Evaluates the expression, or continues an interrupted evaluation with more `results`.
     pub(crate) fn evaluate<'p>(&'p self, inputs: Inputs<'_>, results: &mut Results) -> Result<Datum, Interrupt<'p>> {
-        Evaluator { inputs, results, locals: Vec::new() }.eval(self)
+        Evaluator { inputs, results, locals: Vec::new(), live_bytes: 0 }.eval(self)
     }
 
     /// Evaluates an expression that has no parameters, subqueries or effects. `Var(i)` is `row[i]`.
@@ -86,12 +86,30 @@ struct Evaluator<'a> {
     inputs: Inputs<'a>,
     results: &'a mut Results,
     locals: Vec<(Var, Datum)>,
+    /// The size of the operands that wait for the rest of their node.
+    live_bytes: usize,
 }
+
+/// Maximum size of all values that one evaluation holds at a time, in bytes.
+const LIVE_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 type Evaluated<'p, T = Datum> = Result<T, Interrupt<'p>>;
 
 impl Evaluator<'_> {
+    /// Evaluates a node. Its value counts as live until the parent node has been evaluated.
     fn eval<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
+        let before = self.live_bytes;
+        let value = self.eval_node(expr)?;
+        // The other kinds only share a value that is already accounted for.
+        let is_new = !matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Var(_));
+        self.live_bytes = before + if is_new { value.size_bytes() } else { 0 };
+        if self.live_bytes > LIVE_BYTES_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression holds more than {LIVE_BYTES_MAX} bytes").into());
+        }
+        Ok(value)
+    }
+
+    fn eval_node<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
         Ok(match &expr.kind {
             ExprKind::Constant(value) => value.clone(),
             ExprKind::Parameter(number) => {

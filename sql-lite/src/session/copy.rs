@@ -116,19 +116,28 @@ async fn copy_out(
     options.check_use(false, &columns)?;
     executor.before_plan(&statement, &context).await?;
     let start = Output::CopyOut(format_of(&options), column_count(columns.len())?);
+    let is_binary = options.is_binary();
     let (encoder, env) = (CopyEncoder::new(options, columns), context.env.clone());
     let (mut rows, outbox) = (Rows::lazy(statement, parameters, context), &mut executor.request.outbox);
     // The first batch checks the privileges, which must happen before the client enters copy mode.
     let mut next = rows.next_batch(u64::MAX).await?;
     outbox.push(start);
-    encoder.header().into_iter().for_each(|data| outbox.push(Output::CopyData(data)));
+    let mut header = encoder.header();
+    header.take_if(|_| !is_binary).into_iter().for_each(|line| outbox.push(Output::CopyData(line)));
+    // Drivers expect the binary header in the same message as the first row, where PostgreSQL puts it.
+    let mut message = |data| {
+        Output::CopyData(match header.take() {
+            Some(header) => [header, data].concat().into(),
+            None => data,
+        })
+    };
     while let Some(batch) = next {
         for row in batch {
-            outbox.send(Output::CopyData(encoder.row(&row, &env)?)).await?;
+            outbox.send(message(encoder.row(&row, &env)?)).await?;
         }
         next = rows.next_batch(u64::MAX).await?;
     }
-    encoder.trailer().into_iter().for_each(|data| outbox.push(Output::CopyData(data)));
+    encoder.trailer().into_iter().for_each(|data| outbox.push(message(data)));
     outbox.push(Output::CopyDone);
     Ok(rows.position())
 }

@@ -32,6 +32,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         (Effect::NextVal, [id]) => {
             let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Update], env)?;
             check_writable(env, "nextval()")?;
+            context.catalog.use_relation(sequence.header.id, false).await?;
             Ok(session.sequences.lock().await.next_value(sequence, context.txn().deadline()).await?.into())
         }
         (Effect::CurrVal, [id]) => {
@@ -42,6 +43,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         (Effect::SetVal, [id, value, rest @ ..]) => {
             let sequence = find_sequence(id, &[Privilege::Update], env)?;
             check_writable(env, "setval()")?;
+            context.catalog.use_relation(sequence.header.id, false).await?;
             let (is_called, deadline) = (rest.first().is_none_or(Datum::is_true), context.txn().deadline());
             session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
             Ok(value.clone())

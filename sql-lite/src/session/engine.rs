@@ -27,6 +27,9 @@ use crate::schema::{Oid, Privilege};
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time for which a new connection waits for the cluster version, which a node learns shortly after its start.
+const VERSION_WAIT: Duration = Duration::from_secs(5);
+
 /// The limits of an [`Engine`].
 #[derive(Debug, Clone, Copy)]
 pub struct EngineConfig {
@@ -119,9 +122,14 @@ impl Engine {
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
     pub async fn connect(&self, options: ConnectOptions) -> Result<Session, SqlError> {
         let node = &self.0;
-        if node.router.cluster_version() < ClusterVersion::SQL {
-            return Err(error!(CANNOT_CONNECT_NOW, "SQL is not available at the cluster's current version")
-                .with_hint("Upgrade all nodes, and then finalize the upgrade."));
+        let clock = node.router.clock();
+        let give_up = clock.mono() + VERSION_WAIT;
+        while node.router.cluster_version() < ClusterVersion::SQL {
+            if clock.mono() >= give_up {
+                return Err(error!(CANNOT_CONNECT_NOW, "SQL is not available at the cluster's current version")
+                    .with_hint("Upgrade all nodes, and then finalize the upgrade."));
+            }
+            clock.sleep(VERSION_WAIT / 100).await;
         }
         let name = options.database.clone();
         let snapshot = node.catalog.current(node.deadline()).await?;

@@ -190,11 +190,10 @@ impl Rows {
     }
 
     async fn compute(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
-        let Some((execution, _)) = &mut self.source else { return Ok(None) };
-        let batch = execution.next_batch(rows_max).await?;
-        if batch.is_none() {
-            self.source = None;
-        }
+        // An interruption must drop the execution. It may hold the transaction's mutex, which the rollback needs.
+        let Some(mut source) = self.source.take() else { return Ok(None) };
+        let batch = source.0.next_batch(rows_max).await?;
+        self.source = batch.is_some().then_some(source);
         Ok(batch)
     }
 

@@ -50,8 +50,8 @@ pub(super) struct Ordering {
 
 enum Distinct {
     No,
-    /// All targets.
-    Rows,
+    /// The select list, which is this many targets. `GROUP BY` may append more.
+    Rows(usize),
     On(Vec<usize>),
 }
 
@@ -95,7 +95,7 @@ impl Binder<'_> {
         }
         let distinct = if is_distinct {
             targets.iter_mut().try_for_each(|target| self.make_key(target, "equality"))?;
-            Distinct::Rows
+            Distinct::Rows(width)
         } else if select.distinct_clause.is_empty() {
             Distinct::No
         } else {
@@ -199,7 +199,6 @@ impl Binder<'_> {
         ordering: &Ordering,
         targets: &mut [Target],
     ) -> (Plan, Vec<SortKey>) {
-        let count = targets.len();
         let mut projection = Projection::new(input);
         let mut var_of = |position: usize| {
             let Target { name, expr } = &mut targets[position];
@@ -211,8 +210,8 @@ impl Binder<'_> {
         let keys: Vec<_> = ordering.keys.iter().map(|(position, direction)| direction.key(var_of(*position))).collect();
         let plan = match &ordering.distinct {
             Distinct::No => sort(projection.into_plan(), keys.clone()),
-            Distinct::Rows => {
-                let on = (0..count).map(var_of).collect();
+            Distinct::Rows(width) => {
+                let on = (0..*width).map(var_of).collect();
                 sort(Plan::Distinct { input: Box::new(projection.into_plan()), on }, keys.clone())
             }
             Distinct::On(positions) => {

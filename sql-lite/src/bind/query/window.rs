@@ -124,7 +124,7 @@ impl Binder<'_> {
     fn definition(&mut self, node: &WindowDef) -> Result<Definition> {
         let outer = std::mem::replace(&mut self.scope.current().clause, Clause::WindowDefinition);
         let partition_by = node.partition_clause.iter().map(|key| self.key_expr(ast::content(key)?, "equality"));
-        let mut partition_by = partition_by.collect::<Result<_>>()?;
+        let mut partition_by: Vec<_> = partition_by.collect::<Result<_>>()?;
         let mut order_by = self.sort_exprs(&node.order_clause)?;
         self.scope.current().clause = outer;
         if !node.refname.is_empty() {
@@ -133,6 +133,8 @@ impl Binder<'_> {
             check_inheritance(node, base)?;
             partition_by = base.partition_by.clone();
             order_by.extend(base.order_by.iter().cloned());
+            let keys = partition_by.iter().chain(order_by.iter().map(|(key, _)| key));
+            self.limits.add_columns(keys.map(|key| crate::plan::Node::Expr(key).descendants().count()).sum())?;
         }
         let frame = self.frame(node, &mut order_by)?;
         Ok(Definition {

@@ -224,7 +224,9 @@ async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, defi
     let new = with_type(editor, old, position, ty)?;
     let is_computed_from =
         old.indexes.iter().flat_map(index_expressions).flat_map(StoredExpr::columns).any(|used| used == column.id);
-    let rewrites = is_computed_from || !preserves(&conversion, Var(position));
+    // The value for older rows is stored as text, which another type may read differently.
+    let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
+    let rewrites = is_computed_from || changes_missing_value || !preserves(&conversion, Var(position));
     if rewrites {
         rewrite::rewrite(editor, old, new, Some((column.id, &conversion))).await?;
     } else {

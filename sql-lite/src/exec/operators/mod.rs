@@ -113,7 +113,7 @@ impl<'p> Node<'p> {
             Plan::Scan(scan) => Box::new(scan::IndexScan::new(plan, scan, runtime)?),
             Plan::VirtualScan { table, columns, .. } => Box::new(scan::VirtualScan::new(*table, columns)),
             Plan::Filter { input, predicate } => Box::new(simple::Filter { input: node(input)?, predicate }),
-            Plan::Compute { input, exprs } => Box::new(simple::Compute { input: node(input)?, exprs }),
+            Plan::Compute { input, exprs } => Box::new(simple::Compute { input: node(input)?, exprs, memory: None }),
             Plan::ProjectSet { input, calls, ordinality } => {
                 Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality))
             }

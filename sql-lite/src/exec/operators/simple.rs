@@ -1,6 +1,7 @@
 //! The operators that keep no rows.
 
 use super::{Demand, Node, Operator, Runtime};
+use crate::context::Reservation;
 use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, RowSet};
 use crate::plan::{Call, Expr, Var};
@@ -57,6 +58,8 @@ impl<'p> Operator<'p> for Filter<'p> {
 pub(super) struct Compute<'p> {
     pub(super) input: Node<'p>,
     pub(super) exprs: &'p [(Var, Expr)],
+    /// The memory of the current row's values. Created for the first row.
+    pub(super) memory: Option<Reservation>,
 }
 
 impl<'p> Operator<'p> for Compute<'p> {
@@ -68,8 +71,11 @@ impl<'p> Operator<'p> for Compute<'p> {
         if !self.input.next(runtime).await? {
             return Ok(false);
         }
+        let memory = self.memory.get_or_insert_with(|| runtime.context.memory.reserve());
+        memory.shrink(usize::MAX);
         for (var, expr) in self.exprs {
             let value = runtime.eval(expr).await?;
+            memory.grow(value.size_bytes())?;
             runtime.set(*var, value);
         }
         Ok(true)
