@@ -97,7 +97,7 @@ pub(super) fn commands() -> Vec<Command> {
             force: kind == PushKind::End,
         }))
     };
-    let commit = |reads| {
+    let commit = |reads: Option<Vec<KeySpan>>| {
         let writes = vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))];
         op(TxnOp::Commit(Box::new(OnePhaseCommit {
             writes,
