@@ -28,7 +28,7 @@ pub(super) async fn negotiate(socket: &mut TcpStream, offers_tls: bool) -> io::R
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             // Since version 17, libpq can start with the handshake.
             _ if request[0] == TLS_FIRST_BYTE => return Ok(true),
-            ..8 => tokio::time::sleep(PARTIAL_REQUEST_PAUSE).await,
+            1..8 => tokio::time::sleep(PARTIAL_REQUEST_PAUSE).await,
             _ if request == SSL_REQUEST || request == GSS_REQUEST => {
                 socket.read_exact(&mut request).await?;
                 let accepts = offers_tls && request == SSL_REQUEST;
