@@ -124,7 +124,7 @@ fn convert_error(error: pg_query::Error, sql: &str) -> SqlError {
     }
 }
 
-/// Finds the place that a syntax error quotes, unless there are several. The library does not report the position.
+/// Finds the text that a syntax error quotes, unless it occurs several times. pg_query does not report the position.
 fn error_offset(message: &str, sql: &str) -> Option<usize> {
     if message.ends_with("at end of input") {
         return Some(sql.len());
