@@ -15,20 +15,27 @@ import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 BINARY = ROOT / "bin" / "flotilla"
+LOG_TAIL_BYTES = 4000
+# The sockets that hold this process's port reservations.
+_reservations = []
 
 
 class Failed(Exception):
     """A check failed or a wait timed out."""
 
 
+class TimedOut(Failed):
+    """A condition did not become true in time."""
+
+
 def wait_for(description, condition, seconds=60, pause=0.05):
-    """Polls until `condition()` is true and returns the elapsed seconds. Raises `Failed` after `seconds`."""
+    """Polls until `condition()` is true and returns the elapsed seconds. Raises `TimedOut` after `seconds`."""
     start = time.monotonic()
     while True:
         if condition():
             return time.monotonic() - start
         if time.monotonic() - start > seconds:
-            raise Failed(f"timed out after {seconds} s waiting for {description}")
+            raise TimedOut(f"timed out after {seconds} s waiting for {description}")
         time.sleep(pause)
 
 
@@ -58,19 +65,33 @@ def settings(number):
     return {name.strip(): value.strip().strip('"') for name, value in pairs}
 
 
+def _reserve(port):
+    """Reserves a free port until this process exits. Returns False if the port is in use or reserved.
+
+    A port is unbound until its node starts, and while the node is down, so a probe alone could give it out twice. The
+    reservation is a name in Linux's abstract socket namespace, which all runs on this machine share.
+    """
+    reservation = socket.socket(socket.AF_UNIX)
+    try:
+        reservation.bind(f"\0flotilla-e2e-port-{port}")
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+    except OSError:
+        reservation.close()
+        return False
+    _reservations.append(reservation)
+    return True
+
+
 def free_addresses(count):
-    """Returns `count` local addresses that nothing listens on.
+    """Returns `count` local addresses that nothing listens on, and that no other call or concurrent run returns.
 
     The ports are below Linux's ephemeral range, so that no outgoing connection takes one while its node is down.
     """
     found = []
     for port in random.sample(range(10_000, 26_000), 1000):
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        found.append(f"127.0.0.1:{port}")
+        if _reserve(port):
+            found.append(f"127.0.0.1:{port}")
         if len(found) == count:
             return found
     raise Failed(f"found only {len(found)} of {count} free ports")
@@ -149,15 +170,28 @@ class Process:
     def has_exited(self):
         return self.child.poll() is not None
 
+    def log_tail(self):
+        """Returns the end of the log for an error message, because a temporary log is deleted when the run ends."""
+        tail = self.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")
+        return f"The log of node {self.number} ({self.log}) ends with:\n{tail}"
+
     def is_serving(self):
         """Returns whether /readyz reports success. Raises `Failed` if the process has exited."""
         if self.has_exited():
-            raise Failed(f"node {self.number} exited with status {self.child.returncode}; see {self.log}")
+            raise Failed(f"node {self.number} exited with status {self.child.returncode}. {self.log_tail()}")
         try:
             with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=2) as response:
                 return response.status == 200
         except (urllib.error.URLError, OSError):
             return False
+
+
+def wait_for_start(nodes, description, condition, **options):
+    """Waits like `wait_for`. A timeout also reports the end of the log of each of `nodes`."""
+    try:
+        wait_for(description, condition, **options)
+    except TimedOut as error:
+        raise TimedOut("\n".join([str(error), *(node.log_tail() for node in nodes)])) from None
 
 
 class Cluster:
@@ -176,9 +210,9 @@ class Cluster:
         try:
             for node in self.nodes:
                 node.start()
-            wait_for("cluster initialization", self._try_init, seconds=60, pause=0.5)
+            wait_for_start(self.nodes, "cluster initialization", self._try_init, pause=0.5)
             for node in self.nodes:
-                wait_for(f"node {node.number} to serve", node.is_serving, seconds=60)
+                wait_for_start([node], f"node {node.number} to serve", node.is_serving)
         except BaseException:
             self.__exit__()
             raise
@@ -189,7 +223,7 @@ class Cluster:
         node = Process(len(self.nodes) + 1, variables, self.stores, self.extra)
         self.nodes.append(node)
         node.start()
-        wait_for(f"node {node.number} to serve", node.is_serving, seconds=90)
+        wait_for_start([node], f"node {node.number} to serve", node.is_serving, seconds=90)
         return node
 
     def crash(self, node):

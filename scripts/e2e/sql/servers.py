@@ -14,7 +14,7 @@ import tempfile
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from cluster import Cluster, Failed, free_addresses, wait_for
+from cluster import Cluster, Failed, free_addresses, layout, wait_for, wait_for_start
 
 
 def accepts_connections(dsn):
@@ -31,14 +31,16 @@ def flotilla(dsn, stores):
     if dsn:
         yield [dsn]
         return
-    cluster = Cluster(stores)
+    # The default nodes have fixed ports, with which two runs at the same time would collide.
+    nodes = layout([f"dc=dc-{number}" for number in (1, 2, 3)])
+    cluster = Cluster(stores, variables=[dict(node, FLOTILLA_CACHE="256MiB") for node in nodes])
     addresses = free_addresses(len(cluster.nodes))
     for node, address in zip(cluster.nodes, addresses):
         node.extra += ["--sql-listen", address]
     dsns = [f"postgresql://root@{address}/flotilla" for address in addresses]
     with cluster:
-        for own in dsns:
-            wait_for(f"{own} to accept connections", lambda: accepts_connections(own), pause=0.2)
+        for node, own in zip(cluster.nodes, dsns):
+            wait_for_start([node], f"{own} to accept connections", lambda: accepts_connections(own), pause=0.2)
         yield dsns
         for node in cluster.nodes:
             # Raises if a statement has crashed the node.
