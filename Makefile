@@ -38,7 +38,8 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
-                     SCENARIO=versus-etcd|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|geo|soak|overload
+                     SCENARIO=versus-etcd|versus-postgres|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|
+                     geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
@@ -141,7 +142,7 @@ packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
-		$(if $(filter e2e-sql sqllogictest,$(MAKECMDGOALS)),postgresql) \
+		$(if $(filter e2e-sql sqllogictest versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \

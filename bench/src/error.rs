@@ -97,4 +97,8 @@ pub(crate) enum ServerError {
     Exited { cluster: &'static str, number: usize, status: ExitStatus, log: String },
     #[error("cluster {cluster}: timed out after {timeout:?} waiting until {condition}")]
     Timeout { cluster: &'static str, condition: &'static str, timeout: Duration },
+    #[error("{program} failed ({status}). Its output ends with:\n{output}")]
+    Program { program: String, status: ExitStatus, output: String },
+    #[error("cluster {cluster}: `{statement}` failed: {reason}")]
+    Sql { cluster: &'static str, statement: String, reason: String },
 }

@@ -2,6 +2,7 @@
 
 mod common;
 mod scenario;
+mod versus;
 mod workload;
 
 use std::path::PathBuf;
@@ -12,8 +13,8 @@ use clap_complete::Shell;
 pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
-    Versus, VersusWorkload,
 };
+pub(crate) use versus::{Baseline, SqlWorkload, VersusEtcd, VersusPostgres, VersusWorkload};
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
 };
@@ -47,8 +48,9 @@ pub(crate) enum Command {
     Txn(Options<Txn>),
     /// Run random transactions and check their history for isolation anomalies.
     Consistency(Options<Consistency>),
-    /// Compare Flotilla with etcd under the same load (starts local clusters).
-    Versus(Versus),
+    /// Compare Flotilla with etcd or PostgreSQL under the same load (starts local clusters).
+    #[command(subcommand)]
+    Versus(Baseline),
     /// Measure the CPU cost of one-shot transactions relative to puts (starts a local cluster).
     TxnCost(TxnCost),
     /// Measure put throughput with TLS relative to --insecure (starts local clusters).

@@ -46,62 +46,6 @@ impl TimedArgs {
     }
 }
 
-/// Options of `flotilla-bench versus`.
-#[derive(Debug, Clone, Args, Serialize)]
-pub(crate) struct Versus {
-    /// System to compare Flotilla with.
-    #[arg(value_enum)]
-    pub(crate) baseline: Baseline,
-    /// Workloads to measure, comma-separated.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = VersusWorkload::value_variants().to_vec())]
-    #[serde(skip)]
-    pub(crate) workloads: Vec<VersusWorkload>,
-    /// Number of rounds. Each round measures every workload at every client count.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    #[serde(skip)]
-    pub(crate) rounds: u32,
-    /// Numbers of concurrent clients to measure, comma-separated. With unary RPCs, there is about one connection per
-    /// client.
-    #[arg(long, default_value = "1,64,256,1000", value_delimiter = ',')]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    #[serde(skip)]
-    pub(crate) clients: Vec<u32>,
-    /// Number of keys to load and then access.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) keys: u64,
-    /// Value size in bytes. Values are incompressible.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub(crate) value_size: u32,
-    /// Number of ranges into which Flotilla's keys are split.
-    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub(crate) ranges: u64,
-    /// Random seed. The same seed selects the same keys.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Path of the `etcd` binary.
-    #[arg(long, value_name = "FILE", default_value = "etcd")]
-    #[serde(skip)]
-    pub(crate) etcd: PathBuf,
-    #[command(flatten)]
-    #[serde(skip)]
-    pub(crate) timed: TimedArgs,
-}
-
-/// The workloads of `flotilla-bench versus`, in the order of a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum VersusWorkload {
-    /// Linearizable gets of uniformly distributed keys.
-    Get,
-    /// Linearizable scans of 100 consecutive keys, from uniformly distributed start keys.
-    Scan,
-    /// Puts of uniformly distributed keys.
-    Put,
-    /// 50% gets and 50% puts of keys with a Zipfian distribution, as in YCSB workload A.
-    Zipf,
-    /// Puts of one key.
-    HotKey,
-}
-
 /// Options of `flotilla-bench contention`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Contention {
@@ -331,11 +275,4 @@ pub(crate) struct Soak {
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) local: LocalArgs,
-}
-
-/// The systems that Flotilla can be compared with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Baseline {
-    Etcd,
 }

@@ -2,11 +2,14 @@
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
 //! is dropped. [`proxy`] adds latency or partitions between the nodes. The placement driver places the
-//! leaders, as directed by the policies of [`leaders`].
+//! leaders, as directed by the policies of [`leaders`]. [`postgres`] starts PostgreSQL for comparison.
 
 mod leaders;
+pub(crate) mod postgres;
+mod program;
 mod proxy;
 mod servers;
+mod sql;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,15 +25,18 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::LocalArgs;
 use crate::error::{BenchError, ServerError};
-use crate::runner::scrape::{total_cpu, waits_for_disk};
+use crate::runner::scrape::{total_cpu_with_children, waits_for_disk};
 use crate::target::Target;
 use crate::workload::keys::{ValueGenerator, key};
 use crate::workload::load::{NumberedRows, load_rows};
 
 pub(crate) use leaders::{pin_leaders, pinned_node, wait_until_settled};
+pub(crate) use program::Program;
 use proxy::process_at;
 pub(crate) use proxy::{Link, Mesh, Proxies};
+use servers::free_ports_with_sql;
 pub(crate) use servers::{Ports, Servers, free_ports};
+pub(crate) use sql::{SqlSession, connection_url};
 
 /// Default value size in bytes.
 pub(crate) const VALUE_SIZE: u32 = 256;
@@ -86,6 +92,18 @@ impl LocalArgs {
         let ports = free_ports()?;
         let peers = ports.iter().map(|node| node.peer.clone()).collect();
         self.start_at(name, dir, options, ports, peers, None).await
+    }
+
+    /// Starts a cluster like [`LocalArgs::start`], and waits until every node accepts SQL connections.
+    pub(crate) async fn start_sql(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
+        let ports = free_ports_with_sql()?;
+        let peers = ports.iter().map(|node| node.peer.clone()).collect();
+        let mut servers = self.start_at(name, dir, &[], ports, peers, None).await?;
+        for address in servers.sql_addresses() {
+            let accepts = || async { SqlSession::connect(name, &address).await.is_ok() };
+            servers.wait_until("every node accepts SQL connections", accepts).await?;
+        }
+        Ok(servers)
     }
 
     /// Starts a cluster like [`LocalArgs::start`], with TLS. The nodes and the client share one certificate directory.
@@ -150,9 +168,10 @@ impl LocalArgs {
                 ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all, "--locality", &locality];
             // The nodes share one disk, and three default reserves would take too much of it.
             let words = own.iter().chain(&peers).chain(&["--disk-reserve", "256MiB"]).chain(options);
-            (node.clone(), words.map(|word| (*word).to_owned()).collect())
+            let sql = node.sql.iter().map(|address| format!("--sql-listen={address}"));
+            (node.clone(), words.map(|word| (*word).to_owned()).chain(sql).collect())
         });
-        let mut servers = Servers::start(name, &self.program()?, nodes, dir)?;
+        let mut servers = Servers::start(name, Program::new(self.program()?), nodes, dir)?;
         servers.certs_dir = certs_dir;
         let args = servers.args();
         // Wait for every node before `init`, which would block on a crashed node without reporting its log.
@@ -205,9 +224,9 @@ pub(crate) async fn wait_until_joined(servers: &mut Servers) -> Result<(), Bench
 pub(crate) async fn wait_until_idle(pids: &[u32]) -> Result<(), BenchError> {
     let began = Instant::now();
     while began.elapsed() < IDLE_TIMEOUT {
-        let before = total_cpu(pids)?;
+        let before = total_cpu_with_children(pids)?;
         tokio::time::sleep(IDLE_SAMPLE).await;
-        if total_cpu(pids)? - before < IDLE_CORES * IDLE_SAMPLE.as_secs_f64()
+        if total_cpu_with_children(pids)? - before < IDLE_CORES * IDLE_SAMPLE.as_secs_f64()
             && !pids.iter().copied().any(waits_for_disk)
         {
             return Ok(());

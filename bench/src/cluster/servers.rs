@@ -1,19 +1,16 @@
 //! Manages the server processes of a local cluster.
-//!
-//! Each server is started with a parent-death signal (`setpriv --pdeathsig`), so the kernel kills it when this process
-//! exits, even after SIGKILL.
 
 use std::fs::OpenOptions;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Discovery;
 use flotilla_client::cli::SecurityArgs;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
+use super::program::{Program, tail};
 use crate::args::ClusterArgs;
 use crate::error::ServerError;
 
@@ -26,11 +23,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time to wait for a killed process to exit. A process that is blocked on disk I/O does not exit immediately.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shell script that executes its arguments only if its parent's process id is still `$0`. This closes the race in
-/// which the parent exits before the parent-death signal is set, which would leave the server running.
-const UNLESS_ORPHANED: &str = r#"[ "$PPID" = "$0" ] && exec "$@""#;
-/// Number of bytes from the end of a node's log to show when the node exits unexpectedly.
-const LOG_TAIL_BYTES: usize = 2_000;
 
 /// The listen addresses of one node.
 #[derive(Debug, Clone)]
@@ -39,24 +31,35 @@ pub(crate) struct Ports {
     pub(crate) peer: String,
     /// Address of the metrics endpoint.
     pub(crate) http: String,
+    /// `None` if the node does not serve SQL.
+    pub(crate) sql: Option<String>,
 }
 
 /// Returns addresses for all nodes of a cluster on ports that are currently free. If another process takes a port
 /// first, the node exits and its log shows the reason.
 pub(crate) fn free_ports() -> Result<Vec<Ports>, ServerError> {
-    let failed = |error| ServerError::System("find free ports".to_owned(), error);
-    let listeners: Result<Vec<TcpListener>, _> = (0..NODES * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    let addresses: Result<Vec<String>, _> =
-        listeners.map_err(failed)?.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect();
-    let node = |three: &[String]| Ports { client: three[0].clone(), peer: three[1].clone(), http: three[2].clone() };
-    Ok(addresses.map_err(failed)?.chunks_exact(3).map(node).collect())
+    Ok(free_ports_with_sql()?.into_iter().map(|node| Ports { sql: None, ..node }).collect())
+}
+
+/// Returns addresses like [`free_ports`], including one for SQL.
+pub(super) fn free_ports_with_sql() -> Result<Vec<Ports>, ServerError> {
+    // The listeners stay open until all ports are chosen, so that no port is chosen twice.
+    let mut listeners = Vec::new();
+    let mut next = || -> std::io::Result<String> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let address = listener.local_addr()?.to_string();
+        listeners.push(listener);
+        Ok(address)
+    };
+    let nodes = (0..NODES).map(|_| Ok(Ports { client: next()?, peer: next()?, http: next()?, sql: Some(next()?) }));
+    nodes.collect::<Result<_, _>>().map_err(|error| ServerError::System("find free ports".to_owned(), error))
 }
 
 /// The processes of one cluster. Dropping the value kills them.
 pub(crate) struct Servers {
     /// The cluster's name, for log file names and error messages.
     cluster: &'static str,
-    program: PathBuf,
+    program: Program,
     /// Directory of the nodes' log files.
     logs: PathBuf,
     nodes: Vec<Node>,
@@ -75,12 +78,11 @@ impl Servers {
     /// Starts one `program` process per element of `nodes`, with its output in a file in the directory `logs`.
     pub(crate) fn start(
         cluster: &'static str,
-        program: &Path,
+        program: Program,
         nodes: impl IntoIterator<Item = (Ports, Vec<String>)>,
         logs: &Path,
     ) -> Result<Self, ServerError> {
-        let mut servers =
-            Self { cluster, program: program.to_owned(), logs: logs.to_owned(), nodes: Vec::new(), certs_dir: None };
+        let mut servers = Self { cluster, program, logs: logs.to_owned(), nodes: Vec::new(), certs_dir: None };
         for (ports, arguments) in nodes {
             servers.nodes.push(Node { ports, arguments, child: None });
             servers.start_node(servers.nodes.len() - 1)?;
@@ -92,17 +94,9 @@ impl Servers {
     pub(crate) fn start_node(&mut self, node: usize) -> Result<(), ServerError> {
         let started = OpenOptions::new().create(true).append(true).open(self.log(node)).and_then(|log| {
             let errors = log.try_clone()?;
-            Command::new("setpriv")
-                .args(["--pdeathsig", "KILL", "--", "sh", "-c", UNLESS_ORPHANED])
-                .arg(std::process::id().to_string())
-                .arg(&self.program)
-                .args(&self.nodes[node].arguments)
-                .stdin(Stdio::null())
-                .stdout(log)
-                .stderr(errors)
-                .spawn()
+            self.program.command().args(&self.nodes[node].arguments).stdout(log).stderr(errors).spawn()
         });
-        let failed = |error| ServerError::System(format!("start {}", self.program.display()), error);
+        let failed = |error| ServerError::System(format!("start {}", self.program.path.display()), error);
         self.nodes[node].child = Some(started.map_err(failed)?);
         Ok(())
     }
@@ -115,7 +109,7 @@ impl Servers {
 
     /// Suspends a node with SIGSTOP, or resumes it if `pause` is false.
     pub(crate) fn pause(&self, node: usize, pause: bool) -> Result<(), ServerError> {
-        let id = self.nodes[node].child.as_ref().and_then(Child::id).and_then(|id| Pid::from_raw(id.cast_signed()));
+        let id = self.nodes[node].child.as_ref().and_then(pid);
         let signal = if pause { Signal::STOP } else { Signal::CONT };
         let signalled = id.map_or(Ok(()), |id| kill_process(id, signal));
         signalled.map_err(|error| ServerError::System("signal a node".to_owned(), error.into()))
@@ -141,6 +135,11 @@ impl Servers {
             timeout: TIMEOUT,
             disk: None,
         }
+    }
+
+    /// Returns the SQL addresses of the nodes that have one.
+    pub(crate) fn sql_addresses(&self) -> Vec<String> {
+        self.nodes.iter().filter_map(|node| node.ports.sql.clone()).collect()
     }
 
     /// Polls until `condition` returns true. Fails if a node exits or [`STEP_TIMEOUT`] elapses. `description` completes
@@ -172,8 +171,7 @@ impl Servers {
             let Some(child) = &mut self.nodes[node].child else { continue };
             let failed = |error| ServerError::System("check the status of a node".to_owned(), error);
             if let Some(status) = child.try_wait().map_err(failed)? {
-                let log = std::fs::read(self.log(node)).unwrap_or_default();
-                let log = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_TAIL_BYTES)..]).into_owned();
+                let log = tail(&std::fs::read(self.log(node)).unwrap_or_default());
                 return Err(ServerError::Exited { cluster: self.cluster, number: node + 1, status, log });
             }
         }
@@ -185,13 +183,18 @@ impl Servers {
     }
 }
 
+/// Returns the process id of `child`, or `None` if it has exited and been reaped.
+fn pid(child: &Child) -> Option<Pid> {
+    Pid::from_raw(child.id()?.cast_signed())
+}
+
 /// Kills all nodes and waits for them to exit, so that they do not write to the directory while it is being removed.
 impl Drop for Servers {
     fn drop(&mut self) {
         let mut children: Vec<Child> = self.nodes.iter_mut().filter_map(|node| node.child.take()).collect();
-        for child in &mut children {
+        for id in children.iter().filter_map(pid) {
             // The process may already have exited.
-            let _ = child.start_kill();
+            let _ = kill_process(id, self.program.stop.signal());
         }
         let killed = Instant::now();
         for child in &mut children {

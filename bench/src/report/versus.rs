@@ -1,4 +1,4 @@
-//! The raw measurements of the `versus` scenario, as stored in its JSON report.
+//! The raw measurements of `versus etcd`, as stored in its JSON report.
 
 use serde::{Deserialize, Serialize};
 

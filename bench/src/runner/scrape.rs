@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_client::{Connector, Security};
-use procfs::process::{Process, Status};
+use procfs::process::{Process, Stat, Status, all_processes};
 use procfs::{CurrentSI, KernelStats, ProcError, ProcResult};
 use prometheus_parse::{Labels, Scrape, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -137,6 +137,22 @@ pub(crate) fn total_cpu(processes: &[u32]) -> Result<f64, ScrapeError> {
 pub(crate) fn process_cpu(pid: u32) -> Result<f64, ScrapeError> {
     let stat = read_process(pid, Process::stat)?;
     Ok(ticks_to_seconds(stat.utime + stat.stime))
+}
+
+/// Returns the total CPU time of `processes` and of their children, both running and exited, in seconds. PostgreSQL
+/// does its work in child processes. This reads all of /proc, which is too slow to do during a measurement.
+pub(crate) fn total_cpu_with_children(processes: &[u32]) -> Result<f64, ScrapeError> {
+    let exited = |stat: &Stat| (stat.cutime + stat.cstime).cast_unsigned();
+    let with_children = |parent: &Process| loop {
+        let before = parent.stat()?;
+        let children = all_processes()?.flatten().flat_map(|child| child.stat()).filter(|stat| stat.ppid == parent.pid);
+        let running: u64 = children.map(|stat| stat.utime + stat.stime).sum();
+        // A child that was reaped during the scan would be counted twice or not at all.
+        if exited(&parent.stat()?) == exited(&before) {
+            return Ok(ticks_to_seconds(before.utime + before.stime + exited(&before) + running));
+        }
+    };
+    processes.iter().map(|pid| read_process(*pid, with_children)).sum()
 }
 
 /// Returns whether any thread of a process is in uninterruptible sleep, which normally means disk I/O. Returns `false`

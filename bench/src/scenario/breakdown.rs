@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::args::{Breakdown as Args, ClusterArgs, Distribution};
-use crate::cluster::{self, Servers, free_ports};
+use crate::cluster::{self, Program, Servers, free_ports};
 use crate::error::{BenchError, ServerError};
 use crate::report::Run;
 use crate::report::saved::{Series, save};
@@ -117,7 +117,7 @@ async fn measure_no_op(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchErro
         let arguments = ["microbench", "grpc", "--listen", &node.client].map(str::to_owned).to_vec();
         (node, arguments)
     });
-    let mut servers = Servers::start("no-op", &args.timed.local.program()?, nodes, dir)?;
+    let mut servers = Servers::start("no-op", Program::new(args.timed.local.program()?), nodes, dir)?;
     // The no-op servers export no metrics.
     let all = ClusterArgs { http: Vec::new(), ..servers.args() };
     for address in &all.host {

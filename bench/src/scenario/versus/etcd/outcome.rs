@@ -7,7 +7,7 @@ use std::io::Write;
 use clap::ValueEnum as _;
 use serde::Serialize;
 
-use crate::args::{Versus, VersusWorkload};
+use crate::args::{VersusEtcd, VersusWorkload};
 use crate::report::Run;
 use crate::report::rounds::{Ratio, median};
 use crate::report::saved::save;
@@ -156,7 +156,7 @@ struct Report<'a> {
 
 /// Prints the comparison and writes the JSON report if requested. Returns `false` if a run failed.
 pub(crate) fn publish(
-    args: &Versus,
+    args: &VersusEtcd,
     environment: Environment,
     versions: &[String; 2],
     measurements: &[Measurement],

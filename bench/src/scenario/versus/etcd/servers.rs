@@ -2,17 +2,15 @@
 
 use std::path::Path;
 
-use tokio::process::Command;
-
-use crate::args::Versus;
-use crate::cluster::{Ports, Servers, free_ports};
-use crate::error::{BenchError, ServerError};
+use crate::args::VersusEtcd;
+use crate::cluster::{Ports, Program, Servers, free_ports};
+use crate::error::BenchError;
 use crate::report::versus::Side;
 use crate::target::{Etcd, Target};
 
 /// Starts etcd with default settings, except for a backend quota of 8 GiB, the recommended maximum in 3.4. With the
 /// default quota, etcd would reject writes during a long run.
-pub(super) async fn start(args: &Versus, dir: &Path) -> Result<Servers, BenchError> {
+pub(super) async fn start(args: &VersusEtcd, dir: &Path) -> Result<Servers, BenchError> {
     let ports = free_ports()?;
     let url = |address: &String| format!("http://{address}");
     let members: Vec<String> = ports.iter().enumerate().map(|(n, node)| format!("n{n}={}", url(&node.peer))).collect();
@@ -33,7 +31,7 @@ pub(super) async fn start(args: &Versus, dir: &Path) -> Result<Servers, BenchErr
         let ports = Ports { http: node.client.clone(), ..node.clone() };
         (ports, pairs.into_iter().flat_map(|(option, value)| [option.to_owned(), value]).collect())
     });
-    let mut servers = Servers::start(Side::Etcd.name(), &args.etcd, nodes, dir)?;
+    let mut servers = Servers::start(Side::Etcd.name(), Program::new(&args.etcd), nodes, dir)?;
     wait_for_leader(&mut servers).await?;
     Ok(servers)
 }
@@ -53,13 +51,4 @@ async fn wait_for_leader(servers: &mut Servers) -> Result<(), BenchError> {
     let client = Etcd::open(&servers.args()).await?;
     let writes = || async { client.write("ready".into(), "yes".into()).await.is_ok() };
     Ok(servers.wait_until("a write succeeds", writes).await?)
-}
-
-/// Returns the last word of the first line of `program --version`, which is the version for both etcd and Flotilla.
-pub(super) async fn version(program: &Path) -> Result<String, ServerError> {
-    let output = Command::new(program).arg("--version").output().await;
-    let action = || format!("run {} (install it, or set its path with --etcd or --flotilla)", program.display());
-    let output = output.map_err(|error| ServerError::System(action(), error))?;
-    let output = String::from_utf8_lossy(&output.stdout);
-    Ok(output.lines().next().and_then(|line| line.split(' ').next_back()).unwrap_or_default().to_owned())
 }

@@ -1,0 +1,197 @@
+//! Options of `flotilla-bench versus`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde::Serialize;
+
+use super::common::serialize_duration;
+use super::scenario::{LocalArgs, TimedArgs};
+
+/// The systems that Flotilla can be compared with.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Baseline {
+    /// Compare gets, scans and puts with a three-node etcd cluster.
+    Etcd(VersusEtcd),
+    /// Compare pgbench and a large join with a PostgreSQL primary that has two synchronous standbys.
+    Postgres(VersusPostgres),
+}
+
+/// Options of `flotilla-bench versus etcd`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct VersusEtcd {
+    /// Workloads to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = VersusWorkload::value_variants().to_vec())]
+    #[serde(skip)]
+    pub(crate) workloads: Vec<VersusWorkload>,
+    /// Number of rounds. Each round measures every workload at every client count.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Numbers of concurrent clients to measure, comma-separated. With unary RPCs, there is about one connection per
+    /// client.
+    #[arg(long, default_value = "1,64,256,1000", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: Vec<u32>,
+    /// Number of keys to load and then access.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Value size in bytes. Values are incompressible.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    pub(crate) value_size: u32,
+    /// Number of ranges into which Flotilla's keys are split.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub(crate) ranges: u64,
+    /// Random seed. The same seed selects the same keys.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Path of the `etcd` binary.
+    #[arg(long, value_name = "FILE", default_value = "etcd")]
+    #[serde(skip)]
+    pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// The workloads of `flotilla-bench versus etcd`, in the order of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum VersusWorkload {
+    /// Linearizable gets of uniformly distributed keys.
+    Get,
+    /// Linearizable scans of 100 consecutive keys, from uniformly distributed start keys.
+    Scan,
+    /// Puts of uniformly distributed keys.
+    Put,
+    /// 50% gets and 50% puts of keys with a Zipfian distribution, as in YCSB workload A.
+    Zipf,
+    /// Puts of one key.
+    HotKey,
+}
+
+/// Options of `flotilla-bench versus postgres`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct VersusPostgres {
+    /// Workloads to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = SqlWorkload::value_variants().to_vec())]
+    #[serde(skip)]
+    pub(crate) workloads: Vec<SqlWorkload>,
+    /// Number of rounds. Each round starts, loads and measures both systems, one after the other.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Number of pgbench clients. They are divided among Flotilla's three nodes, and all use PostgreSQL's primary.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) clients: u32,
+    /// Scale factor of pgbench: the number of branches. Each has 10 tellers and 100,000 accounts.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    pub(crate) scale: u64,
+    /// Length of each pgbench measurement, in whole seconds.
+    #[arg(long, default_value = "10s", value_parser = |text: &str| whole_seconds(text, 1))]
+    #[serde(serialize_with = "serialize_duration")]
+    pub(crate) duration: Duration,
+    /// Time to run pgbench before each measurement starts, in whole seconds.
+    #[arg(long, default_value = "2s", value_parser = |text: &str| whole_seconds(text, 0))]
+    #[serde(serialize_with = "serialize_duration")]
+    pub(crate) warm_up: Duration,
+    /// Isolation level of pgbench's transactions, on both systems.
+    #[arg(long, value_enum, default_value_t = SqlIsolation::Serializable)]
+    pub(crate) isolation: SqlIsolation,
+    /// Maximum number of attempts of a transaction that ends in a serialization failure or a deadlock.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub(crate) max_tries: u32,
+    /// How pgbench sends its statements.
+    #[arg(long, value_enum, default_value_t = QueryProtocol::Prepared)]
+    pub(crate) protocol: QueryProtocol,
+    /// Number of rows in the larger table of the join.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    pub(crate) join_rows: u64,
+    /// Number of ranges into which Flotilla's pgbench_accounts and the larger table of the join are each split.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    pub(crate) ranges: u64,
+    /// Directory that contains postgres, initdb and pgbench, version 15 or later. Default: the newest
+    /// /usr/lib/postgresql/*/bin, or else PATH.
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip)]
+    pub(crate) postgres_bin: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) local: LocalArgs,
+}
+
+/// Parses a duration of at least `min` seconds. pgbench accepts no fractions of a second.
+fn whole_seconds(text: &str, min: u64) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let is_valid = duration.subsec_nanos() == 0 && duration.as_secs() >= min;
+    is_valid.then_some(duration).ok_or_else(|| format!("expected a whole number of seconds, at least {min}s"))
+}
+
+/// The workloads of `flotilla-bench versus postgres`, in the order of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SqlWorkload {
+    /// pgbench: read the balance of one account.
+    SelectOnly,
+    /// pgbench: update and read an account, and insert a row into the history.
+    SimpleUpdate,
+    /// pgbench: the same as simple-update, and also update a teller and a branch.
+    TpcbLike,
+    /// Join a large table with a small one, and aggregate the result.
+    Join,
+}
+
+impl SqlWorkload {
+    /// Returns the workload's name, which for pgbench is that of its built-in script.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::SelectOnly => "select-only",
+            Self::SimpleUpdate => "simple-update",
+            Self::TpcbLike => "tpcb-like",
+            Self::Join => "join",
+        }
+    }
+}
+
+/// The isolation levels under which the systems are compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SqlIsolation {
+    /// Flotilla's default.
+    Serializable,
+    /// PostgreSQL's default.
+    ReadCommitted,
+}
+
+impl SqlIsolation {
+    /// Returns the level's name in SQL.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Serializable => "serializable",
+            Self::ReadCommitted => "read committed",
+        }
+    }
+}
+
+/// The values of pgbench's `--protocol`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum QueryProtocol {
+    /// The simple query protocol, with the values in the text of each statement.
+    Simple,
+    /// The extended query protocol. Each statement is parsed again for each execution.
+    Extended,
+    /// The extended query protocol with prepared statements.
+    Prepared,
+}
+
+impl QueryProtocol {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Simple => "simple",
+            Self::Extended => "extended",
+            Self::Prepared => "prepared",
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! `flotilla-bench versus postgres`: runs pgbench and a large join on Flotilla and on replicated PostgreSQL.
+//!
+//! ```text
+//!  each round, each system:  start ─► pgbench -i ─► each script, with a check ─► load and join ─► stop
+//! ```
+//!
+//! These rules keep the comparison fair:
+//!
+//! - Only one system runs at a time, so neither pays for the other's vacuums or compactions. Each measurement also
+//!   waits until the system has finished the background work of the previous one.
+//! - The machine's speed drifts, so the systems are compared within each round, and their order alternates.
+//! - Both systems get the same statements, random seeds and isolation level, over TCP without TLS.
+
+mod join;
+mod outcome;
+mod pgbench;
+
+use std::path::Path;
+
+use clap::ValueEnum as _;
+use serde::Serialize;
+
+use super::{round_order, version};
+use crate::args::{SqlWorkload, VersusPostgres as Args};
+use crate::cluster::postgres::{self, Installation};
+use crate::cluster::{self, Servers, SqlSession};
+use crate::error::BenchError;
+use crate::runner::machine::Environment;
+use crate::runner::scrape::total_cpu_with_children;
+use pgbench::Pgbench;
+
+/// A system under comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum System {
+    Postgres,
+    Flotilla,
+}
+
+impl System {
+    const ALL: [Self; 2] = [Self::Postgres, Self::Flotilla];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Postgres => postgres::NAME,
+            Self::Flotilla => "flotilla",
+        }
+    }
+}
+
+/// The results of one system in one round.
+#[derive(Debug, Serialize)]
+struct Results {
+    pgbench: Vec<pgbench::Measurement>,
+    /// `None` if the join was not selected.
+    join: Option<join::Measurement>,
+}
+
+/// The results of both systems in one round.
+#[derive(Debug, Serialize)]
+struct Round {
+    postgres: Results,
+    flotilla: Results,
+}
+
+/// Runs the comparison. Returns `false` if a check failed.
+pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
+    let installation = Installation::find(args.postgres_bin.as_deref())?;
+    let versions = outcome::Versions {
+        postgres: version(&installation.path("postgres"), "--postgres-bin").await?,
+        flotilla: version(&args.local.program()?, "--flotilla").await?,
+    };
+    let (environment, rounds) = cluster::with_temp_dir(&args.local, async |dir| {
+        let (environment, mut rounds) = (Environment::capture(args, Some(dir)).await?, Vec::new());
+        for round in 0..args.rounds {
+            rounds.push(run_round(args, &installation, dir, round).await?);
+        }
+        Ok((environment, rounds))
+    })
+    .await?;
+    Ok(outcome::publish(args, environment, &versions, &rounds)?)
+}
+
+async fn run_round(args: &Args, installation: &Installation, dir: &Path, round: u32) -> Result<Round, BenchError> {
+    let pgbench = Pgbench::new(installation, args, round);
+    let measure = async |system: System| {
+        note!("round {} of {}: starting {}", round + 1, args.rounds, system.name());
+        remove_stores(dir)?;
+        let mut database = Database::start(system, args, installation, dir).await?;
+        let results = run_workloads(args, &pgbench, &mut database).await;
+        // The log of a server that has exited says more than the error of its client.
+        database.servers.check_alive()?;
+        results
+    };
+    let order = round_order(&System::ALL, round as usize);
+    let (first, second) = (measure(order[0]).await?, measure(order[1]).await?);
+    Ok(match order[0] {
+        System::Postgres => Round { postgres: first, flotilla: second },
+        System::Flotilla => Round { postgres: second, flotilla: first },
+    })
+}
+
+/// Removes the data that the previous system left in `dir`.
+fn remove_stores(dir: &Path) -> std::io::Result<()> {
+    let paths = std::fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).try_for_each(std::fs::remove_dir_all)
+}
+
+async fn run_workloads(args: &Args, pgbench: &Pgbench<'_>, database: &mut Database) -> Result<Results, BenchError> {
+    let mut results = Results { pgbench: Vec::new(), join: None };
+    let scripts = scripts(args);
+    if !scripts.is_empty() {
+        pgbench.initialize(database).await?;
+    }
+    for script in scripts {
+        let measurement = pgbench.measure(database, script).await?;
+        note!("  {measurement}");
+        results.pgbench.push(measurement);
+    }
+    if args.workloads.contains(&SqlWorkload::Join) {
+        join::load(database, args.join_rows, args.ranges).await?;
+        let measurement = join::measure(database).await?;
+        note!("  join: {:.3} s", measurement.seconds);
+        results.join = Some(measurement);
+    }
+    Ok(results)
+}
+
+/// Returns the selected pgbench workloads, in the order in which they are measured.
+fn scripts(args: &Args) -> Vec<SqlWorkload> {
+    let all = SqlWorkload::value_variants().iter().copied();
+    all.filter(|workload| *workload != SqlWorkload::Join && args.workloads.contains(workload)).collect()
+}
+
+/// A running system, with a connection to its first server. Its methods contain all that differs between the systems.
+struct Database {
+    system: System,
+    session: SqlSession,
+    servers: Servers,
+}
+
+impl Database {
+    async fn start(system: System, args: &Args, installation: &Installation, dir: &Path) -> Result<Self, BenchError> {
+        let servers = match system {
+            System::Postgres => installation.start(dir, args.clients).await?,
+            System::Flotilla => args.local.start_sql(system.name(), dir).await?,
+        };
+        let session = SqlSession::connect(system.name(), &servers.sql_addresses()[0]).await?;
+        Ok(Self { system, session, servers })
+    }
+
+    /// Splits a Flotilla table with the primary keys `1..=rows` evenly into `ranges` ranges.
+    async fn split(&self, table: &str, rows: u64, ranges: u64) -> Result<(), BenchError> {
+        if self.system == System::Flotilla && ranges > 1 {
+            let keys: Vec<String> = (1..ranges).map(|range| format!("({})", 1 + rows * range / ranges)).collect();
+            self.session.query(&format!("ALTER TABLE {table} SPLIT AT VALUES {}", keys.join(", "))).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the system is fully replicated and has finished its background work.
+    async fn settle(&mut self) -> Result<(), BenchError> {
+        match self.system {
+            System::Postgres => {
+                postgres::wait_for_quorum(&mut self.servers).await?;
+                self.session.query("CHECKPOINT").await?;
+            }
+            System::Flotilla => cluster::wait_until_settled(&mut self.servers).await?,
+        }
+        cluster::wait_until_idle(&self.servers.args().server_pids).await
+    }
+
+    /// Returns the CPU time that the three servers have used so far, in seconds.
+    fn cpu_seconds(&self) -> Result<f64, BenchError> {
+        Ok(total_cpu_with_children(&self.servers.args().server_pids)?)
+    }
+}
