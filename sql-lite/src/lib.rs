@@ -44,7 +44,7 @@ mod value;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use codec::fuzz;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
-pub use parse::STACK_BYTES;
+pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,
     Roles, Session, TransactionStatus,

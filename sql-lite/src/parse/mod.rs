@@ -4,6 +4,7 @@
 //! the meaning of a PostgreSQL statement, and cost nothing unless they are used.
 
 mod extension;
+mod script;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -11,6 +12,7 @@ mod tokens;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{RangeVar, RawStmt};
 
+pub use self::script::Splitter;
 pub(crate) use self::tokens::normalize;
 use crate::error::{Result, SqlError, error};
 

@@ -31,12 +31,18 @@ impl Token<'_> {
 
 /// Returns the tokens without the comments, or `None` if one is malformed.
 pub(super) fn scan(sql: &str) -> Option<Vec<Token<'_>>> {
+    try_scan(sql).ok()
+}
+
+/// Like [`scan`], but returns the scanner's error.
+pub(super) fn try_scan(sql: &str) -> pg_query::Result<Vec<Token<'_>>> {
     let convert = |token: ScanToken| {
         let (start, end) = (usize::try_from(token.start).ok()?, usize::try_from(token.end).ok()?);
         Some(Token { kind: token.token(), text: sql.get(start..end)?, start })
     };
-    let tokens = pg_query::scan_tokens(sql).ok()?.into_iter();
-    tokens.filter(|token| !matches!(token.token(), Kind::SqlComment | Kind::CComment)).map(convert).collect()
+    let tokens = pg_query::scan_tokens(sql)?.into_iter();
+    let tokens = tokens.filter(|token| !matches!(token.token(), Kind::SqlComment | Kind::CComment));
+    tokens.map(convert).collect::<Option<_>>().ok_or_else(|| pg_query::Error::Scan("invalid token offset".to_owned()))
 }
 
 /// Returns the start of a statement with parameters in place of its constants, and without comments. Unlike
