@@ -20,6 +20,7 @@
 //! - [`cluster::Cluster`] handles membership and consistency checks, and hosts the placement driver.
 //! - [`system::System`] follows the cluster settings, records events and runs jobs.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
+//! - [`shell`] is the SQL client `flotilla sql`.
 //!
 //! # Invariants
 //! - A node has at most one store. Its cluster ID and store ID never change once they are assigned.
@@ -48,6 +49,7 @@ pub mod ports;
 mod rate_limit;
 pub mod rpc;
 pub mod run;
+pub mod shell;
 pub mod stderr;
 pub mod store;
 pub mod system;

@@ -33,6 +33,7 @@ use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Gateway, Node, NodeError, Progress};
+use flotilla_node::shell::{self, SqlArgs};
 use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
 use flotilla_storage::scheduling;
@@ -88,6 +89,8 @@ enum Command {
         /// The shell to generate the script for.
         shell: Shell,
     },
+    /// Run SQL statements, interactively or from arguments, files or standard input.
+    Sql(Box<SqlArgs>),
     #[command(flatten)]
     Client(flotilla_client::cli::Command),
 }
@@ -118,6 +121,7 @@ fn main() -> ExitCode {
         },
         Command::Cert(command) => flotilla_client::cli::run_cert(command),
         Command::Completion { shell } => print_completion(shell),
+        Command::Sql(args) => runtime.block_on(shell::run(*args)),
         Command::Client(command) => {
             let status = runtime.block_on(flotilla_client::cli::run(command, plan_topology));
             // Waiting for a DNS lookup that hangs would exceed the command's --timeout.

@@ -15,6 +15,7 @@ mod listener;
 mod orchestration;
 mod placement;
 mod rejections;
+mod shell;
 mod sql;
 mod storage_faults;
 mod store;

@@ -256,6 +256,7 @@ async fn offer_commands(nodes: &Children) {
     print(format!("  flotilla placement whatif --lose {}", children::datacenter(0))).await;
     print("  flotilla node ls").await;
     print("  flotilla range ls").await;
+    print(format!("  flotilla sql --host {}", nodes.sql_addresses().join(","))).await;
     print(format!("  psql postgresql://root@{}/flotilla", nodes.sql_addresses().join(","))).await;
     print(format!("  curl http://{}/metrics", nodes.http_addresses()[0])).await;
     if std::io::stdout().is_terminal() {

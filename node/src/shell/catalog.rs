@@ -1,0 +1,142 @@
+//! The queries of `pg_catalog` behind `\d` and the commands that list objects.
+
+use postgres_protocol::escape::escape_literal;
+
+const USER_SCHEMA: &str = "n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'";
+const KIND: &str = "CASE c.relkind WHEN 'r' THEN 'table' WHEN 'v' THEN 'view' WHEN 'i' THEN 'index' \
+                    WHEN 'S' THEN 'sequence' END";
+
+#[derive(Clone, Copy)]
+pub(super) enum Listing {
+    Databases,
+    Schemas,
+    Roles,
+    /// The relations whose `relkind` is one of these letters.
+    Relations(&'static str),
+}
+
+/// Returns the query that lists the objects whose names match `pattern`.
+pub(super) fn list(listing: Listing, pattern: Option<&str>) -> String {
+    let (schema, name) = pattern.map(parse_pattern).unzip();
+    let filter =
+        |column: &str, default: &str| name.as_ref().map_or(default.to_owned(), |name| format!("{column} ~ {name}"));
+    match listing {
+        Listing::Databases => format!(
+            r#"SELECT datname AS "Name", pg_get_userbyid(datdba) AS "Owner"
+               FROM pg_catalog.pg_database WHERE {} ORDER BY 1"#,
+            filter("datname", "true")
+        ),
+        Listing::Schemas => format!(
+            r#"SELECT nspname AS "Name", pg_get_userbyid(nspowner) AS "Owner"
+               FROM pg_catalog.pg_namespace n WHERE {} ORDER BY 1"#,
+            filter("nspname", USER_SCHEMA)
+        ),
+        Listing::Roles => format!(
+            r#"SELECT rolname AS "Name", rolcanlogin AS "Login", rolsuper AS "Superuser",
+                      ARRAY(SELECT pg_get_userbyid(roleid) FROM pg_catalog.pg_auth_members
+                            WHERE member = r.oid ORDER BY 1) AS "Member of"
+               FROM pg_catalog.pg_roles r WHERE {} ORDER BY 1"#,
+            filter("rolname", "true")
+        ),
+        Listing::Relations(kinds) => {
+            let schema =
+                schema.flatten().map_or("pg_table_is_visible(c.oid)".to_owned(), |it| format!("nspname ~ {it}"));
+            list_relations(kinds, &format!("{schema} AND {}", filter("c.relname", USER_SCHEMA)))
+        }
+    }
+}
+
+fn list_relations(kinds: &str, filter: &str) -> String {
+    let table = r#", (SELECT indrelid::regclass FROM pg_catalog.pg_index WHERE indexrelid = c.oid) AS "Table""#;
+    format!(
+        r#"SELECT nspname AS "Schema", c.relname AS "Name", {KIND} AS "Type", pg_get_userbyid(c.relowner) AS "Owner" {}
+           FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+           WHERE c.relkind::text ~ '[{kinds}]' AND {filter} ORDER BY 1, 2"#,
+        if kinds == "i" { table } else { "" }
+    )
+}
+
+/// Converts `[schema.]name` to SQL literals with regular expressions. As in psql, text outside double quotes is folded
+/// to lower case, and may contain the wildcards `*` and `?`.
+fn parse_pattern(pattern: &str) -> (Option<String>, String) {
+    let (mut schema, mut name, mut is_quoted) = (None, String::new(), false);
+    let mut characters = pattern.chars().peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' if is_quoted && characters.next_if_eq(&'"').is_some() => name.push('"'),
+            '"' => is_quoted = !is_quoted,
+            '*' if !is_quoted => name.push_str(".*"),
+            '?' if !is_quoted => name.push('.'),
+            '.' if !is_quoted && schema.is_none() => schema = Some(std::mem::take(&mut name)),
+            _ if r"\.+*?()|[]{}^$".contains(character) => name.extend(['\\', character]),
+            _ if is_quoted => name.push(character),
+            _ => name.push(character.to_ascii_lowercase()),
+        }
+    }
+    let literal = |expression: String| escape_literal(&format!("^{expression}$"));
+    (schema.map(literal), literal(name))
+}
+
+/// Returns a query for the OID, the kind and the qualified name of a relation. It has no row if there is none.
+pub(super) fn find_relation(name: &str) -> String {
+    format!(
+        "SELECT c.oid, {KIND}, nspname || '.' || c.relname
+         FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+         WHERE c.oid = to_regclass({})",
+        escape_literal(name)
+    )
+}
+
+/// Returns the query for the columns of a relation, or for the options of a sequence.
+pub(super) fn structure(oid: u32, kind: &str) -> String {
+    if kind == "sequence" {
+        return format!(
+            r#"SELECT format_type(seqtypid, NULL) AS "Type", seqstart AS "Start", seqmin AS "Minimum",
+                      seqmax AS "Maximum", seqincrement AS "Increment", seqcycle AS "Cycles", seqcache AS "Cache"
+               FROM pg_catalog.pg_sequence WHERE seqrelid = {oid}"#
+        );
+    }
+    format!(
+        r#"SELECT attname AS "Column", format_type(atttypid, atttypmod) AS "Type",
+                  CASE WHEN attnotnull THEN 'not null' ELSE '' END AS "Nullable",
+                  CASE WHEN attidentity = 'a' THEN 'generated always as identity'
+                       WHEN attidentity = 'd' THEN 'generated by default as identity'
+                       WHEN attgenerated = 's' THEN 'generated always as (' || pg_get_expr(adbin, adrelid) || ') stored'
+                       ELSE coalesce(pg_get_expr(adbin, adrelid), '') END AS "Default"
+           FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
+           WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped ORDER BY attnum"#
+    )
+}
+
+/// Returns a query for the lines that follow the columns of a relation, each with the heading that it belongs under.
+pub(super) fn details(oid: u32) -> String {
+    format!(
+        "SELECT heading, line FROM (
+             SELECT 1 AS rank, 'Constraints' AS heading,
+                    quote_ident(conname) || ' ' || pg_get_constraintdef(oid) AS line
+             FROM pg_catalog.pg_constraint WHERE conrelid = {oid}
+           UNION ALL
+             SELECT 2, 'Indexes', pg_get_indexdef(indexrelid) || CASE WHEN indisvalid THEN '' ELSE ' INVALID' END
+             FROM pg_catalog.pg_index WHERE indrelid = {oid} AND indexrelid NOT IN
+                 (SELECT conindid FROM pg_catalog.pg_constraint WHERE contype IN ('p', 'u'))
+           UNION ALL
+             SELECT 3, 'Referenced by',
+                    conrelid::regclass::text || ': ' || quote_ident(conname) || ' ' || pg_get_constraintdef(oid)
+             FROM pg_catalog.pg_constraint WHERE confrelid = {oid}
+           UNION ALL
+             SELECT 4, 'Definition', CASE relkind WHEN 'v' THEN pg_get_viewdef(oid) ELSE pg_get_indexdef(oid) END
+             FROM pg_catalog.pg_class WHERE oid = {oid} AND relkind IN ('v', 'i')
+         ) AS details WHERE line IS NOT NULL ORDER BY rank, line"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_become_quoted_regular_expressions() {
+        assert_eq!(parse_pattern("Shop.a?c*"), (Some("'^shop$'".to_owned()), "'^a.c.*$'".to_owned()));
+        assert_eq!(parse_pattern(r#""It's"".*""#), (None, r#" E'^It''s"\\.\\*$'"#.to_owned()));
+    }
+}

@@ -1,0 +1,79 @@
+//! `flotilla sql` against a node with TLS.
+
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use crate::lifecycle::soon;
+use crate::sql::enable_sql;
+use crate::test_node::secure::Certs;
+
+const PRELUDE: &str = r#"sql() { "$F" sql "$@"; }; "#;
+
+/// Scripts for bash, each with its standard output. They run in order, in one directory.
+const SCRIPTS: &[(&str, &str)] = &[
+    (
+        "sql --format table -e 'CREATE TABLE t (id int PRIMARY KEY, s text); CREATE VIEW v AS TABLE t' -e 'TABLE t'",
+        "CREATE TABLE\nCREATE VIEW\n id | s\n----+---\n(0 rows)",
+    ),
+    // A script with a command inside a string, the data of COPY, and no final semicolon.
+    (
+        r"printf '%s\n' 'INSERT INTO t VALUES (1, $$;' '\q$$); COPY t FROM STDIN;' $'2\t\\N' '\.' 'TABLE t' |
+          sql --json",
+        "{\"id\":1,\"s\":\";\\n\\\\q\"}\n{\"id\":2,\"s\":null}",
+    ),
+    (
+        "sql -e 'COPY t TO STDOUT (FORMAT binary)' >dump
+         sql -e 'DELETE FROM t' -e 'COPY t FROM STDIN (FORMAT binary)' <dump 2>&1",
+        "DELETE 2\nCOPY 2",
+    ),
+    // The first error ends a script, and the script that includes it.
+    (
+        r"echo $'\nINSERT INTO t VALUES (1);' >a; echo $'\\i a\nDELETE FROM t;' >b
+          sql -f b 2>&1; echo $?; sql -e 'SELECT count(*) FROM t'",
+        "a:2: ERROR:  duplicate key value violates unique constraint \"t_pkey\"\n\
+         DETAIL:  Key (id)=(1) already exists.\nSQLSTATE: 23505\n2\ncount\n2",
+    ),
+    (r"echo '\i c' >c; sql -f c 2>&1", "c:1: error: scripts are nested more than 16 deep"),
+    (
+        "sql -e 'DROP TABLE IF EXISTS u' -e BEGIN 2>&1",
+        "NOTICE:  table \"u\" does not exist, skipping\nDROP TABLE\nBEGIN\n\
+         warning: the open transaction is rolled back",
+    ),
+    (
+        r"sql --format csv -e '\l f*' -e '\dn' -e '\d' -e '\di public.*' -e '\du root' -e '\d t' 2>&1 | grep -v ^Name",
+        "flotilla,admin\npublic,admin\nSchema,Name,Type,Owner\npublic,t,table,root\npublic,v,view,root\n\
+         Schema,Name,Type,Owner,Table\npublic,t_pkey,index,root,t\nroot,t,t,{admin}\n\
+         public.t (table)\nColumn,Type,Nullable,Default\nid,integer,not null,\"\"\ns,text,\"\",\"\"\n\
+         Constraints:\n    t_pkey PRIMARY KEY (id)",
+    ),
+    (
+        r#"sql -e "CREATE USER ann PASSWORD 'a password'"
+           sql --url "postgresql://ann:a%20password@127.0.0.1:1,$FLOTILLA_SQL_HOST" -e 'SELECT user' -e 'TRUNCATE t'
+           echo $?; FLOTILLA_PASSWORD=wrong sql --user ann -e ''; echo $?"#,
+        "user\nann\n3\n3",
+    ),
+    ("sql -e 'SELECT generate_series(1, 1000000000)' 2>&1 | head -n 1; echo ${PIPESTATUS[0]}", "generate_series\n141"),
+    (
+        r#"end="SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'idle'"
+           { until sql -e "$end" | grep -qx t; do :; done; echo 'SELECT 1;'; } |
+           sql --url application_name=idle 2>&1 | grep -c 'connection was lost'"#,
+        "1",
+    ),
+];
+
+#[tokio::test]
+async fn the_shell_runs_statements_scripts_and_commands() {
+    let (certs, dir) = (Certs::create(), tempfile::tempdir().unwrap());
+    let server = certs.cluster(enable_sql).await;
+    for (script, expected) in SCRIPTS {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);
+        bash.env("F", env!("CARGO_BIN_EXE_flotilla")).env_remove("FLOTILLA_INSECURE");
+        bash.env("FLOTILLA_CERTS_DIR", &certs.dir);
+        bash.env("FLOTILLA_SQL_HOST", server.node.sql_address().unwrap().to_string());
+        let output = soon(script, bash.output()).await.unwrap();
+        let (printed, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert_eq!(printed.trim_end(), *expected, "{script}\n{errors}");
+    }
+}
