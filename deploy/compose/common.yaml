@@ -26,6 +26,7 @@ x-server: &server
 x-server-environment: &server-environment
   FLOTILLA_CERTS_DIR: /certs
   FLOTILLA_LISTEN: 0.0.0.0:26257
+  FLOTILLA_SQL_LISTEN: 0.0.0.0:5432
   FLOTILLA_HTTP: 0.0.0.0:26280
 
 x-admin: &admin
@@ -107,6 +108,9 @@ services:
     <<: *admin
     profiles: [cli]
     command: [status]
+    # For the history of `flotilla sql`.
+    environment: { FLOTILLA_CERTS_DIR: /certs, HOME: /tmp }
+    tmpfs: [/tmp]
     # The output contains data.
     logging: { driver: none }
 

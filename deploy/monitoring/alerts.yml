@@ -221,6 +221,31 @@ groups:
           summary: "A lock in a range led by {{ $labels.instance }} is {{ $value | humanizeDuration }} old."
           runbook_url: docs/guides/runbook.md#flotillalockheldlong
 
+  - name: flotilla-sql
+    rules:
+      # The classes are insufficient resources, system errors and internal errors.
+      - alert: FlotillaSqlErrors
+        expr: |
+          sum by (cluster, class) (rate(flotilla_sql_errors_total{class=~"53|58|XX"}[5m]))
+            > on (cluster) group_left () 0.01 * sum by (cluster) (rate(flotilla_sql_statements_total[5m]))
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "More than 1% of the SQL statements fail with a SQLSTATE of class {{ $labels.class }}."
+          runbook_url: docs/guides/runbook.md#flotillasqlerrors
+
+      - alert: FlotillaSqlConflicts
+        expr: |
+          sum by (cluster) (rate(flotilla_sql_errors_total{class="40"}[5m]))
+            > 0.05 * sum by (cluster) (rate(flotilla_sql_statements_total[5m]))
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 5% of the SQL statements fail because of a conflict or with an unknown outcome."
+          runbook_url: docs/guides/runbook.md#flotillasqlconflicts
+
   - name: flotilla-storage
     rules:
       - alert: FlotillaRaftLogStalled

@@ -348,6 +348,42 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaLockHeldLong", instance="a"}', value: 1}
 
+  - name: FlotillaSqlErrors
+    interval: 1m
+    input_series:
+      - series: flotilla_sql_statements_total{job="flotilla", instance="a", kind="SELECT"}
+        values: 0+1000x91
+      - series: flotilla_sql_errors_total{job="flotilla", instance="a", class="53"}
+        values: 0+5x60 320+20x30
+      - series: flotilla_sql_errors_total{job="flotilla", instance="a", class="23"}
+        values: 0+200x91
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSqlErrors"}', value: 1}
+
+  - name: FlotillaSqlConflicts
+    interval: 1m
+    input_series:
+      - series: flotilla_sql_statements_total{job="flotilla", instance="a", kind="SELECT"}
+        values: 0+1000x91
+      - series: flotilla_sql_errors_total{job="flotilla", instance="a", class="40"}
+        values: 0+30x60 1900+100x30
+      - series: flotilla_sql_errors_total{job="flotilla", instance="a", class="23"}
+        values: 0+200x91
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSqlConflicts"}', value: 1}
+
   - name: FlotillaRaftLogStalled
     interval: 1m
     input_series:

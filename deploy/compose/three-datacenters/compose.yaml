@@ -42,7 +42,7 @@ services:
     extends: { file: ../common.yaml, service: gateway }
     hostname: dc1-gateway
     volumes: ["dc1-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26257:26257"]
+    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432"]
 
   dc2-node1:
     <<: *dc2
@@ -61,7 +61,7 @@ services:
     extends: { file: ../common.yaml, service: gateway }
     hostname: dc2-gateway
     volumes: ["dc2-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26357:26257"]
+    ports: ["127.0.0.1:26357:26257", "127.0.0.1:${SQL_PORT2:-5433}:5432"]
 
   dc3-node1:
     <<: *dc3
@@ -80,7 +80,7 @@ services:
     extends: { file: ../common.yaml, service: gateway }
     hostname: dc3-gateway
     volumes: ["dc3-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26457:26257"]
+    ports: ["127.0.0.1:26457:26257", "127.0.0.1:${SQL_PORT3:-5434}:5432"]
 
   certs:
     extends: { file: ../common.yaml, service: certs }

@@ -60,7 +60,7 @@ nodes:
   # For the headless Service, which gives each node its DNS name.
   serviceAnnotations: {}
 
-# The Service through which clients in this Kubernetes cluster reach the nodes.
+# The Service through which clients in this Kubernetes cluster reach the nodes, on 26257 (gRPC) and 5432 (SQL).
 service:
   annotations: {}
 
@@ -78,6 +78,7 @@ gateways:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
+  # Has the ports 26257 (gRPC) and 5432 (SQL).
   service:
     type: ClusterIP
     annotations: {}
@@ -134,7 +135,7 @@ bench:
 # Limits incoming connections to the pods of this release and the following NetworkPolicy peers.
 networkPolicy:
   enabled: false
-  # May connect to the client port, 26257.
+  # May connect to the client ports: 26257 for gRPC, and 5432 for SQL.
   clients: []
   # May connect to the peer port, 26258: the nodes and gateways of other releases.
   peers: []

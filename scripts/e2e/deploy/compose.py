@@ -17,7 +17,7 @@ import time
 import urllib.request
 
 from cluster import Failed, run_script, wait_for
-from engine import Engine, add_binaries_option, debian_root, require, run
+from engine import Engine, add_binaries_option, check_sql, debian_root, require, run
 from project import Project
 from workload import PREFIX, Workload
 
@@ -57,6 +57,15 @@ def check_bench(project):
         require(done.returncode == 3, f"expected the user bench to be denied {command}: {done.stdout}{done.stderr}")
 
 
+def check_published_sql(project, cli):
+    """Checks that a SQL port is published with each client port, and that the `cli` service finds one by itself."""
+    addresses = project.published(5432)
+    require(len(addresses) == len(project.published()), f"SQL is published only at {addresses}")
+    for address in addresses:
+        check_sql(cli, address)
+    require(project.rows("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the cli service cannot run SQL")
+
+
 def check_small_manifest(engine, manifest, binaries, directory):
     """Checks that a manifest starts, serves each published port, and keeps its CAs and data when it is recreated."""
     print(f"{manifest} ...", flush=True)
@@ -72,6 +81,7 @@ def check_small_manifest(engine, manifest, binaries, directory):
         for address in project.published():
             done = run([binaries / "flotilla", "kv", "get", "greeting", "--certs-dir", certs, "--host", address])
             require(done.stdout == "hello\n", f"{address} returned {done.stdout!r}")
+        check_published_sql(project, ["env", f"FLOTILLA_CERTS_DIR={certs}", binaries / "flotilla"])
 
 
 def served_certificate(address, name, ca_file):
@@ -103,6 +113,7 @@ class Scenario:
         cli("user", "create", "app")
         cli("grant", "read,write", "--prefix", PREFIX, "--to", "app")
         self.project.export_certificate("app", self.certs)
+        check_published_sql(self.project, self.workload.cli)
         cli(*Workload.split_command(12))
         self.workload.load(self.records)
         self.settle()

@@ -46,6 +46,12 @@ def require(condition, problem):
         raise Failed(problem)
 
 
+def check_sql(cli, address):
+    """Runs a SQL statement at `address`. `cli` is a command that runs `flotilla` with a certificate directory."""
+    output = run([*cli, "sql", "--host", address, "--execute", "SELECT 6 * 7 AS n"]).stdout
+    require(output == "n\n42\n", f"SQL at {address} returned {output!r}")
+
+
 def run(command, timeout=300, check=True, **options):
     """Runs a command and captures its output as text. Raises `Failed` if it times out or, with `check`, fails."""
     command = [str(word) for word in command]

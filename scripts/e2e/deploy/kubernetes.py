@@ -16,7 +16,7 @@ import threading
 
 from chart import NAME, Release, check_values, create_namespace
 from cluster import Failed, run_script, wait_for
-from engine import add_binaries_option, require, run
+from engine import add_binaries_option, check_sql, require, run
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from workload import PREFIX, Workload
 
@@ -69,6 +69,9 @@ class Scenario:
         for prefix in (PREFIX, BENCH_PREFIX):
             cli("grant", "read,write", "--prefix", prefix, "--to", "app")
         self.release.export_certificate("app", self.directory / "app")
+        for client_address in (NODES, GATEWAYS, address(PODS[0])):
+            check_sql(self.workload.cli, client_address.replace(":26257", ":5432"))
+        require(cli("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the CLI pod cannot run SQL")
         cli(*Workload.split_command(12))
         self.workload.load(self.arguments.records)
 

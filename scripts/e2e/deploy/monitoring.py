@@ -52,7 +52,7 @@ class Deployment(contextlib.ExitStack):
         self.directory.mkdir(parents=True, exist_ok=True)
         self.certs, self.stall_file = self.directory / "certs", self.directory / "stall"
         self.nodes = layout([f"dc=dc-{number}" for number in (1, 2, 3)])
-        self.gateway, self.gateway_http, self.prometheus = free_addresses(3)
+        self.gateway, self.gateway_sql, self.gateway_http, self.prometheus = free_addresses(4)
         self.processes = {}
 
     def spawn(self, name, command, **variables):
@@ -85,6 +85,7 @@ class Deployment(contextlib.ExitStack):
             stall = {"LD_PRELOAD": str(library), "STALL_FILE": str(self.stall_file)} if number == 3 else {}
             self.spawn(f"node{number}", self.flotilla("start", "--until-stdin-closes", *store), **variables, **stall)
         addresses = ["--listen", self.gateway, "--http", self.gateway_http, "--join", self.nodes[0]["FLOTILLA_JOIN"]]
+        addresses += ["--sql-listen", self.gateway_sql]
         self.spawn("gateway", self.flotilla("gateway", "--locality", "dc=dc-1", *addresses))
         first = ["--host", self.nodes[0]["FLOTILLA_LISTEN"]]
         run(self.flotilla("init", "--timeout", "2m", *first))
@@ -109,6 +110,13 @@ class Deployment(contextlib.ExitStack):
         bench = str(self.binaries / "flotilla-bench")
         self.spawn("kv", [bench, "kv", "--keys", "1000", "--rate", "50", *common])
         self.spawn("bank", [bench, "bank", "--accounts", "4", "--rate", "20", *common])
+
+    def run_sql(self):
+        """Runs a statement that succeeds and one that fails, so that all SQL metrics exist and change."""
+        statements = ["--execute", "SELECT 1", "--execute", "SELECT 1 / 0"]
+        done = run(self.flotilla("sql", "--host", self.gateway_sql, *statements), check=False)
+        if "division by zero" not in done.stderr:
+            raise Failed(f"the gateway does not run SQL: {done.stdout}{done.stderr}")
 
     def scrape(self, address):
         context = ssl.create_default_context(cafile=self.certs / "ca.crt")
@@ -147,6 +155,9 @@ def check_healthy(deployment):
     """Checks the scrapes and the rules on the healthy cluster. Returns the number of metrics that the rules name."""
     for query in ("count(up == 1) == 4", "sum(flotilla_txn_commits_total) > 200", "sum(flotilla_ranges) > 0"):
         wait_for(query, lambda: deployment.holds(query), 120, pause=1)
+    # A rate needs two scrapes between which the counter has grown.
+    growing = "sum(rate(flotilla_sql_errors_total[20s])) > 0"
+    wait_for(growing, lambda: deployment.run_sql() or deployment.holds(growing), 120, pause=1)
     for address in (*(node["FLOTILLA_HTTP"] for node in deployment.nodes), deployment.gateway_http):
         run(["promtool", "check", "metrics"], input=deployment.scrape(address))
     rules = [rule for group in deployment.api("rules")["groups"] for rule in group["rules"]]

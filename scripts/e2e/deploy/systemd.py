@@ -12,7 +12,7 @@ import pathlib
 import sys
 
 from cluster import ROOT, Failed, run_script, wait_for
-from engine import SUITE, Engine, add_binaries_option, debian_root, require, run
+from engine import SUITE, Engine, add_binaries_option, check_sql, debian_root, require, run
 from workload import PREFIX, Workload
 
 NODES = ["east1", "central1", "west1"]
@@ -124,6 +124,7 @@ def run_all(arguments, directory):
         site.admin(nodes[0], "init", "--timeout", "2m")
         for machine in [*nodes, gateway]:
             machine.wait_until_ready()
+            check_sql(site.cli, f"{machine.ip}:5432")
         site.admin(gateway, "user", "create", "app")
         site.admin(gateway, "grant", "read,write", "--prefix", PREFIX, "--to", "app")
         site.admin(gateway, *Workload.split_command(6))

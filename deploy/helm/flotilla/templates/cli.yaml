@@ -30,6 +30,8 @@ spec:
             - {name: FLOTILLA_HOST, value: {{ include "flotilla.clientAddress" . | quote }}}
             # Some commands query every node.
             - {name: FLOTILLA_DISCOVERY, value: always}
+            # For the history of `flotilla sql`.
+            - {name: HOME, value: /tmp}
           # Helm does not wait for a StatefulSet with the strategy OnDelete. With this probe, `helm install --wait`
           # returns only when the cluster serves requests. `kubectl exec` also works while the pod is not ready.
           readinessProbe:

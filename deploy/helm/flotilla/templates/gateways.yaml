@@ -53,6 +53,7 @@ spec:
             - {name: FLOTILLA_LISTEN, value: "0.0.0.0:26257"}
             - name: FLOTILLA_ADVERTISE
               value: {{ .Values.gateways.advertise | default (include "flotilla.gatewayAddress" .) | quote }}
+            - {name: FLOTILLA_SQL_LISTEN, value: "0.0.0.0:5432"}
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             # Keeps serving until the Service has stopped sending new connections.
             - {name: FLOTILLA_DRAIN_WAIT, value: 5s}
@@ -61,6 +62,7 @@ spec:
             {{- end }}
           ports:
             - {name: client, containerPort: 26257}
+            - {name: sql, containerPort: 5432}
             - {name: http, containerPort: 26280}
           {{- include "flotilla.readinessProbe" . | nindent 10 }}
           {{- include "flotilla.resources" .Values.gateways | nindent 10 }}
@@ -84,6 +86,7 @@ spec:
     {{- $selector | nindent 4 }}
   ports:
     - {name: client, port: 26257, targetPort: client}
+    - {name: sql, port: 5432, targetPort: sql}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -73,6 +73,7 @@ spec:
             - {name: FLOTILLA_ADVERTISE, value: "{{ $host }}:26257"}
             - {name: FLOTILLA_PEER_LISTEN, value: "0.0.0.0:26258"}
             - {name: FLOTILLA_PEER_ADVERTISE, value: "{{ $host }}:26258"}
+            - {name: FLOTILLA_SQL_LISTEN, value: "0.0.0.0:5432"}
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             - {name: FLOTILLA_HTTP_ADVERTISE, value: "{{ $host }}:26280"}
             # Keeps serving until the Service has stopped sending new connections.
@@ -88,6 +89,7 @@ spec:
             {{- end }}
           ports:
             - {name: client, containerPort: 26257}
+            - {name: sql, containerPort: 5432}
             - {name: peer, containerPort: 26258}
             - {name: http, containerPort: 26280}
           {{- include "flotilla.readinessProbe" $ | nindent 10 }}

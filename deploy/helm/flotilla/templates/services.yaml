@@ -18,6 +18,7 @@ spec:
     app.kubernetes.io/component: node
   ports:
     - {name: client, port: 26257, targetPort: client}
+    - {name: sql, port: 5432, targetPort: sql}
     - {name: peer, port: 26258, targetPort: peer}
     - {name: http, port: 26280, targetPort: http}
 ---
@@ -37,3 +38,4 @@ spec:
     app.kubernetes.io/component: node
   ports:
     - {name: client, port: 26257, targetPort: client}
+    - {name: sql, port: 5432, targetPort: sql}
