@@ -51,6 +51,22 @@ fn a_pushed_commit_respects_guards_and_the_commit_deadline() {
 }
 
 #[test]
+fn a_guard_that_ends_above_the_uncertainty_limit_can_be_refreshed() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    let done = cluster.call(1, LONG, |router, deadline| async move {
+        // Under SERIALIZABLE, the refresh of the reads would raise the limit first.
+        let mut txn = router.begin(TxnOptions { isolation: Isolation::Snapshot, ..TxnOptions::default() })?;
+        txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
+        txn.get(key("read"), Wait::Block, deadline).await?;
+        router.clock().sleep(router.clock().max_offset() * 3).await;
+        txn.guard(KeySpan::point(key("guarded")), router.get(key("guarded"), deadline).await?.timestamp);
+        router.get(key("written"), deadline).await?;
+        txn.commit(deadline).await
+    });
+    done.unwrap().result.unwrap();
+}
+
+#[test]
 fn the_steps_of_an_explicit_statement_share_a_snapshot_under_read_committed() {
     let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
     let done = cluster.call(1, LONG, |router, deadline| async move {

@@ -71,7 +71,8 @@ impl Txn {
             let header = self.header(&guards[0].0.start, Seq::default(), Wait::Error)?;
             let router = &self.router;
             try_join_all(guards.iter().map(|(span, until)| {
-                let header = TxnHeader { read: *until, ..header.clone() };
+                // A guard may end above the uncertainty limit, and peers reject a header that reads above its limit.
+                let header = TxnHeader { read: *until, limit: header.limit.max(*until), ..header.clone() };
                 async move { refresh(router, &header, span.clone(), to, deadline).await }
             }))
             .await?;

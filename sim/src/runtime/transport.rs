@@ -172,6 +172,9 @@ impl SimTransport {
         if let Command::Txn { op: op @ (TxnOp::GetMany { .. } | TxnOp::Commit(_)), .. } = &request.command {
             assert!(self.version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {}", self.version);
         }
+        if let Command::Txn { header, op } = &request.command {
+            assert!(header.read <= header.limit, "a real peer would reject {op:?} with {header:?} as malformed");
+        }
         let (call, receiver) = self.outbox.call(self.gateway);
         self.outbox.push(TaskOutput::Send { gateway: self.gateway, via, to, call, request: Box::new(request) });
         receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has crashed".to_owned())))).boxed()
