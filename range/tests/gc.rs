@@ -210,18 +210,45 @@ fn asleep_on_garbage(gc: GcConfig) -> World {
     world
 }
 
-#[test]
-fn sleeping_range_is_not_woken_for_gc() {
-    let mut world = asleep_on_garbage(SHORT);
-    let until = world.time + Duration::from_secs(40);
+fn stay_asleep_for(world: &mut World, time: Duration) {
+    let until = world.time + time;
     while world.time < until {
         world.tick();
-        assert!(asleep(&world));
+        assert!(asleep(world));
     }
-    assert_eq!(threshold(&world, StoreId(1)), Timestamp::ZERO);
-    // Once awake, the leader raises the threshold.
-    world.run_busy_for(Duration::from_secs(5));
-    assert!(threshold(&world, StoreId(1)) > Timestamp::ZERO);
+}
+
+#[test]
+fn sleeping_range_wakes_once_when_its_garbage_is_collectable() {
+    let mut world = asleep_on_garbage(GcConfig { ttl: TTL * 3, ..SHORT });
+    stay_asleep_for(&mut world, TTL);
+    world.run_until("the threshold is raised", |world| stores().all(|store| threshold(world, store) > Timestamp::ZERO));
+    world.run_until("the range sleeps again", asleep);
+    stay_asleep_for(&mut world, TTL * 2);
+}
+
+#[test]
+fn sleeping_leader_finds_garbage_of_earlier_terms() {
+    let mut world = World::with_gc(GcConfig { ttl: TTL * 3, interval: TTL, ..SHORT });
+    let ops = (0..600).map(|n| BatchOp::Put { key: user(&format!("a{n}")), value: Bytes::new() });
+    world.write(1, Write::Batch { ops: ops.collect() }).unwrap();
+    world.write(2, put("k", "1")).unwrap();
+    world.write(3, put("k", "2")).unwrap();
+    let transferee = world.follower();
+    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
+    world.run_until("the range sleeps", asleep);
+    stay_asleep_for(&mut world, TTL);
+    world.run_until("the threshold is raised", |world| threshold(world, transferee) > Timestamp::ZERO);
+}
+
+#[test]
+fn sleeping_range_is_not_woken_for_protected_garbage() {
+    let mut world = World::with_gc(SHORT);
+    let first = overwritten(&mut world);
+    record(&mut world, first, first.plus(HOUR));
+    world.run_until("the range sleeps", asleep);
+    stay_asleep_for(&mut world, TTL * 2);
 }
 
 #[test]

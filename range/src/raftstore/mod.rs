@@ -403,9 +403,9 @@ impl RaftStore {
             self.sleep.wake_leaders();
         }
         self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
+        self.sleep.wake_slowly(self.gc.check_sleeping_leaders(ctx, &self.replicas));
         self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);
-        if let Some(range) = self.gc.estimate_if_low_on_space(ctx, self.health.is_disk_full(), &mut self.replicas, out)
-        {
+        if let Some(range) = self.gc.estimate(ctx, self.health.is_disk_full(), &mut self.replicas, out) {
             self.wake(ctx, range);
             self.scheduler.enqueue(range);
         }

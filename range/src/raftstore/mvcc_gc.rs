@@ -1,8 +1,11 @@
 //! The store-wide part of MVCC garbage collection (docs/design/durability.md, "MVCC garbage collection").
 //!
 //! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once
-//! a threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a
-//! disk is nearly full, sleeping leaders also search for garbage, which they otherwise never do.
+//! a threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan.
+//!
+//! A sleeping leader has no timers, and a range whose data was deleted may never receive another request. The store
+//! therefore scans sleeping ranges for garbage, and wakes those whose garbage has become collectable. While a disk is
+//! nearly full, it scans faster, and wakes a range as soon as it has garbage of any age.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,10 +18,13 @@ use super::table::ReplicaTable;
 use super::tombstone_gc::{PAGE_INTERVAL, TombstoneGc};
 use crate::event::Effect;
 use crate::flush::RaisedThreshold;
-use crate::gc::GcConfig;
+use crate::gc::{GcConfig, max_threshold};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 use crate::replica::Replica;
+
+/// The pause between two pages of the scan of sleeping ranges, unless a disk is nearly full.
+const IDLE_PAGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The garbage collection state that all ranges of a store share.
 pub(super) struct MvccGc {
@@ -31,9 +37,11 @@ pub(super) struct MvccGc {
     /// Whether the disk of this store or of a live peer is nearly full. A peer holds the same garbage, and depends on
     /// the leaders here to raise the threshold.
     low_on_space: bool,
-    /// The leaders that have yet to estimate their garbage while space is low, and when the next page is read.
+    /// The leaders that have yet to estimate their garbage, and when the next page is read.
     estimate_queue: VecDeque<RangeId>,
     next_estimate_at: Duration,
+    /// When `check_sleeping_leaders` is next due.
+    next_check_at: Duration,
 }
 
 impl MvccGc {
@@ -46,6 +54,7 @@ impl MvccGc {
             low_on_space: false,
             estimate_queue: VecDeque::new(),
             next_estimate_at: mono,
+            next_check_at: mono + config.interval,
         }
     }
 
@@ -106,20 +115,60 @@ impl MvccGc {
         self.tombstones.on_restored(range);
     }
 
-    /// While space is low, lets one leader read one page to estimate its garbage, even if it is asleep. Leaders are
-    /// served round-robin. Returns the range if it must be woken: to raise its GC threshold, or because the read failed
-    /// and quarantined it.
-    pub(super) fn estimate_if_low_on_space(
+    /// Once per GC interval, queues the sleeping leaders that have not estimated their garbage, and returns those that
+    /// must be woken to raise their thresholds.
+    pub(super) fn check_sleeping_leaders(&mut self, ctx: &Ctx<'_>, replicas: &ReplicaTable) -> Vec<RangeId> {
+        if ctx.mono < self.next_check_at {
+            return Vec::new();
+        }
+        self.next_check_at = ctx.mono + self.config.interval;
+        let sleeping = || replicas.leaders().filter_map(|range| replicas.get(range)).filter(|it| it.is_asleep());
+        let range_of = |replica: &Replica| replica.descriptor().range;
+        if self.estimate_queue.is_empty() && !self.low_on_space {
+            self.estimate_queue.extend(sleeping().filter(|replica| replica.is_scanning_for_garbage()).map(range_of));
+        }
+        // Garbage that a scan finds below the threshold is not counted, and so would not trigger a compaction.
+        let is_being_scanned = |range: &RangeId| !self.low_on_space && self.estimate_queue.front() == Some(range);
+        let due = sleeping().filter(|replica| self.is_due(ctx, replica)).map(range_of);
+        due.filter(|range| !is_being_scanned(range)).collect()
+    }
+
+    /// Returns whether a leader knows of enough garbage that is older than the TTL and not protected.
+    fn is_due(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
+        let protected = self.protections.min_timestamp(&replica.descriptor().span);
+        // This is asked only of idle ranges, which have no locks.
+        let threshold = max_threshold(ctx.now.min(self.protections.as_of), self.config.ttl, protected, None);
+        self.ttl_is_known && replica.is_gc_due(&self.config, threshold)
+    }
+
+    /// Lets one leader read one page to estimate its garbage, even if it is asleep. Returns the range if it must be
+    /// woken: to raise its GC threshold, or because the read failed and quarantined it.
+    pub(super) fn estimate(
         &mut self,
         ctx: &Ctx<'_>,
         disk_full: bool,
         replicas: &mut ReplicaTable,
         out: &mut IterationOutput,
     ) -> Option<RangeId> {
-        self.low_on_space = disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
-        if !self.low_on_space || self.next_estimate_at > ctx.mono {
-            return None;
+        let low_on_space = disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
+        if std::mem::replace(&mut self.low_on_space, low_on_space) != low_on_space {
+            self.estimate_queue.clear();
         }
+        match self.next_estimate() {
+            Some(at) if at <= ctx.mono && low_on_space => self.estimate_in_turn(ctx, disk_full, replicas, out),
+            Some(at) if at <= ctx.mono => self.estimate_first(ctx, replicas, out),
+            _ => None,
+        }
+    }
+
+    /// Serves the leaders round-robin, so that the garbage of any range is found soon.
+    fn estimate_in_turn(
+        &mut self,
+        ctx: &Ctx<'_>,
+        disk_full: bool,
+        replicas: &mut ReplicaTable,
+        out: &mut IterationOutput,
+    ) -> Option<RangeId> {
         self.next_estimate_at = ctx.mono + PAGE_INTERVAL;
         let Some(range) = self.estimate_queue.pop_front() else {
             self.estimate_queue.extend(replicas.leaders());
@@ -132,14 +181,34 @@ impl MvccGc {
         (replica.has_enough_garbage(&self.config) || !replica.group().usable()).then_some(range)
     }
 
-    /// Returns whether a leader must stay awake until its garbage is older than the GC TTL, because one of the range's
-    /// disks is nearly full.
+    /// Scans one range after the other, so that each is woken only once, with a complete estimate.
+    fn estimate_first(
+        &mut self,
+        ctx: &Ctx<'_>,
+        replicas: &mut ReplicaTable,
+        out: &mut IterationOutput,
+    ) -> Option<RangeId> {
+        self.next_estimate_at = ctx.mono + IDLE_PAGE_INTERVAL;
+        let range = self.estimate_queue.pop_front()?;
+        let replica = replicas.get_mut(range)?;
+        if replica.scan_for_garbage(ctx, &self.config, &mut out.effects) {
+            self.estimate_queue.push_front(range);
+        }
+        replica.group().quarantine_reason().map(|_| range)
+    }
+
+    /// Returns whether an idle leader must stay awake to raise its threshold. If one of the range's disks is nearly
+    /// full, it also stays awake until its garbage is older than the GC TTL.
     pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, disk_full: bool, replica: &Replica) -> bool {
-        replica.has_full_disk(ctx, disk_full) && replica.has_enough_garbage(&self.config)
+        self.is_due(ctx, replica) || (replica.has_full_disk(ctx, disk_full) && replica.has_enough_garbage(&self.config))
+    }
+
+    fn next_estimate(&self) -> Option<Duration> {
+        (self.low_on_space || !self.estimate_queue.is_empty()).then_some(self.next_estimate_at)
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.tombstones.next_wake().into_iter().chain(self.low_on_space.then_some(self.next_estimate_at)).min()
+        [self.tombstones.next_wake(), self.next_estimate(), Some(self.next_check_at)].into_iter().flatten().min()
     }
 }
 

@@ -119,6 +119,11 @@ impl SleepTracker {
         self.sleepers.wake_leaders();
     }
 
+    /// Queues sleeping leaders to be woken at a low rate.
+    pub(super) fn wake_slowly(&mut self, leaders: Vec<RangeId>) {
+        leaders.into_iter().for_each(|range| self.sleepers.wake_slowly(range));
+    }
+
     pub(super) fn support_withdrawn(&mut self, peer: StoreId, epoch: u64) {
         self.sleepers.support_withdrawn(peer, epoch);
         self.support_changed = true;

@@ -8,7 +8,7 @@
 //! ```text
 //!  following[leader, voters] ─ support withdrawn ─► awaiting_election ─ election is winnable ─► fast queue
 //!  leading[supporters] ─┬─ quorum is lost, or a lagging replica's store returns ─► fast queue
-//!                       └─ any other supporter's store returns ─► slow queue
+//!                       └─ any other supporter's store returns, or MVCC garbage is collectable ─► slow queue
 //!  store started, no active lead support ─► startup queue
 //! ```
 
@@ -25,7 +25,7 @@ use crate::util::hash::RangeMap;
 /// The wake rate for ranges that need an election or have replication to do.
 const FAST_PER_SECOND: u32 = 4000;
 /// The wake rate for leaders that only need to regain lead support from a store that returned, which takes one
-/// heartbeat each.
+/// heartbeat each, or to raise their GC thresholds.
 const SLOW_PER_SECOND: u32 = 500;
 /// After a restart, wakes are spread over this many seconds, but happen no slower than `STARTUP_PER_SECOND_MIN`.
 const STARTUP_SPREAD_SECONDS: usize = 5;
@@ -273,6 +273,13 @@ impl Sleepers {
     pub(super) fn wake_leaders(&mut self) {
         for (key, group) in &self.leading {
             self.fast.extend(key.is_user, &group.ranges);
+        }
+    }
+
+    /// Adds a sleeping leader to the slow queue.
+    pub(super) fn wake_slowly(&mut self, range: RangeId) {
+        if let Some(GroupKey::Leading(key)) = self.group_of.get(&range) {
+            self.slow.waiting.insert((key.is_user, range));
         }
     }
 

@@ -40,7 +40,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_types::{
     Admin, Command as RangeCommand, LogIndex, Protections, PushResult, RangeDescriptor, RangeError, RangeReport,
-    RangeRequest, ReplicaId, StoreId, keys,
+    RangeRequest, ReplicaId, StoreId, Timestamp, keys,
 };
 
 use self::apply::{AppliedEntry, RangeState, SplitChild};
@@ -563,6 +563,17 @@ impl Replica {
     /// threshold.
     pub(crate) fn has_enough_garbage(&self, gc: &GcConfig) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.has_enough_garbage(gc))
+    }
+
+    /// Returns whether this leader knows of enough garbage below `threshold` to justify raising its GC threshold to it.
+    pub(crate) fn is_gc_due(&self, gc: &GcConfig, threshold: Timestamp) -> bool {
+        threshold > self.core.state.thresholds.gc
+            && self.leader.as_ref().is_some_and(|leader| leader.is_gc_due(gc, threshold))
+    }
+
+    /// Returns whether this leader has yet to finish its scan for garbage left by earlier terms.
+    pub(crate) fn is_scanning_for_garbage(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.is_scanning_for_garbage())
     }
 
     /// Advances the scan for garbage left by earlier terms by one page. Returns whether more pages remain.

@@ -4,7 +4,7 @@
 //! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they
 //! are sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
 //! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below
-//! it. A sleeping range is woken for this only when a disk is full.
+//! it. A sleeping range is woken for this by its store (`raftstore::mvcc_gc`).
 
 use std::time::Duration;
 
@@ -88,13 +88,27 @@ impl GarbageTracker {
 
     /// Returns when `run` is due, or `None` if there is no known or possible garbage.
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        (self.scan.is_some() || !self.recent.is_empty() || !self.bytes.is_empty()).then_some(self.run_at)
+        let has_garbage = !self.recent.is_empty() || !self.bytes.is_empty() || !self.tombstones.is_empty();
+        (self.scan.is_some() || has_garbage).then_some(self.run_at)
     }
 
     /// Returns whether the known garbage, of any age, is enough to justify raising the threshold.
     pub(super) fn has_enough(&self, config: &GcConfig) -> bool {
         let recent: u64 = self.recent.iter().map(|write| write.bytes).sum();
         recent + self.bytes.up_to(Timestamp::MAX) >= config.min_garbage_bytes.max(1)
+    }
+
+    /// Returns whether `threshold` would make enough of the known garbage collectable to justify proposing it.
+    pub(super) fn is_due(&self, config: &GcConfig, threshold: Timestamp) -> bool {
+        let recent = self.recent.iter().filter(|write| write.at <= threshold);
+        let (bytes, tombstones) = recent.fold((0, 0), |sum, write| (sum.0 + write.bytes, sum.1 + write.tombstones));
+        bytes + self.bytes.up_to(threshold) >= config.min_garbage_bytes.max(1)
+            || tombstones + self.tombstones.up_to(threshold) >= config.min_tombstones.max(1)
+    }
+
+    /// Returns whether the scan for garbage from earlier terms is incomplete.
+    pub(super) const fn is_scanning(&self) -> bool {
+        self.scan.is_some()
     }
 
     /// Records the garbage of a write that was evaluated on `reader`: the versions that it overwrites and its own

@@ -698,6 +698,14 @@ impl Leader {
         self.garbage.has_enough(gc)
     }
 
+    pub(super) fn is_gc_due(&self, gc: &GcConfig, threshold: Timestamp) -> bool {
+        self.garbage.is_due(gc, threshold)
+    }
+
+    pub(super) const fn is_scanning_for_garbage(&self) -> bool {
+        self.garbage.is_scanning()
+    }
+
     pub(super) fn scan_for_garbage(
         &mut self,
         core: &mut ReplicaCore,
