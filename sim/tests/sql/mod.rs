@@ -2,6 +2,7 @@
 
 mod cases;
 mod concurrency;
+mod distribution;
 mod foreign_keys;
 mod harness;
 mod limits;

@@ -2,11 +2,14 @@
 
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
 
+use flotilla_kv::Router;
 use flotilla_placement::{Member, Policy};
 use flotilla_system::nodes::Memberships;
 use flotilla_system::policies::{self, SetError};
-use flotilla_types::Key;
+use flotilla_types::{Key, RangeDescriptor, StoreId};
+use futures::{StreamExt, stream};
 use pg_query::NodeEnum;
 use pg_query::protobuf::RangeVar;
 use serde_json::{Map, Value};
@@ -20,6 +23,10 @@ use crate::exec::Execution;
 use crate::parse::{Ast, Extension};
 use crate::schema::{IndexState, Privilege, Relation, Table};
 use crate::value::{Datum, Type, cast};
+
+/// Maximum number of ranges whose leaseholders `SHOW RANGES` looks up at a time, and the time limit for each.
+const LOOKUPS_MAX: usize = 64;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the result columns of a statement such as `SHOW RANGES`, or `None` if it returns no rows.
 pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
@@ -73,19 +80,29 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     let span = storage_span(table.header.id, index.storage);
     let bound =
         |key: &Key| Datum::from((span.start < *key && *key < span.end).then(|| display_key(&table, index, key)));
-    for range in router.ranges(&span, editor.txn().deadline()).await? {
+    let ranges = router.ranges(&span, editor.txn().deadline()).await?;
+    let lookups: Vec<_> = ranges.iter().map(|range| leaseholder(&router, range)).collect();
+    let leaseholders: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_MAX).collect().await;
+    for (range, leaseholder) in ranges.iter().zip(leaseholders) {
         let mut stores: Vec<i64> = range.replicas.iter().map(|replica| replica.store.0 as i64).collect();
         stores.sort_unstable();
-        let leader = router.cached_leader(&range.span.start).filter(|(cached, _)| cached.range == range.range);
         editor.result.rows.push(vec![
             (range.range.0 as i64).into(),
             bound(&range.span.start),
             bound(&range.span.end),
             Datum::array(stores.into_iter().map(Datum::from).collect()),
-            leader.map(|(_, store)| store.0 as i64).into(),
+            leaseholder.map(|store| store.0 as i64).into(),
         ]);
     }
     Ok(())
+}
+
+/// Finds a range's leaseholder with a read, which leaves it in the router's cache. Returns `None` if there is no reply.
+async fn leaseholder(router: &Router, range: &RangeDescriptor) -> Option<StoreId> {
+    // The start key may be that of a locked row.
+    let key = range.span.start.next();
+    router.get(key.clone(), router.clock().mono() + LOOKUP_TIMEOUT).await.ok()?;
+    router.cached_leader(&key).filter(|(cached, _)| cached.range == range.range).map(|(_, store)| store)
 }
 
 /// Starts a range at each row of `query`, whose values are a prefix of the index key. A rollback does not undo this.

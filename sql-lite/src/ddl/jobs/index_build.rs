@@ -9,12 +9,11 @@
 //! timestamp on there are no duplicates, and the writers keep it so.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
-use flotilla_system::jobs::{JobContext, JobId, JobKind, JobState, Jobs};
+use flotilla_system::jobs::{JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
 use flotilla_system::{SystemError, auth};
 use flotilla_types::{Key, Strength, Wait};
 use futures::future::BoxFuture;
@@ -40,6 +39,8 @@ pub(super) const KIND: &str = "sql_build_index";
 /// Maximum number of rows that one transaction locks.
 const BATCH_ROWS: u64 = 512;
 const BATCHES_PER_CHECKPOINT: u64 = 16;
+/// The progress that is reported while the filled index is checked and made public.
+const FRACTION_BACKFILLED: f64 = 0.99;
 /// Number of times that a step is tried after conflicts before the job runner's backoff takes over.
 const ATTEMPTS_MAX: u32 = 8;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -56,6 +57,9 @@ struct Work {
 struct Progress {
     /// The key of the primary index at which the backfill continues.
     resume: Option<Key>,
+    /// The number of rows before `resume`.
+    #[serde(default)]
+    rows: u64,
     /// Why the build failed. The job's record has room only for a message.
     failure: Option<Failure>,
 }
@@ -204,29 +208,57 @@ impl Build<'_> {
         checkpoint: &mut Checkpoint<Progress>,
     ) -> Result<Result<()>, SystemError> {
         loop {
-            match self.advance(checkpoint.progress.resume.clone()).await {
-                Ok(ControlFlow::Continue(resume)) => checkpoint.progress.resume = resume,
-                Ok(ControlFlow::Break(())) => return Ok(Ok(())),
+            let fraction = match self.advance(&mut checkpoint.progress).await {
+                Ok(fraction) => fraction,
                 Err(error) => return Ok(Err(error)),
+            };
+            let update = JobUpdate::default().progress(fraction, format!("indexed {} rows", checkpoint.progress.rows));
+            if checkpoint.progress.resume.is_some() {
+                context.update(update.checkpoint(&*checkpoint)?).await?;
+                continue;
+            }
+            // A checkpoint without a key would make the next owner start again.
+            context.update(update).await?;
+            match self.finish().await {
+                Ok(false) => checkpoint.progress.rows = 0,
+                result => return Ok(result.map(drop)),
             }
             checkpoint.store(context).await?;
         }
     }
 
-    /// Does the work between two checkpoints, and returns where to continue unless the build is complete.
-    async fn advance(&self, mut resume: Option<Key>) -> Result<ControlFlow<(), Option<Key>>> {
+    /// Does the work between two checkpoints, and returns the share of the table that is done. `progress.resume` is
+    /// `None` afterwards if the end of the table was reached.
+    async fn advance(&self, progress: &mut Progress) -> Result<f64> {
         for _ in 0..BATCHES_PER_CHECKPOINT {
-            let (keys, next) = retry(|| self.list_rows(resume.clone())).await?;
-            retry(|| self.backfill(&keys)).await?;
-            resume = next;
-            if resume.is_none() {
-                if retry(|| self.is_complete()).await? {
-                    return retry(|| self.publish()).await.map(ControlFlow::Break);
-                }
+            let (keys, next) = retry(|| self.list_rows(progress.resume.clone())).await?;
+            self.backfill(&keys).await?;
+            (progress.resume, progress.rows) = (next, progress.rows + keys.len() as u64);
+            if progress.resume.is_none() {
                 break;
             }
         }
-        Ok(ControlFlow::Continue(resume))
+        match &progress.resume {
+            Some(resume) => retry(|| self.share_before(resume)).await,
+            None => Ok(FRACTION_BACKFILLED),
+        }
+    }
+
+    /// Returns the share of the table's ranges that lie before `key`. The number of rows is not known.
+    async fn share_before(&self, key: &Key) -> Result<f64> {
+        let Some(step) = self.begin_step(false).await? else { return Ok(0.0) };
+        let span = storage_span(self.work.table, step.target.table.primary_index().storage);
+        let ranges = self.router.ranges(&span, deadline(self.router)).await?;
+        Ok(ranges.partition_point(|range| range.span.end <= *key) as f64 / ranges.len() as f64)
+    }
+
+    /// Makes the index public if it is complete, and returns whether it was.
+    async fn finish(&self) -> Result<bool> {
+        let is_complete = retry(|| self.is_complete()).await?;
+        if is_complete {
+            retry(|| self.publish()).await?;
+        }
+        Ok(is_complete)
     }
 
     async fn begin_transaction(&self) -> Result<TxnCatalog> {
@@ -269,10 +301,29 @@ impl Build<'_> {
     }
 
     /// Writes the entries of the rows with these keys, as far as they still exist.
+    ///
+    /// Waiting for one row while holding the locks of the others would block their writers too, and deadlock with every
+    /// transaction that writes two of the rows. So a batch that meets a lock is halved, and only a single row waits.
     async fn backfill(&self, keys: &[Key]) -> Result<()> {
+        let mut batches = vec![keys];
+        while let Some(batch) = batches.pop() {
+            let wait = if batch.len() > 1 { Wait::Error } else { Wait::Block };
+            match retry(|| self.backfill_batch(batch, wait)).await {
+                Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE && batch.len() > 1 => {
+                    let (first, second) = batch.split_at(batch.len() / 2);
+                    batches.extend([second, first]);
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Locks the rows and writes their entries in one transaction.
+    async fn backfill_batch(&self, keys: &[Key], wait: Wait) -> Result<()> {
         let Some(Step { catalog, env, target, position }) = self.begin_step(true).await? else { return Ok(()) };
         let (txn, table) = (catalog.txn(), &*target.table);
-        let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), Wait::Block).await?;
+        let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), wait).await?;
         let found: Vec<_> =
             keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
         let rows = scan::decode_rows(table, found.iter().copied())?;
