@@ -29,7 +29,9 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
-  e2e-sql            Test psql, pgbench, psycopg, SQLAlchemy and Django against three real processes.  ARGS="--help"
+  e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
+                     builds under faults; the disk space of dropped data. Default: all three, in about ten minutes.
+                     SCENARIO=clients|faults|space  ARGS="--help"
   sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
@@ -115,7 +117,13 @@ e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
 
 e2e-sql: build
-	@scripts/e2e/run sql/clients $(ARGS)
+ifdef SCENARIO
+	@scripts/e2e/run sql/$(SCENARIO) $(ARGS)
+else
+	@scripts/e2e/run sql/clients
+	@scripts/e2e/run sql/faults
+	@scripts/e2e/run sql/space
+endif
 
 sqllogictest: build
 	@scripts/e2e/run sql/logictest $(CORPUS) $(ARGS)

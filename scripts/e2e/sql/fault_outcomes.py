@@ -1,0 +1,75 @@
+"""What a client sees of conflicts, and of a commit whose outcome is unknown."""
+
+import contextlib
+import signal
+
+import psycopg
+from psycopg.pq import TransactionStatus
+
+from sql_cluster import in_background, load, require, rows, say, value
+
+INCREMENTS = 30
+
+
+def increment(cluster, node, counter):
+    """Runs implicit transactions that each read what the other clients write. Returns the server's retries."""
+    with cluster.connect(node) as connection:
+        for _ in range(INCREMENTS):
+            connection.execute("UPDATE counters SET n = (SELECT max(n) FROM counters) + 1 WHERE id = %s", [counter])
+        return value(connection, "SELECT sum(retries) FROM pg_stat_statements WHERE query ILIKE 'UPDATE counters%'")
+
+
+def check_retries(cluster, _):
+    """Provoke conflicts, which only a transaction block may report to its client."""
+    with cluster.connect(cluster.nodes[0]) as first, cluster.connect(cluster.nodes[1]) as second:
+        first.execute("CREATE TABLE counters (id int PRIMARY KEY, n int)")
+        load(first, "counters", "n, 0", len(cluster.nodes), 10)
+        clients = [in_background(increment, cluster, node, node.number) for node in cluster.nodes]
+        errors = [client.exception(cluster.timeout) for client in clients]
+        require(not any(errors), f"an implicit transaction failed: {errors}")
+        retries, highest = sum(client.result() for client in clients), value(first, "SELECT max(n) FROM counters")
+        require(highest == INCREMENTS * len(clients), f"{INCREMENTS * len(clients)} increments resulted in {highest}")
+        require(retries > 0, "the run proves too little, because no transaction was retried")
+
+        first.execute("BEGIN; SELECT n FROM counters")
+        second.execute("UPDATE counters SET n = 0")
+        error = in_background(first.execute, "UPDATE counters SET n = n + 1; COMMIT").exception(cluster.timeout)
+        require(isinstance(error, psycopg.errors.SerializationFailure), f"the conflict ended with {error!r}")
+        first.rollback()
+    return {"server_retries": retries}
+
+
+@contextlib.contextmanager
+def paused(nodes):
+    try:
+        for node in nodes:
+            node.child.send_signal(signal.SIGSTOP)
+        yield
+    finally:
+        for node in nodes:
+            node.child.send_signal(signal.SIGCONT)
+
+
+def check_unknown_outcome(cluster, _):
+    """Pause two of the three nodes during a commit, which must fail with 40003."""
+    session, *others = cluster.nodes
+    with cluster.connect(session) as connection:
+        connection.execute("CREATE TABLE pairs (id int PRIMARY KEY)")
+        connection.execute("ALTER TABLE pairs SPLIT AT VALUES (2)")
+        connection.execute("BEGIN; INSERT INTO pairs VALUES (1), (2)")
+        with paused(others):
+            commit = in_background(connection.execute, "COMMIT")
+            seconds = cluster.wait("the commit to fail", commit.done)
+        error = commit.exception()
+        require(isinstance(error, psycopg.errors.StatementCompletionUnknown), f"the commit ended with {error!r}")
+        say(f"after {seconds:.0f} s: {error.sqlstate} {error.diag.message_primary}")
+        status = connection.info.transaction_status
+        require(status == TransactionStatus.IDLE, f"the session's status is {status.name}")
+        for node in cluster.nodes:
+            cluster.wait_for_sql(node)
+        # The same session finds out what happened, as the error's hint says.
+        found = rows(connection, "SELECT id FROM pairs ORDER BY id")
+        require(found in ([], [(1,), (2,)]), f"a part of the transaction committed: {found}")
+        inserted = connection.execute("INSERT INTO pairs VALUES (1), (2) ON CONFLICT DO NOTHING").rowcount
+        require(inserted == 2 - len(found), f"the outcome changed: {found} were read, and {inserted} rows inserted")
+    return {"unknown_outcome": "committed" if found else "aborted"}
