@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::Backoff;
@@ -26,7 +27,8 @@ pub struct RunnerConfig {
     pub lease_duration: Duration,
     /// How often the node looks for jobs to adopt, and checks whether its own have been paused or cancelled.
     pub poll_interval: Duration,
-    /// The maximum number of jobs that the node runs at a time. Must not be zero.
+    /// The maximum number of jobs of each kind that the node runs at a time. Must not be zero. With a limit for all
+    /// kinds together, long index builds could keep a drain from starting.
     pub running_max: usize,
 }
 
@@ -40,7 +42,13 @@ impl Default for RunnerConfig {
 pub struct JobRunner {
     jobs: Jobs,
     config: RunnerConfig,
-    kinds: BTreeMap<&'static str, Box<dyn JobKind>>,
+    kinds: BTreeMap<&'static str, RegisteredKind>,
+}
+
+struct RegisteredKind {
+    code: Box<dyn JobKind>,
+    /// The number of jobs of this kind that the runner has adopted and still runs. Only the runner's task uses it.
+    running: AtomicUsize,
 }
 
 impl JobRunner {
@@ -53,15 +61,16 @@ impl JobRunner {
 
     /// Registers the code for jobs of kind `name`. The name is stored in job records, so it must never change.
     pub fn register(&mut self, name: &'static str, kind: impl JobKind) {
-        assert!(self.kinds.insert(name, Box::new(kind)).is_none(), "job kind {name} is registered twice");
+        let kind = RegisteredKind { code: Box::new(kind), running: AtomicUsize::new(0) };
+        assert!(self.kinds.insert(name, kind).is_none(), "job kind {name} is registered twice");
     }
 
     /// Adopts and runs jobs for ever. They run inside this future, so dropping it stops them all.
     pub async fn run(self) {
         let runner = &self;
-        // The stream is polled only while there is room, so no job is adopted that cannot start.
+        // `adopt_any` limits the concurrency, so no job is adopted that cannot start.
         let adopted = stream::repeat(()).then(|()| runner.next_job());
-        adopted.for_each_concurrent(self.config.running_max, |job| runner.execute(job)).await;
+        adopted.for_each_concurrent(None, |job| runner.execute(job)).await;
     }
 
     fn now(&self) -> u64 {
@@ -89,16 +98,19 @@ impl JobRunner {
         }
     }
 
-    /// Adopts the oldest job that needs an owner. Starts no transaction if there is none.
+    /// Adopts the oldest job that needs an owner and whose kind is below its limit. Starts no transaction if there is
+    /// none.
     async fn adopt_any(&self) -> Result<Option<Job>, SystemError> {
         if !self.jobs.runner.is_adopting() {
             return Ok(None);
         }
         for job in self.jobs.unfinished(self.deadline()).await? {
-            if self.kinds.contains_key(job.kind.as_str())
+            if let Some(kind) = self.kinds.get(job.kind.as_str())
+                && kind.running.load(Ordering::Relaxed) < self.config.running_max
                 && job.is_adoptable(self.now())
                 && let Some(job) = self.adopt(job.id).await?
             {
+                kind.running.fetch_add(1, Ordering::Relaxed);
                 return Ok(Some(job));
             }
         }
@@ -122,7 +134,7 @@ impl JobRunner {
     /// Runs an adopted job until it finishes, is paused, or is lost to another node.
     async fn execute(&self, job: Job) {
         let span = tracing::info_span!("job", id = job.id.0, kind = job.kind);
-        let _running = RunningGauge::increment();
+        let (kind, _running) = (&self.kinds[job.kind.as_str()], RunningGauge::increment());
         let run = async {
             tracing::info!(epoch = job.epoch, state = job.state.as_str(), "adopted a job");
             match self.run_while_owned(job).await {
@@ -131,6 +143,9 @@ impl JobRunner {
             }
         };
         run.instrument(span).await;
+        if kind.running.fetch_sub(1, Ordering::Relaxed) == self.config.running_max {
+            self.jobs.runner.notify();
+        }
     }
 
     async fn run_while_owned(&self, mut job: Job) -> Result<(), SystemError> {
@@ -177,7 +192,7 @@ impl JobRunner {
 
     /// Calls `resume` or `clean_up`. A panic fails the job: otherwise it would stop the runner of every node in turn.
     async fn call(&self, context: &JobContext) -> Result<(), SystemError> {
-        let kind = &self.kinds[context.job.kind.as_str()];
+        let kind = &self.kinds[context.job.kind.as_str()].code;
         let call = async {
             match context.job.state {
                 JobState::Cancelling => kind.clean_up(context).await,

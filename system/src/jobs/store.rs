@@ -42,7 +42,7 @@ impl RunnerSignals {
         !self.declines.load(Ordering::Acquire)
     }
 
-    fn notify(&self) {
+    pub(super) fn notify(&self) {
         self.notified.store(true, Ordering::Release);
         self.waker.wake();
     }

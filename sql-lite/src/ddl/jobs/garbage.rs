@@ -16,6 +16,9 @@ use crate::exec::ExecContext;
 use crate::schema::{Descriptor, Index, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_delete_storage";
+/// The job of a bulk load waits for as long as the load's transaction is open. It has a kind of its own, because a node
+/// limits the running jobs of each kind, and open loads must not delay the deletion of dropped data.
+pub(super) const LOAD_KIND: &str = "sql_clean_up_load";
 /// Maximum number of keys that are deleted between two checkpoints.
 const STEP_KEYS: u64 = 100_000;
 
@@ -68,7 +71,7 @@ pub(in crate::ddl) async fn delete_on_rollback(
 ) -> Result<()> {
     let storage = indexes.iter().map(|index| (table.header.id, index.storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
-    create(services, context, KIND, description, Work { if_committed: false, storage, tables: Vec::new() })
+    create(services, context, LOAD_KIND, description, Work { if_committed: false, storage, tables: Vec::new() })
         .await
         .map(drop)
 }

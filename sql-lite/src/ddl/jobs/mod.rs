@@ -40,6 +40,7 @@ pub(super) type Allocations = BTreeSet<(Oid, StorageId)>;
 /// Registers the kinds of job that schema changes create.
 pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, _: DdlServices) {
     runner.register(garbage::KIND, garbage::DeleteStorage);
+    runner.register(garbage::LOAD_KIND, garbage::DeleteStorage);
     runner.register(index_build::KIND, index_build::BuildIndex { catalog });
 }
 
