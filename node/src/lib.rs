@@ -50,6 +50,7 @@ mod rate_limit;
 pub mod rpc;
 pub mod run;
 pub mod shell;
+mod sql_threads;
 pub mod stderr;
 pub mod store;
 pub mod system;

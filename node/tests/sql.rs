@@ -12,6 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
+use crate::lifecycle::soon;
 use crate::test_node::{TestNode, cluster};
 
 pub(crate) fn enable_sql(config: &mut NodeConfig) {
@@ -69,6 +70,18 @@ async fn a_cancel_request_ends_a_statement_that_only_computes() {
     let (result, ()) = futures::join!(endless, cancel);
     assert_eq!(result.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
     client.simple_query("SELECT 1").await.unwrap();
+}
+
+#[tokio::test]
+async fn dropping_a_user_ends_sessions_that_have_no_credential() {
+    let server = cluster(enable_sql).await;
+    let root = connect(&server).await;
+    root.batch_execute("CREATE USER ann").await.unwrap();
+    let url = format!("postgresql://ann@{}/flotilla", server.node.sql_address().unwrap());
+    let (_ann, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    root.batch_execute("DROP USER ann").await.unwrap();
+    let error = soon("the end of the session", connection).await.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
 }
 
 #[tokio::test]

@@ -47,5 +47,5 @@ pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,
-    Roles, Session, TransactionStatus,
+    RemoteSessions, Roles, Session, Signal, SignalOutcome, TransactionStatus,
 };

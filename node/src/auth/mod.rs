@@ -33,4 +33,5 @@ pub(crate) use self::denial::Denial;
 pub(crate) use self::http::check_http;
 pub(crate) use self::operation::Operation;
 pub(crate) use self::principal::Principal;
-pub(crate) use self::throttle::{Source, Throttle};
+pub(crate) use self::throttle::Source;
+pub use self::throttle::Throttle;

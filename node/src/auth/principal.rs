@@ -34,6 +34,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Credential {
     /// No credential: the node runs with `--insecure`, or another node sent the request on its own behalf.
     None,
+    /// Only a name: a SQL connection to a node that runs with `--insecure`.
+    Name { user: String },
     /// A client certificate, which the TLS handshake has verified.
     Certificate { user: String, not_after: SystemTime },
     /// A token whose signature and expiry were verified when the request arrived.
@@ -64,12 +66,15 @@ impl Principal {
         Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog) }))
     }
 
-    /// Returns the principal of a SQL connection that has a certificate, or needs no credential.
-    pub(crate) fn of_sql_connection(connection: &ConnectionInfo, catalog: &Arc<CatalogCache>) -> Self {
-        let credential = connection.certificate.as_ref().map_or(Credential::None, |certificate| {
-            audit::certificate_login(&certificate.subject, connection.remote);
-            Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after }
-        });
+    /// Returns the principal of a SQL connection of `user` that has a certificate, or needs no credential.
+    pub(crate) fn of_sql_connection(user: &str, connection: &ConnectionInfo, catalog: &Arc<CatalogCache>) -> Self {
+        let credential = match &connection.certificate {
+            Some(certificate) => {
+                audit::certificate_login(&certificate.subject, connection.remote);
+                Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after }
+            }
+            None => Credential::Name { user: user.to_owned() },
+        };
         Self::new(credential, connection.remote, SQL_PATH, catalog)
     }
 
@@ -116,6 +121,7 @@ impl Principal {
         match &self.0.credential {
             Credential::None => None,
             Credential::Token(Claims { user, .. })
+            | Credential::Name { user }
             | Credential::Certificate { user, .. }
             | Credential::Forwarded { user } => Some(user),
         }
@@ -142,7 +148,7 @@ impl Principal {
             Credential::Certificate { user, not_after } if SystemTime::now() >= *not_after + LAST_SECOND => {
                 return Err(Denial::CertificateExpired(user.clone()));
             }
-            Credential::Certificate { user, .. } => user,
+            Credential::Name { user } | Credential::Certificate { user, .. } => user,
             Credential::Token(claims) => catalog.check_claims(claims).map(|()| &claims.user)?,
         };
         catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))
@@ -198,7 +204,7 @@ impl Principal {
             let not_after = match this.0.credential {
                 Credential::None | Credential::Forwarded { .. } => return pending().await,
                 Credential::Certificate { not_after, .. } => Some(not_after),
-                Credential::Token(_) => None,
+                Credential::Name { .. } | Credential::Token(_) => None,
             };
             let denial = loop {
                 let before = match held {

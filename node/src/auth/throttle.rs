@@ -41,9 +41,9 @@ struct Failures {
     last: Instant,
 }
 
-/// The recent failed logins.
+/// The recent failed logins on all ports of a process.
 #[derive(Default)]
-pub(crate) struct Throttle(BTreeMap<Source, Failures>);
+pub struct Throttle(BTreeMap<Source, Failures>);
 
 impl Throttle {
     /// Returns how long `source` must still wait before its next login, or `None` if it may try now.

@@ -35,8 +35,6 @@ use flotilla_proto::internal as wire;
 use flotilla_range::check::ChunkedHash;
 use flotilla_system::RangeIds;
 use flotilla_system::events::Event;
-use flotilla_system::jobs::{JobRunner, RunnerConfig};
-use flotilla_system::nodes::{self, DriverProgress};
 use flotilla_system::placement::{PlacementHandle, Runner};
 use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
@@ -139,10 +137,7 @@ impl Cluster {
             interval: Duration::ZERO,
         };
         tasks.spawn(checker.run());
-        tasks.spawn(Arc::clone(&cluster.catch_up).run(identity.store, Arc::clone(&lifecycle)));
-        let mut job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
-        nodes::register_jobs(&mut job_runner, &(lifecycle as Arc<dyn DriverProgress>));
-        system.run_jobs(job_runner, &mut tasks);
+        tasks.spawn(Arc::clone(&cluster.catch_up).run(identity.store, lifecycle));
         (cluster, tasks)
     }
 
@@ -229,6 +224,12 @@ impl Cluster {
     #[must_use]
     pub fn client_address(&self, store: StoreId) -> Option<String> {
         self.peers.directory.contact(store).map(|contact| contact.client_address)
+    }
+
+    /// Returns this process's allocator of range IDs.
+    #[must_use]
+    pub const fn range_ids(&self) -> &Arc<RangeIds> {
+        &self.ids
     }
 
     /// Allocates an unused range ID.

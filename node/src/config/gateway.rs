@@ -85,6 +85,8 @@ pub struct GatewayConfig {
     pub memory: MemoryBudget,
     /// How long [`Gateway::stop`](crate::run::Gateway::stop) keeps serving after the gateway has become not ready.
     pub drain_wait: Duration,
+    /// How long open SQL transactions may continue at shutdown.
+    pub sql_drain_timeout: Duration,
     /// Maximum clock offset of the cluster.
     pub max_offset: Duration,
     /// Limits on the transactions that this gateway coordinates.
@@ -113,6 +115,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             locality: args.locality,
             memory,
             drain_wait: args.shutdown.drain_wait,
+            sql_drain_timeout: args.shutdown.sql_drain_timeout,
             max_offset: args.max_offset,
             txn: args.requests.txn(&memory),
             admission: args.requests.admission(&memory)?,
@@ -140,6 +143,7 @@ impl GatewayConfig {
             locality: Locality::default(),
             memory: MemoryBudget::for_gateway(4 << 30),
             drain_wait: Duration::ZERO,
+            sql_drain_timeout: Duration::from_secs(10),
             max_offset: Duration::from_millis(250),
             txn: TxnConfig::default(),
             admission: AdmissionConfig::default(),

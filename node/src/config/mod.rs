@@ -228,6 +228,8 @@ pub struct NodeConfig {
     pub memory: MemoryBudget,
     /// How long [`Node::stop`](crate::run::Node::stop) keeps serving after the node has become not ready.
     pub drain_wait: Duration,
+    /// How long open SQL transactions may continue at shutdown, or when the node is drained.
+    pub sql_drain_timeout: Duration,
     /// The second directory for the disk fault marker, and the fault to clear.
     pub fault: FaultArgs,
     /// Handles a fatal failure of the store.
@@ -377,6 +379,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             locality: args.locality,
             memory,
             drain_wait: args.shutdown.drain_wait,
+            sql_drain_timeout: args.shutdown.sql_drain_timeout,
             fault: args.fault,
             on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
@@ -427,6 +430,7 @@ impl NodeConfig {
             locality: Locality::default(),
             memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
             drain_wait: Duration::ZERO,
+            sql_drain_timeout: Duration::from_secs(10),
             fault: FaultArgs::default(),
             on_failure: OnFailure::print_only(),
             reserve_bytes: Some(64 << 20),

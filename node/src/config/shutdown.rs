@@ -14,6 +14,11 @@ pub struct ShutdownArgs {
     #[arg(long, env = "FLOTILLA_DRAIN_WAIT", value_name = "TIME")]
     #[arg(default_value = "0s", value_parser = parse_duration, help_heading = "Process")]
     pub drain_wait: Duration,
+    /// How long open SQL transactions may continue at shutdown, or when the node is drained, before their sessions are
+    /// terminated.
+    #[arg(long, env = "FLOTILLA_SQL_DRAIN_TIMEOUT", value_name = "TIME")]
+    #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Process")]
+    pub sql_drain_timeout: Duration,
 }
 
 /// The options for the marker that a disk fault leaves.

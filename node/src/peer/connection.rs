@@ -1,6 +1,7 @@
 //! Dials peers and reconnects after failures. This module also runs the dialling side of the heartbeat connection; the
 //! Raft connection is in `raft`.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -202,9 +203,11 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
         Ok(responses) => responses.into_inner(),
         Err(status) => return status,
     };
+    let mut signals = pin!(peers.receive_signals(client));
     loop {
         let response = tokio::select! {
             response = responses.message() => response,
+            never = &mut signals => match never {},
             () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
         };
         match response {

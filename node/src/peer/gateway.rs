@@ -10,6 +10,7 @@
 //! A gateway keeps exactly these two connections to each node, however many clients it has. A node never dials a
 //! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -73,10 +74,16 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     let pings = pings.take_until(ended.clone().cancelled_owned());
     let _end_pings = ended.drop_guard();
     let mut responses = PeerClient::new(channel.clone()).ping(pings).await?.into_inner();
+    let mut signals = pin!(peers.receive_signals(PeerClient::new(channel.clone())));
     *lock(&link.shared_channel) = Some(channel);
     // The node is reachable again, so the Raft connection need not wait for its backoff.
     link.peer_connected.send_replace(());
-    while let Some(response) = responses.message().await? {
+    loop {
+        let response = tokio::select! {
+            response = responses.message() => response?,
+            never = &mut signals => match never {},
+        };
+        let response = response.ok_or_else(|| Status::unavailable("the peer closed the stream"))?;
         if response.shutting_down {
             link.on_shutdown_notice(peers.clock.mono());
             continue;
@@ -91,7 +98,6 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
             peers.clock.record_sample(link.peer, sent_at, wall);
         }
     }
-    Err(Status::unavailable("the peer closed the stream"))
 }
 
 /// Returns the responses to a gateway's pings. The caller has already read the first ping, which was sent at

@@ -30,6 +30,7 @@ mod outbox;
 mod raft;
 mod reachability;
 mod service;
+mod signals;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,7 @@ use self::member::Contact;
 use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::raft::fuzz;
+use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
 use crate::lock::lock;
@@ -74,6 +76,7 @@ use crate::store::StoreHandle;
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
 pub(crate) use self::reachability::Absence;
+pub(crate) use self::signals::SqlInstance;
 
 /// Timeout for a unary RPC to a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,6 +118,7 @@ pub struct Peers {
     /// Store id and advertised address of the latest caller that was not in the directory.
     unknown_caller: watch::Sender<(StoreId, String)>,
     rejections: RejectionLog,
+    signals: Signals,
     /// The latest lookup of the meta1 descriptor. The token is cancelled when all of its RPCs have finished.
     root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
@@ -159,6 +163,7 @@ impl Peers {
             on_fenced: Box::new(on_fenced),
             unknown_caller: watch::Sender::default(),
             rejections: RejectionLog::default(),
+            signals: Signals::default(),
             root_lookup: Mutex::default(),
             runtime: Handle::current(),
             tasks: TaskTracker::new(),

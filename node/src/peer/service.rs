@@ -1,5 +1,5 @@
-//! The gRPC service that a node offers to its peers: heartbeat streams, snapshots, joining, consistency checks and
-//! status queries.
+//! The gRPC service that a node offers to its peers: heartbeat streams, snapshots, joining, consistency checks,
+//! status queries and signals for SQL sessions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -69,6 +69,7 @@ fn with_shutdown_notice<T: Clone + Send + 'static>(
 impl Peer for PeerService {
     type HeartbeatsStream = ResponseStream<wire::HeartbeatFrameResponse>;
     type PingStream = ResponseStream<wire::GatewayPingResponse>;
+    type ReceiveSignalsStream = ResponseStream<wire::SessionSignal>;
     type ReplicasStream = ResponseStream<wire::ReplicasResponse>;
 
     async fn heartbeats(
@@ -194,6 +195,24 @@ impl Peer for PeerService {
 
     async fn version(&self, _: Request<wire::VersionRequest>) -> Result<Response<wire::VersionResponse>, Status> {
         self.peers.cluster_handler()?.version().await.map(Response::new)
+    }
+
+    async fn receive_signals(
+        &self,
+        request: Request<Streaming<wire::SignalSubscription>>,
+    ) -> Result<Response<Self::ReceiveSignalsStream>, Status> {
+        let mut messages = request.into_inner();
+        let instance = first_message(&mut messages).await?.instance;
+        let signals = self.peers.signals.add_subscriber(instance, messages);
+        Ok(Response::new(Box::pin(signals.take_until(self.peers.stop.clone().cancelled_owned()))))
+    }
+
+    async fn signal_session(
+        &self,
+        request: Request<wire::SessionSignal>,
+    ) -> Result<Response<wire::SignalResponse>, Status> {
+        let outcome = self.peers.signals.relay(request.into_inner()).await?;
+        Ok(Response::new(wire::SignalResponse { outcome: outcome.into() }))
     }
 
     async fn root(&self, _: Request<wire::RootRequest>) -> Result<Response<wire::RootResponse>, Status> {

@@ -8,6 +8,7 @@ use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
+use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
@@ -16,6 +17,7 @@ use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::Server;
 use super::backend::{Writer, connection_lost};
 use super::frontend::{Frame, MESSAGE_BYTES_MAX, Request, Target, split_frame, tag, violation};
 use crate::auth::Principal;
@@ -24,7 +26,9 @@ use crate::listener::Stream;
 const READ_BYTES: usize = 16 << 10;
 
 /// Serves a session until the connection closes. `input` holds the bytes that were read ahead during the startup.
+/// Once `closing` is cancelled, the session ends when it is idle, or at the latest after the drain timeout.
 pub(super) async fn run(
+    server: &Server,
     session: Session,
     principal: Principal,
     reader: ReadHalf<Stream>,
@@ -34,13 +38,19 @@ pub(super) async fn run(
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
     let transport = Transport { writer, batches, frames: VecDeque::new() };
-    let mut connection = Connection { session, transport, skips_to_sync: false, is_ready: true };
+    let mut connection = Connection { server, session, transport, skips_to_sync: false, is_ready: true };
+    let drain_expired = async {
+        closing.cancelled().await;
+        tokio::time::sleep(server.config.drain_timeout).await;
+    };
     let watch = async {
         let reason = tokio::select! {
             error = read_frames(reader, input, &sender) => error,
             denial = principal.credential_ended() => {
-                SqlError::new(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, format!("terminating connection: {denial}"))
+                let message = format!("terminating connection: {denial}");
+                SqlError::new(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, message)
             }
+            () = drain_expired => shutting_down(),
         };
         cancel.terminate(reason);
         // Ends a `COPY` that waits for data.
@@ -58,6 +68,10 @@ pub(super) async fn run(
     if let Err(error) = result {
         transport.writer.close(&error).await;
     }
+}
+
+fn shutting_down() -> SqlError {
+    SqlError::new(SqlState::ADMIN_SHUTDOWN, "terminating connection because the node is draining or shutting down")
 }
 
 /// Passes on the complete messages of each read, and returns why the connection has failed.
@@ -138,7 +152,8 @@ impl Client for Transport {
     }
 }
 
-struct Connection {
+struct Connection<'a> {
+    server: &'a Server,
     session: Session,
     transport: Transport,
     /// Set after an error in the extended protocol.
@@ -147,7 +162,7 @@ struct Connection {
     is_ready: bool,
 }
 
-impl Connection {
+impl Connection<'_> {
     /// Handles messages until the client ends the connection. An error is fatal.
     async fn serve(&mut self, closing: &CancellationToken) -> Result<(), SqlError> {
         let cancel = self.session.cancel_handle();
@@ -162,10 +177,7 @@ impl Connection {
             let frame = tokio::select! {
                 biased;
                 error = &mut terminated => return Err(error),
-                () = closing.cancelled(), if is_idle => {
-                    let message = "terminating connection because the node is shutting down";
-                    return Err(SqlError::new(SqlState::ADMIN_SHUTDOWN, message));
-                }
+                () = closing.cancelled(), if is_idle => return Err(shutting_down()),
                 frame = self.transport.next() => frame?,
                 Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
             };
@@ -215,6 +227,12 @@ impl Connection {
         };
         let Err(error) = result else { return Ok(true) };
         self.session.fail().await;
+        // A terminated session reports only why it ends, unless the client must learn that a commit was ambiguous.
+        if error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN
+            && let Some(reason) = self.session.cancel_handle().terminated().now_or_never()
+        {
+            return Err(reason);
+        }
         let sql = match &request {
             Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
             _ => "",
@@ -225,7 +243,11 @@ impl Connection {
     }
 
     async fn execute(&mut self, request: &Request) -> Result<(), SqlError> {
-        let Self { session, transport, .. } = self;
+        let Self { server, session, transport, .. } = self;
+        // A transaction may take its timestamp as early as `Parse`.
+        if !matches!(request, Request::Close(_)) {
+            server.check_clock().await?;
+        }
         match request {
             Request::Query(sql) => session.simple_query(sql, transport).await,
             Request::Parse { name, sql, types } => {

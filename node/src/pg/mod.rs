@@ -3,13 +3,18 @@
 //! ```text
 //!  listener ─► startup.rs ─► connection.rs ─► flotilla_sql_lite::Session
 //!  TLS         SCRAM         the message loop
-//!                 └── frontend.rs decodes, backend.rs encodes
+//!                 ├── frontend.rs decodes, backend.rs encodes
+//!                 └── cancel.rs ─► the session's node or gateway
 //! ```
 //!
-//! Sessions and the jobs of schema changes run on threads of their own. A large statement therefore never delays the
-//! node's heartbeats or its gRPC clients, and the threads can have the deep stack that nested expressions need.
+//! Every node and gateway has one [`Server`] and one SQL engine, because a node runs the jobs of schema changes even if
+//! it has no SQL port. Sessions run on [`SqlThreads`].
+//!
+//! A shutdown and a drain both end the sessions with SQLSTATE 57P01: idle ones at once, and the others when their
+//! transaction has ended or [`SqlConfig::drain_timeout`] has passed.
 
 mod backend;
+mod cancel;
 mod connection;
 mod frontend;
 mod scram;
@@ -17,111 +22,165 @@ mod startup;
 
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use flotilla_sql_lite::{CancelHandle, Engine, EngineConfig, EngineServices, Roles, STACK_BYTES};
+use flotilla_sql_lite::{Engine, EngineConfig, EngineServices, Roles, SqlError, SqlState};
 use flotilla_system::auth::Catalog;
-use flotilla_system::jobs::{JobRunner, RunnerConfig};
 use futures::future::BoxFuture;
-use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::Throttle;
+use self::cancel::CancelLimiter;
+use crate::clock::NodeClock;
+use crate::cluster::Cluster;
 use crate::listener::Listener;
+use crate::lock::lock;
+use crate::peer::{Peers, SqlInstance};
 use crate::rpc::NodeContext;
-use crate::system::CatalogCache;
+use crate::sql_threads::SqlThreads;
+use crate::system::{CatalogCache, System};
 
-/// Interval at which a starting process checks whether it can create the SQL engine.
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time that shutdown allows terminated sessions to finish a commit and to send their error.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a statement waits for the clock to be trusted again, and the interval at which it checks.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The hint of errors with SQLSTATE 57P03.
+const RETRY_HINT: &str = "Connect to another node, or retry shortly.";
+
+/// The settings of a [`Server`].
+pub(crate) struct SqlConfig {
+    /// The memory of all statements, in bytes.
+    pub(crate) memory_bytes: usize,
+    /// How long open transactions may continue once the sessions have been told to close.
+    pub(crate) drain_timeout: Duration,
+}
 
 /// The state that all SQL connections of a process share.
-struct Server {
+pub(crate) struct Server {
     context: Arc<dyn NodeContext>,
-    memory_bytes: usize,
-    engine: OnceLock<Engine>,
-    throttle: Mutex<Throttle>,
-    /// The secret key and the handle of each session, by its process id.
-    sessions: dashmap::DashMap<i32, (i32, CancelHandle)>,
-    next_process_id: AtomicU32,
-}
-
-/// Owns the SQL threads. Dropping it stops them, and ends the remaining sessions.
-struct Threads(Option<Runtime>);
-
-impl Drop for Threads {
-    fn drop(&mut self) {
-        // An ordinary drop would block, which tokio forbids on the threads of another runtime.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-/// Starts the SQL threads. The returned future serves `listener` until `stop` is cancelled and the open transactions
-/// have ended. `memory_bytes` limits the memory of all statements.
-///
-/// # Errors
-/// Fails if the threads cannot be started.
-pub(crate) fn serve(
-    listener: Listener,
-    context: Arc<dyn NodeContext>,
-    memory_bytes: usize,
+    clock: Arc<NodeClock>,
+    config: SqlConfig,
+    /// Set when the process has joined its cluster.
+    engine: OnceLock<(Engine, SqlInstance)>,
+    /// The sequence number of the next process id. It starts at random, so that a restarted process, or another one
+    /// with the same instance number, is unlikely to use the same ids.
+    next_sequence: AtomicU32,
+    cancel_limiter: CancelLimiter,
+    /// Cancelled at shutdown.
     stop: CancellationToken,
-) -> io::Result<impl Future<Output = ()>> {
-    let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let mut builder = Builder::new_multi_thread();
-    let runtime =
-        builder.worker_threads(threads).thread_name("sql").thread_stack_size(STACK_BYTES).enable_all().build()?;
-    let server = Arc::new(Server {
-        context,
-        memory_bytes,
-        engine: OnceLock::new(),
-        throttle: Mutex::default(),
-        sessions: dashmap::DashMap::new(),
-        next_process_id: AtomicU32::new(rand::random()),
-    });
-    runtime.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&server).run_jobs()));
-    let serving =
-        runtime.spawn(listener.serve(move |connection| startup::run(server, connection), stop.cancelled_owned()));
-    let threads = Threads(Some(runtime));
-    Ok(async move {
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "the SQL server has failed");
-        }
-        drop(threads);
-    })
+    /// A child of `stop` that tells the sessions to close. A drain cancels it too, and the end of a drain replaces it.
+    closing: Mutex<CancellationToken>,
 }
 
 impl Server {
-    /// Returns the engine, or `None` if the process has not joined its cluster yet.
-    fn engine(&self) -> Option<&Engine> {
-        let system = self.context.system()?;
-        Some(self.engine.get_or_init(|| {
-            let context = Arc::clone(&self.context);
-            let stores = move || context.members().into_iter().map(|node| (node.node.into(), node.locality)).collect();
-            let services = EngineServices {
-                router: system.router,
-                roles: Arc::new(CachedRoles(Arc::clone(self.context.catalog()))),
-                jobs: system.jobs,
-                events: system.events,
-                range_ids: Arc::default(),
-                stores: Arc::new(stores),
-            };
-            Engine::new(services, EngineConfig { memory_bytes: self.memory_bytes, seed: rand::random() })
-        }))
+    pub(crate) fn new(context: Arc<dyn NodeContext>, clock: Arc<NodeClock>, config: SqlConfig) -> Arc<Self> {
+        let stop = CancellationToken::new();
+        Arc::new(Self {
+            context,
+            clock,
+            config,
+            engine: OnceLock::new(),
+            next_sequence: AtomicU32::new(rand::random()),
+            cancel_limiter: CancelLimiter::new(),
+            closing: Mutex::new(stop.child_token()),
+            stop,
+        })
     }
 
-    /// Runs the jobs of schema changes. A gateway runs none.
-    async fn run_jobs(self: Arc<Self>) {
-        while self.context.gateway_address().is_none() {
-            if let (Some(engine), Some(system)) = (self.engine(), self.context.system()) {
-                let mut runner = JobRunner::new(system.jobs, RunnerConfig::default());
-                engine.register_jobs(&mut runner);
-                return runner.run().await;
+    /// Creates the engine and returns it. Call this once, after `peers` has been attached.
+    pub(crate) fn start_engine(&self, cluster: &Arc<Cluster>, peers: &Arc<Peers>) -> Engine {
+        let (System { router, jobs, events, .. }, members) = (cluster.system().clone(), Arc::clone(cluster));
+        let stores = move || members.nodes().into_iter().map(|(node, _)| (node.store, node.contact.locality)).collect();
+        let services = EngineServices {
+            router,
+            roles: Arc::new(CachedRoles(Arc::clone(self.context.catalog()))),
+            jobs,
+            events,
+            range_ids: Arc::clone(cluster.range_ids()),
+            stores: Arc::new(stores),
+        };
+        let engine =
+            Engine::new(services, EngineConfig { memory_bytes: self.config.memory_bytes, seed: rand::random() });
+        cancel::exchange_signals(&engine, peers);
+        let instance = peers.sql_instance().expect("the peer layer is attached");
+        assert!(self.engine.set((engine.clone(), instance)).is_ok(), "the SQL engine was started twice");
+        engine
+    }
+
+    /// Starts the SQL threads, and serves `listener` on them.
+    ///
+    /// # Errors
+    /// Fails if the threads cannot be started.
+    pub(crate) fn serve(self: &Arc<Self>, listener: Listener) -> io::Result<OpenPort> {
+        let threads = SqlThreads::start("sql", std::thread::available_parallelism().map_or(1, NonZeroUsize::get))?;
+        let (server, stop) = (Arc::clone(self), self.stop.clone().cancelled_owned());
+        let serving = threads.handle().spawn(listener.serve(move |connection| startup::run(server, connection), stop));
+        Ok(OpenPort { server: Arc::clone(self), serving, _threads: threads })
+    }
+
+    /// Rejects connections and closes the sessions while the node is draining. Load balancers first get the time `wait`
+    /// to notice that the node is not ready.
+    pub(crate) async fn follow_drain(self: Arc<Self>, mut is_draining: watch::Receiver<bool>, wait: Duration) {
+        while is_draining.wait_for(|is_draining| *is_draining).await.is_ok() {
+            let close = async {
+                tokio::time::sleep(wait).await;
+                lock(&self.closing).cancel();
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                () = close => {}
+                _ = is_draining.wait_for(|is_draining| !*is_draining) => {}
             }
-            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+            let mut closing = lock(&self.closing);
+            if closing.is_cancelled() {
+                *closing = self.stop.child_token();
+            }
+        }
+    }
+
+    /// Returns a process id that no session of `engine` has.
+    fn unused_process_id(&self, engine: &Engine, instance: SqlInstance) -> Result<i32, SqlError> {
+        let next_id = |_| instance.process_id(self.next_sequence.fetch_add(1, Ordering::Relaxed));
+        let unused = (0..SqlInstance::PROCESS_IDS).map(next_id).find(|id| *id != 0 && !engine.has_session(*id));
+        unused.ok_or_else(|| SqlError::new(SqlState::TOO_MANY_CONNECTIONS, "all process ids of this node are in use"))
+    }
+
+    /// Fails unless the clock is trusted, now or shortly. A transaction with a timestamp in the past would miss
+    /// acknowledged writes.
+    async fn check_clock(&self) -> Result<(), SqlError> {
+        let mut waited = Duration::ZERO;
+        while !self.clock.is_trusted() {
+            if waited >= CLOCK_TIMEOUT {
+                let message = "the node cannot run statements now, because other nodes do not confirm its clock";
+                return Err(SqlError::new(SqlState::CANNOT_CONNECT_NOW, message).with_hint(RETRY_HINT));
+            }
+            tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
+            waited += CLOCK_POLL_INTERVAL;
+        }
+        Ok(())
+    }
+}
+
+/// The SQL port and its threads. Dropping it ends the remaining sessions abruptly.
+pub(crate) struct OpenPort {
+    server: Arc<Server>,
+    serving: JoinHandle<()>,
+    _threads: SqlThreads,
+}
+
+impl OpenPort {
+    /// Closes the port, and waits until the sessions have ended. Call this at most once.
+    pub(crate) async fn close(&mut self) {
+        self.server.stop.cancel();
+        let timeout = self.server.config.drain_timeout.saturating_add(CLOSE_TIMEOUT);
+        match tokio::time::timeout(timeout, &mut self.serving).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "the SQL server has failed"),
+            Err(_) => tracing::warn!("timed out waiting for the SQL sessions to end"),
         }
     }
 }

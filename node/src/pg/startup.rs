@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use base64::Engine as _;
@@ -17,11 +16,12 @@ use flotilla_system::auth::NAME_BYTES_MAX;
 use pgwire::messages::startup::{Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey};
 use ring::digest;
 use tokio::io::{AsyncReadExt, ReadHalf};
+use tokio_util::sync::CancellationToken;
 
 use super::backend::{Writer, connection_lost};
 use super::frontend::{Frame, STARTUP_BYTES_MAX, Startup, split_frame, tag, violation};
 use super::scram::{Exchange, MECHANISM};
-use super::{Server, connection};
+use super::{RETRY_HINT, Server, connection};
 use crate::auth::{Principal, Source, audit};
 use crate::listener::{Connection, Control, Stream};
 use crate::lock::lock;
@@ -32,26 +32,15 @@ pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }:
     let (reader, writer) = tokio::io::split(stream);
     let mut handshake =
         Handshake { server: &server, control: &control, reader, input: BytesMut::new(), writer: Writer::new(writer) };
-    match handshake.run(is_encrypted).await {
-        Ok(Some((session, principal, _registration))) => {
+    let closing = lock(&server.closing).child_token();
+    match handshake.run(is_encrypted, &closing).await {
+        Ok(Some((session, principal))) => {
             control.set_handshake_done();
             let Handshake { reader, input, writer, .. } = handshake;
-            connection::run(session, principal, reader, input, writer, &control.closing).await;
+            connection::run(&server, session, principal, reader, input, writer, &closing).await;
         }
         Ok(None) => {}
         Err(error) => handshake.writer.close(&error).await,
-    }
-}
-
-/// A session's entry in the table for cancel requests. Dropping it removes the entry.
-struct Registration<'a> {
-    server: &'a Server,
-    process_id: i32,
-}
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        self.server.sessions.remove(&self.process_id);
     }
 }
 
@@ -69,18 +58,22 @@ fn rejected(message: impl Into<String>) -> SqlError {
 
 fn not_ready(reason: &str) -> SqlError {
     SqlError::new(SqlState::CANNOT_CONNECT_NOW, format!("the node cannot accept connections now: {reason}"))
-        .with_hint("Connect to another node, or retry shortly.")
+        .with_hint(RETRY_HINT)
 }
 
-impl<'a> Handshake<'a> {
+impl Handshake<'_> {
     /// Returns the new session, or `None` for a cancel request.
-    async fn run(&mut self, is_encrypted: bool) -> Result<Option<(Session, Principal, Registration<'a>)>, SqlError> {
+    async fn run(
+        &mut self,
+        is_encrypted: bool,
+        closing: &CancellationToken,
+    ) -> Result<Option<(Session, Principal)>, SqlError> {
         let server = self.server;
         let mut parameters = match self.read(false).await?.into_startup()? {
             // libpq sends these without TLS. The secret key is their only credential.
             Startup::Cancel { process_id, secret } => {
-                if let Some(session) = server.sessions.get(&process_id).filter(|session| session.0 == secret) {
-                    session.1.cancel();
+                if let Some((engine, _)) = server.engine.get() {
+                    server.cancel_limiter.cancel(engine.clone(), process_id, secret).await;
                 }
                 return Ok(None);
             }
@@ -91,32 +84,21 @@ impl<'a> Handshake<'a> {
         }
         let user = parameters.remove("user").filter(|user| (1..=NAME_BYTES_MAX).contains(&user.len()));
         let user = user.ok_or_else(|| rejected("the startup message has no valid user name"))?;
-        let engine = server.engine().filter(|_| server.context.router().is_some());
-        let engine = engine.ok_or_else(|| not_ready(&server.context.not_serving().unwrap_or_default()))?;
+        let engine = server.engine.get().filter(|_| server.context.router().is_some() && !closing.is_cancelled());
+        let (engine, instance) = engine.ok_or_else(|| not_ready(&server.context.not_serving().unwrap_or_default()))?;
         server.context.cut_off().map_or(Ok(()), |reason| Err(not_ready(&reason)))?;
         let principal = self.authenticate(&user).await?;
         self.control.info.set_authenticated();
         self.writer.push(&Authentication::Ok)?;
 
-        let process_id = self.unused_process_id();
+        let (process_id, cancel_secret) = (server.unused_process_id(engine, *instance)?, rand::random());
         let database = parameters.remove("database").filter(|name| !name.is_empty()).unwrap_or_else(|| user.clone());
-        let (settings, client_address) = (parameters.into_iter().collect(), self.control.info.remote.ip().to_string());
-        let options = ConnectOptions { user, database, settings, client_address: Some(client_address), process_id };
+        let (settings, client_address) =
+            (parameters.into_iter().collect(), Some(self.control.info.remote.ip().to_string()));
+        let options = ConnectOptions { user, database, settings, client_address, process_id, cancel_secret };
         let session = engine.connect(options).await?;
-        let secret = rand::random();
-        server.sessions.insert(process_id, (secret, session.cancel_handle()));
-        let registration = Registration { server, process_id };
-        self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(secret)))?;
-        Ok(Some((session, principal, registration)))
-    }
-
-    fn unused_process_id(&self) -> i32 {
-        loop {
-            let id = self.server.next_process_id.fetch_add(1, Ordering::Relaxed).cast_signed() & i32::MAX;
-            if id != 0 && !self.server.sessions.contains_key(&id) {
-                return id;
-            }
-        }
+        self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;
+        Ok(Some((session, principal)))
     }
 
     /// Declines newer minor versions and protocol extensions, and returns the other parameters.
@@ -152,7 +134,7 @@ impl<'a> Handshake<'a> {
         if cache.current().privileges(user).is_none() {
             return Err(rejected(format!("user \"{user}\" does not exist")));
         }
-        Ok(Principal::of_sql_connection(info, cache))
+        Ok(Principal::of_sql_connection(user, info, cache))
     }
 
     /// Runs a SCRAM exchange. An unknown user goes through the same steps, and gets the same error.
@@ -178,7 +160,7 @@ impl<'a> Handshake<'a> {
         let exchange = Exchange::begin(&first, &salt, verifier.iterations().get(), &nonce)?;
         let last = self.challenge(Authentication::SASLContinue(exchange.server_first.clone().into())).await?;
 
-        let (source, mut throttle) = (Source::new(remote.ip(), user), lock(&server.throttle));
+        let (source, mut throttle) = (Source::new(remote.ip(), user), lock(server.context.login_throttle()));
         if let Some(delay) = throttle.delay(&source, Instant::now()) {
             return Err(rejected(format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil())));
         }

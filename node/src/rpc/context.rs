@@ -1,7 +1,7 @@
 //! The interface through which the gRPC services reach the rest of the node. `run` implements it, so that `rpc` does
 //! not depend on the store or on cluster membership.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
@@ -14,6 +14,7 @@ use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::auth::Throttle;
 use crate::cluster::Versions;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
@@ -31,6 +32,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn system(&self) -> Option<System>;
     /// Returns the cached users, roles and grants. The cache exists before the store does.
     fn catalog(&self) -> &Arc<CatalogCache>;
+    /// Returns the count of failed logins, which gRPC and SQL share.
+    fn login_throttle(&self) -> &Arc<Mutex<Throttle>>;
     /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
     /// Returns the access to the cluster version, or `None` if the store is not open yet.

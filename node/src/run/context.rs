@@ -3,7 +3,7 @@
 //! the same implementation, and never gets a store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::auth::Throttle;
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, InitHandler, InitRejected, Versions};
 use crate::listener::CertificateStatus;
@@ -35,6 +36,7 @@ pub(super) struct NodeState {
     components: ArcSwapOption<Components>,
     stopping: AtomicBool,
     catalog: Arc<CatalogCache>,
+    login_throttle: Arc<Mutex<Throttle>>,
     certificate: CertificateStatus,
 }
 
@@ -55,7 +57,8 @@ impl NodeState {
     pub(super) fn new(clock: Arc<NodeClock>, role: Role, certificate: CertificateStatus) -> Arc<Self> {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
-        Arc::new(Self { clock, role, identity, components, stopping, catalog: CatalogCache::new(), certificate })
+        let (catalog, login_throttle) = (CatalogCache::new(), Arc::default());
+        Arc::new(Self { clock, role, identity, components, stopping, catalog, login_throttle, certificate })
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
@@ -140,6 +143,10 @@ impl NodeContext for NodeState {
 
     fn catalog(&self) -> &Arc<CatalogCache> {
         &self.catalog
+    }
+
+    fn login_throttle(&self) -> &Arc<Mutex<Throttle>> {
+        &self.login_throttle
     }
 
     fn versions(&self) -> Option<Arc<Versions>> {

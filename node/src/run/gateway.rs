@@ -29,6 +29,7 @@ use crate::listener::{FileBudget, Sockets, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
 use crate::peer::member::Contact;
+use crate::pg::{self, SqlConfig};
 use crate::rpc::NodeContext;
 
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,12 +77,15 @@ impl Gateway {
             Role::Gateway(contact.client_address.clone()),
             sockets.certificate_status(),
         );
+        let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
+        let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, _) = listeners
-            .serve(Arc::clone(&context) as _, config.admission, config.memory.sql, metrics, config.profiling)
+            .serve(Arc::clone(&context) as _, config.admission, &sql_server, metrics, config.profiling)
             .await?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
-        let lifecycle = Lifecycle { config, contact, clock, context: Arc::clone(&context), peers: Arc::clone(&peers) };
+        let lifecycle =
+            Lifecycle { config, contact, clock, context: Arc::clone(&context), peers: Arc::clone(&peers), sql_server };
         let lifecycle = tokio::spawn(lifecycle.run(fenced, failed.clone(), stop_lifecycle.clone()));
         Ok(Self { client, http, sql, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
     }
@@ -116,15 +120,16 @@ impl Gateway {
     }
 
     /// Shuts down gracefully: reports that the gateway is not ready, keeps serving for [`GatewayConfig::drain_wait`],
-    /// finishes the requests in flight, and rolls back the open transactions.
+    /// ends the SQL sessions, finishes the requests in flight, and rolls back the open transactions.
     ///
     /// # Errors
     /// Returns the error that stopped the gateway, if it had already failed.
-    pub async fn stop(self) -> Result<(), NodeError> {
+    pub async fn stop(mut self) -> Result<(), NodeError> {
         self.context.set_stopping();
         if self.context.identity().is_some() && !self.failed.is_cancelled() {
             tokio::time::sleep(self.drain_wait).await;
         }
+        self.servers.close_sql().await;
         self.servers.stop().await;
         if let Some(system) = self.context.system() {
             system.shut_down().await;
@@ -143,6 +148,7 @@ struct Lifecycle {
     clock: Arc<NodeClock>,
     context: Arc<NodeState>,
     peers: Arc<Peers>,
+    sql_server: Arc<pg::Server>,
 }
 
 impl Lifecycle {
@@ -162,6 +168,7 @@ impl Lifecycle {
         let (router, background) = start_router(&self.peers, &self.clock, self.config.txn);
         let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
+        self.sql_server.start_engine(&cluster, &self.peers);
         self.context.set_components(None, &router, &cluster);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };

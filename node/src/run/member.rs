@@ -7,7 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Clock, Router};
 use flotilla_range::raft::GroupConfig;
+use flotilla_sql_lite::Engine;
 use flotilla_storage::rocks::RocksOptions;
+use flotilla_system::jobs::{JobRunner, RunnerConfig};
+use flotilla_system::nodes;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Key, StoreId};
 use tokio::runtime::Handle;
@@ -24,6 +27,7 @@ use crate::peer::directory::Directory;
 use crate::peer::member::Contact;
 use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
+use crate::sql_threads::SqlThreads;
 use crate::store::{DirError, FreshDir, StartError, Store, StoreConfig, StoreDir, StoreHandle};
 
 /// ID of the store that bootstraps a cluster. This store holds all ranges until other nodes join.
@@ -104,6 +108,15 @@ impl Member {
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let saver = Saver::start(Arc::clone(directory));
         Ok(Self { store, router, cluster, owner, tasks, background, saver })
+    }
+
+    /// Starts the node's job runner with all kinds of job, on `thread`.
+    pub(super) fn run_jobs(&mut self, engine: &Engine, thread: &SqlThreads) {
+        let system = self.cluster.system();
+        let mut runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
+        nodes::register_jobs(&mut runner, &(Arc::clone(self.cluster.lifecycle()) as _));
+        engine.register_jobs(&mut runner);
+        system.run_jobs(runner, &mut self.tasks, thread.handle());
     }
 
     /// Runs `task` until the member stops.

@@ -44,7 +44,9 @@ use crate::listener::{FileBudget, Port, Sockets, SocketsError, TooFewFiles, open
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
+use crate::pg::{self, SqlConfig};
 use crate::rpc::{self, ServeError};
+use crate::sql_threads::SqlThreads;
 use crate::store::{DirError, FaultError, Opened, StartError, StoreDir};
 use crate::system::{CatalogCache, System};
 
@@ -65,7 +67,7 @@ pub enum NodeError {
     /// TLS could not be set up. Exit code 2 if the certificates are the cause, and 1 otherwise.
     #[error(transparent)]
     Sockets(#[from] SocketsError),
-    /// The threads for SQL could not be started. Exit code 1.
+    /// The threads for SQL sessions or for jobs could not be started. Exit code 1.
     #[error("cannot start the SQL threads: {0}")]
     SqlThreads(io::Error),
     /// A listen address could not be bound. Exit code 1.
@@ -208,8 +210,11 @@ impl Node {
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
+        let job_thread = SqlThreads::start("jobs", 1).map_err(NodeError::SqlThreads)?;
+        let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
+        let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, forwarded) = listeners
-            .serve(Arc::clone(&context) as _, config.admission, config.memory.sql, metrics, config.profiling)
+            .serve(Arc::clone(&context) as _, config.admission, &sql_server, metrics, config.profiling)
             .await?;
         peer::serve(&peers, peer_listener, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
@@ -220,6 +225,8 @@ impl Node {
             context: Arc::clone(&context),
             init_handler: Arc::clone(&init_handler),
             peers: Arc::clone(&peers),
+            sql_server,
+            job_thread,
         };
         let lifecycle = tokio::spawn(lifecycle.run(opened, init_requests, progress_tx, fenced, stop_lifecycle.clone()));
         Ok(Self {
@@ -318,11 +325,12 @@ impl Node {
     }
 
     /// Shuts down gracefully: reports that the node is not ready, keeps serving for [`NodeConfig::drain_wait`],
-    /// transfers leaderships, finishes the requests in flight, then flushes and closes the store.
+    /// transfers leaderships while the SQL sessions end, finishes the requests in flight, then flushes and closes the
+    /// store.
     ///
     /// # Errors
     /// Returns the error that stopped the node, if it had already failed.
-    pub async fn stop(self) -> Result<(), NodeError> {
+    pub async fn stop(mut self) -> Result<(), NodeError> {
         self.context.set_stopping();
         // A node that has no store never had clients, and one that has failed must not continue to serve them.
         let is_member = matches!(*self.progress.borrow(), Progress::Member(_));
@@ -330,12 +338,8 @@ impl Node {
             tokio::time::sleep(self.drain_wait).await;
         }
         self.peers.announce_shutdown();
-        if let Some(store) = self.context.store() {
-            let deadline = store.clock().mono() + DRAIN_TIMEOUT;
-            if !store.drain(deadline).await {
-                tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
-            }
-        }
+        // The SQL sessions end before the event log closes, because their schema changes record events.
+        tokio::join!(transfer_leaderships(&self.context), self.servers.close_sql());
         // This needs the connections to other nodes, so it precedes stopping the servers.
         if let Some(system) = self.system() {
             system.shut_down().await;
@@ -348,6 +352,14 @@ impl Node {
     }
 }
 
+async fn transfer_leaderships(context: &NodeState) {
+    let Some(store) = context.store() else { return };
+    let deadline = store.clock().mono() + DRAIN_TIMEOUT;
+    if !store.drain(deadline).await {
+        tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
+    }
+}
+
 /// The task that takes a node from an opened directory to a running member, and keeps it running until shutdown.
 struct Lifecycle {
     config: NodeConfig,
@@ -357,6 +369,9 @@ struct Lifecycle {
     context: Arc<NodeState>,
     init_handler: Arc<InitHandler>,
     peers: Arc<Peers>,
+    sql_server: Arc<pg::Server>,
+    /// Runs all jobs, so that an index build delays no socket, and SQL statements delay no job.
+    job_thread: SqlThreads,
 }
 
 type InitRequests = tokio::sync::mpsc::Receiver<InitRequest>;
@@ -418,6 +433,10 @@ impl Lifecycle {
         }
         let mut member = member?;
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
+        let engine = self.sql_server.start_engine(&member.cluster, &self.peers);
+        member.run_jobs(&engine, &self.job_thread);
+        let is_draining = member.cluster.lifecycle().watch_draining();
+        member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
         self.context.set_components(Some(&member.store), &member.router, &member.cluster);
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };

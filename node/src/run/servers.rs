@@ -65,7 +65,7 @@ impl Listeners {
         self,
         context: Arc<dyn NodeContext>,
         admission: AdmissionConfig,
-        sql_memory_bytes: usize,
+        sql_server: &Arc<pg::Server>,
         metrics: Option<PrometheusHandle>,
         profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
@@ -74,15 +74,12 @@ impl Listeners {
             rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
-        if let Some(listener) = self.sql {
-            let server = pg::serve(listener, Arc::clone(&context), sql_memory_bytes, stop.clone());
-            tasks.push(tokio::spawn(server.map_err(NodeError::SqlThreads)?));
-        }
+        let sql = self.sql.map(|listener| sql_server.serve(listener)).transpose().map_err(NodeError::SqlThreads)?;
         if let Some(listener) = self.http {
             let endpoints = endpoints(context, metrics, profiling);
             tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));
         }
-        Ok((Servers { tasks, stop }, forwarded))
+        Ok((Servers { tasks, sql, stop }, forwarded))
     }
 }
 
@@ -100,18 +97,26 @@ fn endpoints(context: Arc<dyn NodeContext>, metrics: Option<PrometheusHandle>, p
     http::Endpoints { authenticator, metrics, health_check, update_gauges, profiling }
 }
 
-/// The running servers.
+/// The running servers. They own the SQL threads, so drop them only after the KV router has shut down.
 pub(super) struct Servers {
     tasks: Vec<JoinHandle<()>>,
+    sql: Option<pg::OpenPort>,
     /// Cancelled by [`Servers::stop`].
     pub(super) stop: CancellationToken,
 }
 
 impl Servers {
-    /// Stops accepting connections, and waits for the requests in flight.
-    pub(super) async fn stop(self) {
+    /// Closes the SQL port, and waits until its sessions have ended. Call this once, before [`Servers::stop`].
+    pub(super) async fn close_sql(&mut self) {
+        if let Some(sql) = &mut self.sql {
+            sql.close().await;
+        }
+    }
+
+    /// Stops accepting connections on the other ports, and waits for the requests in flight.
+    pub(super) async fn stop(&mut self) {
         self.stop.cancel();
-        for mut task in self.tasks {
+        for mut task in self.tasks.drain(..) {
             if tokio::time::timeout(CLOSE_TIMEOUT, &mut task).await.is_err() {
                 task.abort();
                 tracing::warn!("timed out waiting for a server to shut down");

@@ -19,6 +19,7 @@ use flotilla_system::placement::PlacementHandle;
 use flotilla_types::{StoreId, keys};
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt as _, stream};
+use tokio::sync::watch;
 
 use super::System;
 use crate::clock::ticks;
@@ -43,6 +44,7 @@ pub struct NodeLifecycle {
     store: Option<StoreHandle>,
     /// The newest memberships that this process has read.
     known: Mutex<Memberships>,
+    is_draining: watch::Sender<bool>,
 }
 
 impl NodeLifecycle {
@@ -56,6 +58,7 @@ impl NodeLifecycle {
             peers: Arc::clone(peers),
             store,
             known: Mutex::default(),
+            is_draining: watch::Sender::new(false),
         })
     }
 
@@ -69,6 +72,12 @@ impl NodeLifecycle {
     #[must_use]
     pub fn membership(&self, store: StoreId) -> Membership {
         if self.peers.directory.is_removed(store) { Membership::Removed } else { lock(&self.known).of(store) }
+    }
+
+    /// Returns a receiver of whether this node is draining. A drain from before its restart does not count.
+    #[must_use]
+    pub fn watch_draining(&self) -> watch::Receiver<bool> {
+        self.is_draining.subscribe()
     }
 
     /// Returns the highest boot count that this node has seen for `store`.
@@ -100,6 +109,8 @@ impl NodeLifecycle {
         let is_last_resort = || self.peers.reachable().into_iter().all(|store| known.of(store) != Membership::Active);
         let own = known.of(local.store());
         self.jobs.set_adopting(own == Membership::Active || (own == Membership::Draining && is_last_resort()));
+        let is_draining = own == Membership::Draining && !known.was_drained_before(local.store(), local.boot());
+        self.is_draining.send_replace(is_draining);
         Ok(())
     }
 

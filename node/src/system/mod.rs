@@ -18,6 +18,7 @@ use flotilla_system::events::{self, EventLog};
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::settings::{self, Assignment, ClusterSettings, Overrides};
 use flotilla_types::RangeId;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -88,12 +89,13 @@ impl System {
         Self { events: self.events.for_user(user), jobs: self.jobs.for_user(user), ..self }
     }
 
-    /// Spawns `runner` into `tasks`. It runs until [`System::shut_down`].
-    pub(crate) fn run_jobs(&self, runner: JobRunner, tasks: &mut JoinSet<()>) {
+    /// Spawns `runner` into `tasks`, on the threads of `runtime`. It runs until [`System::shut_down`].
+    pub(crate) fn run_jobs(&self, runner: JobRunner, tasks: &mut JoinSet<()>, runtime: &Handle) {
         let stop = self.stop_jobs.clone();
-        tasks.spawn(self.writers.track_future(async move {
+        let run = self.writers.track_future(async move {
             stop.run_until_cancelled(runner.run()).await;
-        }));
+        });
+        tasks.spawn_on(run, runtime);
     }
 
     /// Hands this node's jobs to other nodes and writes its queued events, as far as that is possible in a second.

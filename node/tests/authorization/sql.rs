@@ -1,29 +1,21 @@
 //! Who may connect to the SQL port of a secure node.
 
-use flotilla_security::tls::{ALPN_SQL, client_config, server_name};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::task::JoinHandle;
+use flotilla_client::Reason;
+use flotilla_proto::v1::LoginRequest;
+use flotilla_proto::v1::auth_client::AuthClient;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, NoTls};
-use tokio_rustls::TlsConnector;
 
 use super::{Cluster, PASSWORD};
+use crate::lifecycle::soon;
 use crate::sql::enable_sql;
+use crate::test_node::reason;
+use crate::test_node::secure::SqlConnection;
 
-type Connected = Result<(Client, JoinHandle<Result<(), Error>>), Error>;
+type Connected = Result<SqlConnection, Error>;
 
-/// Connects with TLS, and with the certificate of the user `certificate` if there is one.
 async fn connect(cluster: &Cluster, user: &str, certificate: Option<&str>, password: &str) -> Connected {
-    let address = cluster.server.node.sql_address().unwrap();
-    let mut socket = TcpStream::connect(address).await.unwrap();
-    socket.write_all(&[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f]).await.unwrap();
-    assert_eq!(socket.read_u8().await.unwrap(), b'S');
-    let connector = TlsConnector::from(client_config(&cluster.certs.dir, certificate, ALPN_SQL).unwrap());
-    let stream = connector.connect(server_name(&address.to_string()).unwrap(), socket).await.unwrap();
-    let (client, connection) =
-        Config::new().user(user).password(password).dbname("flotilla").connect_raw(stream, NoTls).await?;
-    Ok((client, tokio::spawn(connection)))
+    cluster.certs.sql(cluster.server.node.sql_address().unwrap(), user, certificate, password).await
 }
 
 fn rejection(result: Connected) -> SqlState {
@@ -56,4 +48,34 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
     root.batch_execute("ALTER USER ann PASSWORD 'another password'").await.unwrap();
     assert_eq!(connection.await.unwrap().unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
     connect(&cluster, "ann", None, "another password").await.unwrap();
+
+    changes_of_a_user_reach_open_sessions(&cluster, &root).await;
+    failed_grpc_logins_throttle_sql_logins(&cluster).await;
+}
+
+async fn changes_of_a_user_reach_open_sessions(cluster: &Cluster, root: &Client) {
+    cluster.user("bob", &[]).await;
+    root.batch_execute("GRANT admin TO bob").await.unwrap();
+    let (bob, connection) = connect(cluster, "bob", Some("bob"), "").await.unwrap();
+    bob.batch_execute("BEGIN").await.unwrap();
+    let prepared = bob.prepare("SELECT * FROM secrets").await.unwrap();
+    bob.query(&prepared, &[]).await.unwrap();
+    root.batch_execute("REVOKE admin FROM bob").await.unwrap();
+    assert_eq!(bob.query(&prepared, &[]).await.unwrap_err().code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
+    root.batch_execute("DROP USER bob").await.unwrap();
+    let ended = soon("the end of the session", connection).await.unwrap();
+    assert_eq!(ended.unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
+}
+
+async fn failed_grpc_logins_throttle_sql_logins(cluster: &Cluster) {
+    let mut auth = AuthClient::new(cluster.channel(None).await);
+    let login = LoginRequest { user: "eve".to_owned(), password: "wrong".to_owned() };
+    // A delay may pass before the SQL login is checked. Four failures on the SQL port alone would cause no delay.
+    for _ in 0..4 {
+        while reason(&auth.login(login.clone()).await.unwrap_err()) != Reason::LoginThrottled {}
+        if rejection(connect(cluster, "eve", None, "wrong").await) == SqlState::INVALID_AUTHORIZATION_SPECIFICATION {
+            return;
+        }
+    }
+    panic!("the SQL port does not count the failed logins of the client port");
 }

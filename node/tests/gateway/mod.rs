@@ -3,6 +3,7 @@
 mod cluster;
 mod relay;
 mod single_node;
+mod sql;
 
 use std::net::SocketAddr;
 use std::process::Stdio;

@@ -1,5 +1,6 @@
 //! Test helpers for nodes that use TLS.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,11 +10,20 @@ use flotilla_node::run::Node;
 use flotilla_proto::v1::admin_client::AdminClient;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_security::authority::{Authority, Existing, Validity};
+use flotilla_security::tls::{ALPN_SQL, client_config, server_name};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio_postgres::NoTls;
+use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{TIMEOUT, TestNode, eventually, get};
 
 pub const LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+/// A SQL client, and the task that returns why its connection has ended.
+pub type SqlConnection = (tokio_postgres::Client, JoinHandle<Result<(), tokio_postgres::Error>>);
 
 /// The CAs of a cluster, and one certificate directory that its nodes and clients share. It starts with a node
 /// certificate for the loopback names, and client certificates for `root` and `metrics`.
@@ -56,6 +66,25 @@ impl Certs {
     /// Returns an SDK client with the certificate of `user`.
     pub async fn client(&self, node: &Node, user: &str) -> Client {
         Client::connect([node.client_address().to_string()], Options::secure(&self.dir, user)).await.unwrap()
+    }
+
+    /// Connects to a SQL port with TLS, and with the certificate of the user `certificate` if there is one.
+    pub async fn sql(
+        &self,
+        address: SocketAddr,
+        user: &str,
+        certificate: Option<&str>,
+        password: &str,
+    ) -> Result<SqlConnection, tokio_postgres::Error> {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        socket.write_all(&[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f]).await.unwrap();
+        assert_eq!(socket.read_u8().await.unwrap(), b'S');
+        let connector = TlsConnector::from(client_config(&self.dir, certificate, ALPN_SQL).unwrap());
+        let stream = connector.connect(server_name(&address.to_string()).unwrap(), socket).await.unwrap();
+        let mut config = tokio_postgres::Config::new();
+        let (client, connection) =
+            config.user(user).password(password).dbname("flotilla").connect_raw(stream, NoTls).await?;
+        Ok((client, tokio::spawn(connection)))
     }
 
     /// Starts a node with these certificates. Its `kv` and `admin` clients act as `root`.

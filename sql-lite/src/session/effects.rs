@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::shared::Shared;
+use super::signal::{Signal, SignalOutcome};
 use super::transaction::check_writable;
 use crate::catalog::AdvisoryKey;
 use crate::context::{Environment, lock};
@@ -71,7 +72,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             Ok(void())
         }
         (Effect::CancelBackend | Effect::TerminateBackend, [process_id]) => {
-            signal(session, process_id.as_int()?, effect == Effect::TerminateBackend).map(Datum::Bool)
+            signal(session, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
         }
         _ => Err(SqlError::internal(format_args!("{effect:?} was called with {} arguments", args.len()))),
     }
@@ -123,20 +124,19 @@ fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> 
     Ok(settings.current().get(name).into())
 }
 
-/// Cancels or terminates a session of this node. Returns whether it exists.
-fn signal(session: &Shared, process_id: i64, terminate: bool) -> Result<bool> {
-    let Some(target) = i32::try_from(process_id).ok().and_then(|id| session.node.session(id)) else {
-        return Ok(false);
-    };
-    if target.user != session.user && !session.node.is_admin(&session.user) {
-        return Err(error!(INSUFFICIENT_PRIVILEGE, "must be an administrator to signal a session of another user"));
+/// Cancels or terminates a session anywhere in the cluster. Returns whether it exists.
+async fn signal(session: &Shared, process_id: i64, terminate: bool) -> Result<bool> {
+    let Ok(process_id) = i32::try_from(process_id) else { return Ok(false) };
+    let (user, is_admin) = (session.user.to_string(), session.node.is_admin(&session.user));
+    match session.node.signal(process_id, Signal::Function { terminate, user, is_admin }).await? {
+        SignalOutcome::NotFound => Ok(false),
+        SignalOutcome::Denied => {
+            Err(error!(INSUFFICIENT_PRIVILEGE, "must be an administrator to signal a session of another user"))
+        }
+        SignalOutcome::Delivered => {
+            session.note_side_effect();
+            // A session may signal itself.
+            session.cancel.check().map(|()| true)
+        }
     }
-    session.note_side_effect();
-    if terminate {
-        target.cancel.terminate(error!(ADMIN_SHUTDOWN, "terminating connection due to administrator command"));
-    } else {
-        target.cancel.cancel();
-    }
-    // A session may signal itself.
-    session.cancel.check().map(|()| true)
 }

@@ -1,7 +1,7 @@
 //! The state that the sessions of a node share, and the opening of a session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -17,6 +17,7 @@ use rand_chacha::ChaCha12Rng;
 use super::Session;
 use super::settings::SessionSettings;
 use super::shared::Shared;
+use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::Statistics;
 use crate::catalog::Catalog;
 use crate::context::{MemoryBudget, lock};
@@ -35,7 +36,7 @@ const VERSION_WAIT: Duration = Duration::from_secs(5);
 pub struct EngineConfig {
     /// The memory that all statements, portals and prepared statements of the node may hold, in bytes.
     pub memory_bytes: usize,
-    /// Seeds `random()`, `gen_random_uuid()` and the cancel keys. It must be unpredictable outside tests.
+    /// Seeds `random()` and `gen_random_uuid()`. It must be unpredictable outside tests.
     pub seed: [u8; 32],
 }
 
@@ -77,6 +78,8 @@ pub struct ConnectOptions {
     pub client_address: Option<String>,
     /// The number that `pg_backend_pid()` returns. It must be positive, and unique among the engine's sessions.
     pub process_id: i32,
+    /// The secret key that a cancel request must contain.
+    pub cancel_secret: i32,
 }
 
 /// The SQL layer of one node or gateway. Cloning is cheap.
@@ -91,6 +94,7 @@ pub(super) struct NodeState {
     pub(super) ddl: DdlServices,
     pub(super) memory: MemoryBudget,
     pub(super) statistics: Statistics,
+    pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
     /// Seeds the generator of each session.
     rng: Mutex<ChaCha12Rng>,
     /// The open sessions by process id.
@@ -109,6 +113,7 @@ impl Engine {
             ddl: DdlServices { jobs, events, range_ids, stores },
             memory: MemoryBudget::for_node(config.memory_bytes),
             statistics: Statistics::default(),
+            remote_sessions: OnceLock::new(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
             sessions: Mutex::default(),
         }))
@@ -117,6 +122,28 @@ impl Engine {
     /// Registers the kinds of job that schema changes create.
     pub fn register_jobs(&self, runner: &mut JobRunner) {
         ddl::register_jobs(runner, self.0.catalog.clone(), self.0.ddl.clone());
+    }
+
+    /// Makes signals reach the sessions of other engines. Only the first call has an effect.
+    pub fn set_remote_sessions(&self, remote: impl RemoteSessions) {
+        self.0.remote_sessions.get_or_init(|| Box::new(remote));
+    }
+
+    /// Signals a session of this engine or of another one. Fails if the other one does not respond.
+    pub async fn signal(&self, process_id: i32, signal: Signal) -> Result<SignalOutcome, SqlError> {
+        self.0.signal(process_id, signal).await
+    }
+
+    /// Signals a session of this engine.
+    #[must_use]
+    pub fn signal_local(&self, process_id: i32, signal: &Signal) -> SignalOutcome {
+        self.0.signal_local(process_id, signal)
+    }
+
+    /// Returns whether a session of this engine has the process id.
+    #[must_use]
+    pub fn has_session(&self, process_id: i32) -> bool {
+        lock(&self.0.sessions).contains_key(&process_id)
     }
 
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.

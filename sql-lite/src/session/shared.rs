@@ -27,6 +27,7 @@ const SESSION_BYTES_MAX: usize = 128 << 20;
 pub(super) struct Shared {
     pub(super) node: Arc<NodeState>,
     pub(super) process_id: i32,
+    pub(super) cancel_secret: i32,
     pub(super) user: Arc<str>,
     pub(super) database: Oid,
     pub(super) cancel: CancelHandle,
@@ -64,6 +65,7 @@ impl Shared {
         let now = node.wall_time();
         Self {
             process_id: options.process_id,
+            cancel_secret: options.cancel_secret,
             user: options.user.into(),
             database,
             cancel: CancelHandle::new(),

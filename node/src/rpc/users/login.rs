@@ -28,12 +28,12 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The state that the logins of one process share.
 pub(super) struct Logins {
     pool: HashingPool,
-    throttle: Mutex<Throttle>,
+    throttle: Arc<Mutex<Throttle>>,
 }
 
 impl Logins {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { pool: HashingPool::new(), throttle: Mutex::default() })
+    pub(super) fn new(throttle: Arc<Mutex<Throttle>>) -> Arc<Self> {
+        Arc::new(Self { pool: HashingPool::new(), throttle })
     }
 
     /// Checks the password that the client at `remote` sent for `user`, in a request with `timeout`.

@@ -40,7 +40,8 @@ pub(crate) struct AuthService {
 
 impl AuthService {
     pub(crate) fn new(admission: Admission) -> Self {
-        Self { admission, logins: Logins::new(), hashing: HashingPool::new() }
+        let logins = Logins::new(Arc::clone(admission.context.login_throttle()));
+        Self { admission, logins, hashing: HashingPool::new() }
     }
 
     /// Derives the verifier of the new password that `request` contains, if any.

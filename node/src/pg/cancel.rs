@@ -1,0 +1,125 @@
+//! Cancel requests, and the signals that this process exchanges with other nodes and gateways.
+//!
+//! A cancel request is not authenticated, and its secret key has only 32 bits. As in CockroachDB, a semaphore limits
+//! the requests in progress, and one that matches no session keeps its permit for another second. That bounds both the
+//! rate at which keys can be guessed and the messages that guesses cause, but does not slow down valid requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_proto::internal::session_signal::{Cause, Function};
+use flotilla_proto::internal::{self as wire, SessionSignal};
+use flotilla_sql_lite::{Engine, RemoteSessions, Signal, SignalOutcome, SqlError, SqlState};
+use futures::future::BoxFuture;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::peer::Peers;
+
+/// Maximum number of cancel requests in progress, and so of failed ones per [`FAILURE_PENALTY`].
+const REQUESTS_MAX: usize = 256;
+const FAILURE_PENALTY: Duration = Duration::from_secs(1);
+/// Time for which a request waits for a permit before it is dropped. The port's connection limit bounds the queue.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Limits the cancel requests that the clients of one process send.
+pub(super) struct CancelLimiter(Arc<Semaphore>);
+
+impl CancelLimiter {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(REQUESTS_MAX)))
+    }
+
+    /// Handles a cancel request. Returns when it has taken effect or has failed, because a client takes the end of the
+    /// connection as the sign that it can safely send its next statement.
+    pub(super) async fn cancel(&self, engine: Engine, process_id: i32, secret: i32) {
+        let attempt = async move {
+            engine.signal(process_id, Signal::CancelRequest { secret }).await == Ok(SignalOutcome::Delivered)
+        };
+        let result = match self.run(attempt).await {
+            Some(true) => "delivered",
+            Some(false) => "failed",
+            None => "dropped",
+        };
+        metrics::counter!("flotilla_sql_cancel_requests_total", "result" => result).increment(1);
+    }
+
+    /// Runs `attempt` under a permit and returns whether it succeeded, or `None` if no permit became free in time.
+    async fn run(&self, attempt: impl Future<Output = bool> + Send + 'static) -> Option<bool> {
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await.ok()?.ok()?;
+        let (reply, result) = oneshot::channel();
+        // A task of its own holds the permit. A client could otherwise avoid the penalty by having its connection
+        // evicted, which drops this future.
+        tokio::spawn(async move {
+            let succeeded = attempt.await;
+            let _ = reply.send(succeeded);
+            if !succeeded {
+                tokio::time::sleep(FAILURE_PENALTY).await;
+            }
+            drop(permit);
+        });
+        result.await.ok()
+    }
+}
+
+/// Lets `engine` signal the sessions of other processes, and lets those signal its sessions.
+pub(super) fn exchange_signals(engine: &Engine, peers: &Arc<Peers>) {
+    engine.set_remote_sessions(PeerSessions(Arc::clone(peers)));
+    let engine = engine.clone();
+    peers.set_signal_handler(move |SessionSignal { process_id, cause }| {
+        let signal = match cause {
+            Some(Cause::Secret(secret)) => Signal::CancelRequest { secret },
+            Some(Cause::Function(Function { terminate, user, is_admin })) => {
+                Signal::Function { terminate, user, is_admin }
+            }
+            None => return wire::SignalOutcome::Denied,
+        };
+        match engine.signal_local(process_id, &signal) {
+            SignalOutcome::Delivered => wire::SignalOutcome::Delivered,
+            SignalOutcome::NotFound => wire::SignalOutcome::NotFound,
+            SignalOutcome::Denied => wire::SignalOutcome::Denied,
+        }
+    });
+}
+
+struct PeerSessions(Arc<Peers>);
+
+impl RemoteSessions for PeerSessions {
+    fn signal(&self, process_id: i32, signal: Signal) -> BoxFuture<'_, Result<SignalOutcome, SqlError>> {
+        let cause = Some(match signal {
+            Signal::CancelRequest { secret } => Cause::Secret(secret),
+            Signal::Function { terminate, user, is_admin } => Cause::Function(Function { terminate, user, is_admin }),
+        });
+        let failed = move |reason: &str| {
+            SqlError::new(SqlState::SYSTEM_ERROR, format!("could not signal process {process_id}: {reason}"))
+        };
+        Box::pin(async move {
+            match self.0.signal_remote_session(&SessionSignal { process_id, cause }).await {
+                Ok(wire::SignalOutcome::Delivered) => Ok(SignalOutcome::Delivered),
+                Ok(wire::SignalOutcome::NotFound) => Ok(SignalOutcome::NotFound),
+                Ok(wire::SignalOutcome::Denied) => Ok(SignalOutcome::Denied),
+                Ok(wire::SignalOutcome::Unspecified) => Err(failed("its node or gateway reported an unknown outcome")),
+                Err(status) => Err(failed(status.message())),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::time::Instant;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_failed_requests_delay_later_ones() {
+        let limiter = CancelLimiter::new();
+        assert_eq!(limiter.run(ready(true)).await, Some(true));
+        assert_eq!(limiter.0.available_permits(), REQUESTS_MAX);
+        let start = Instant::now();
+        for _ in 0..=REQUESTS_MAX {
+            assert_ne!(limiter.run(ready(false)).await, Some(true));
+        }
+        assert!(start.elapsed() >= FAILURE_PENALTY, "the last request must wait for the permit of the first");
+    }
+}
