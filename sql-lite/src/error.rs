@@ -232,6 +232,15 @@ impl SqlError {
         self
     }
 
+    /// Converts the error of an auxiliary transaction of a statement. Even if the outcome of that is unknown, the
+    /// statement has certainly failed, so the client must not get SQLSTATE 40003.
+    pub(crate) fn of_auxiliary_transaction(self) -> Self {
+        if self.state != SqlState::STATEMENT_COMPLETION_UNKNOWN {
+            return self;
+        }
+        error!(SYSTEM_ERROR, "could not complete an auxiliary transaction: {}", self.message)
+    }
+
     /// Changes any of the fields.
     pub(crate) fn with(mut self, change: impl FnOnce(&mut ErrorFields)) -> Self {
         change(&mut self.0);

@@ -41,6 +41,7 @@ mod schema;
 mod session;
 mod value;
 
+pub use codec::data_span;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use codec::fuzz;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};

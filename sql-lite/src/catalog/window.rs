@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys;
 use crate::context::{TimeLimits, Transaction};
-use crate::error::{Result, SqlError, SqlState};
+use crate::error::{Result, SqlError, SqlState, error};
 
 /// Time for which a window stays open after it was last needed.
 pub(super) const LENGTH: Duration = Duration::from_secs(5);
@@ -112,7 +112,10 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
                 announcement_time = (announcement_time * 2).min(LENGTH);
                 router.back_off(&mut backoff).await;
             }
-            Err(error) => return Err(error),
+            Err(error) if error.state == SqlState::QUERY_CANCELED => {
+                return Err(error!(SYSTEM_ERROR, "could not announce the schema change: the catalog is unavailable"));
+            }
+            Err(error) => return Err(error.of_auxiliary_transaction()),
         }
     }
 }

@@ -13,7 +13,8 @@ mod tests;
 mod value;
 
 pub(crate) use self::key::check_key_type;
-pub(crate) use self::row::{IndexCodec, RowDecoder, display_key, relation_span, storage_span};
+pub use self::row::data_span;
+pub(crate) use self::row::{IndexCodec, RowDecoder, display_key, load_fence, relation_span, storage_span};
 use crate::error::{SqlError, error};
 
 #[cold]

@@ -33,12 +33,24 @@ const FORMAT_VERSION: u8 = 1;
 
 /// Returns the span of all data of a table or sequence.
 pub(crate) fn relation_span(relation: Oid) -> KeySpan {
-    prefix_span(id_prefix(&[relation.0]))
+    data_span(&[relation.0])
 }
 
 /// Returns the span of one index of a table, or of the counter of a sequence.
 pub(crate) fn storage_span(relation: Oid, storage: StorageId) -> KeySpan {
-    prefix_span(id_prefix(&[relation.0, storage.0]))
+    data_span(&[relation.0, storage.0])
+}
+
+/// Returns the key whose deletion ends the bulk loads into an index. It never has a value.
+pub(crate) fn load_fence(table: Oid, storage: StorageId) -> Key {
+    storage_span(table, storage).start
+}
+
+/// Returns the span of all keys that start with `ids`: a relation's OID, optionally followed by one of its storage ids
+/// (`pg_class.relfilenode`). The catalog is stored under OID 0.
+#[must_use]
+pub fn data_span(ids: &[u32]) -> KeySpan {
+    prefix_span(id_prefix(ids))
 }
 
 fn id_prefix(ids: &[u32]) -> Vec<u8> {

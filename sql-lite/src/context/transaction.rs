@@ -47,6 +47,7 @@ pub(crate) struct Transaction(Arc<Shared>);
 struct Shared {
     router: Router,
     isolation: Isolation,
+    began: Timestamp,
     limits: Mutex<TimeLimits>,
     round_trips: AtomicU64,
     state: AsyncMutex<State>,
@@ -116,6 +117,7 @@ impl Transaction {
         Ok(Self(Arc::new(Shared {
             router: router.clone(),
             isolation: options.isolation,
+            began: router.clock().now().map_err(KvError::from)?,
             limits: Mutex::default(),
             round_trips: AtomicU64::new(0),
             state: AsyncMutex::new(State { txn: Some(router.begin(options)?), is_writing: false }),
@@ -130,6 +132,11 @@ impl Transaction {
         self.0.isolation
     }
 
+    /// Returns a timestamp below everything that the transaction has caused. Unlike the read timestamp, it never moves.
+    pub(crate) fn began(&self) -> Timestamp {
+        self.0.began
+    }
+
     /// Sets the limits for all later calls.
     pub(crate) fn set_limits(&self, limits: TimeLimits) {
         *lock(&self.0.limits) = limits;
@@ -139,8 +146,15 @@ impl Transaction {
         *lock(&self.0.limits)
     }
 
-    /// Returns the deadline for one KV request that starts now, also outside this transaction.
+    /// Returns the deadline for one KV request outside this transaction that starts now. It ignores
+    /// `statement_timeout`, at which the session drops the request. The request would fail with another SQLSTATE.
     pub(crate) fn deadline(&self) -> Duration {
+        self.now() + REQUEST_TIMEOUT
+    }
+
+    /// Returns the deadline for a request that must end by `statement_timeout`, because dropping it would hide whether
+    /// it took effect.
+    pub(crate) fn limited_deadline(&self) -> Duration {
         (self.now() + REQUEST_TIMEOUT).min(self.limits().deadline.unwrap_or(Duration::MAX))
     }
 
@@ -157,7 +171,7 @@ impl Transaction {
     /// Moves the read timestamp, and so the commit timestamp, up to at least `to`. That refreshes the earlier reads.
     pub(crate) async fn forward_to(&self, to: Timestamp) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        self.counted(state.txn()?.forward_to(to, self.deadline())).await.map_err(|error| self.convert(error))
+        self.counted(state.txn()?.forward_to(to, self.limited_deadline())).await.map_err(|error| self.convert(error))
     }
 
     /// Returns the read timestamp, or `None` before the first statement.
@@ -235,7 +249,7 @@ impl Transaction {
             state.txn()?;
             let State { txn: Some(txn), is_writing } = &mut *state else { return Err(mismatch()) };
             *is_writing = step.writes();
-            let deadline = self.deadline().min(lock_deadline);
+            let deadline = self.limited_deadline().min(lock_deadline);
             let result = self.counted(step.send(txn, policy, deadline)).await;
             *is_writing = false;
             match result {

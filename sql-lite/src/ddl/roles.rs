@@ -186,7 +186,8 @@ fn verifier(option: &DefElem) -> Result<Option<Verifier>> {
 async fn apply(editor: &mut Editor<'_>, change: Change) -> Result<()> {
     let (router, user) = (editor.txn().router(), &*editor.env().user);
     let (events, actor) = (editor.services.events.for_user(Some(user)), Actor { user, generation: None });
-    let changed = auth::change(router, &events, actor, router.request_id()?, &change, editor.txn().deadline()).await;
+    let changed =
+        auth::change(router, &events, actor, router.request_id()?, &change, editor.txn().limited_deadline()).await;
     let (roles, _) = changed.map_err(|error| match error {
         SystemError::RoleExists(message) => error!(DUPLICATE_OBJECT, "{message}"),
         SystemError::RoleNotFound(message) => error!(UNDEFINED_OBJECT, "{message}"),

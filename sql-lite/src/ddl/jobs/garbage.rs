@@ -1,15 +1,20 @@
 //! The job that deletes the data of dropped, truncated and rewritten relations, and of bulk loads that did not commit.
 //!
 //! Storage ids are never reused, so storage that has become unused stays unused, and deleting it twice is harmless.
+//!
+//! A bulk load may still be running after its transaction was aborted. Each of its batches guards a *fence* key, which
+//! the job writes first, so no batch commits above that write. After the deletion, the job reads the storage at a later
+//! timestamp, which finds the batches that were in flight or forces them above the fence.
 
+use flotilla_kv::{KvError, Router, ScanRequest};
 use flotilla_system::jobs::{JobContext, JobKind};
 use flotilla_system::{SystemError, policies};
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, Timestamp, Write};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{Allocations, begin, create, deadline};
-use crate::codec::{relation_span, storage_span};
+use crate::codec::{load_fence, relation_span, storage_span};
 use crate::ddl::DdlServices;
 use crate::error::Result;
 use crate::exec::ExecContext;
@@ -108,16 +113,20 @@ async fn run(context: &JobContext) -> Result<(), SystemError> {
     if checkpoint.committed != work.if_committed {
         return Ok(());
     }
+    let router = context.router();
+    let fenced_at = if work.if_committed { None } else { Some(write_fences(router, &work).await?) };
     while let Some(&(relation, storage)) = work.storage.get(checkpoint.progress.done) {
         let mut span = storage_span(relation, storage);
         span.start = checkpoint.progress.resume.take().unwrap_or(span.start);
         checkpoint.progress.resume = delete_step(context, span).await?;
+        if let (None, Some(fenced_at)) = (&checkpoint.progress.resume, fenced_at) {
+            checkpoint.progress.resume = first_key(router, storage_span(relation, storage), fenced_at).await?;
+        }
         match checkpoint.progress.resume {
             Some(_) => checkpoint.store(context).await?,
             None => checkpoint.progress.done += 1,
         }
     }
-    let router = context.router();
     let policies = policies::read(router, deadline(router)).await?;
     for table in work.tables {
         let span = relation_span(table);
@@ -126,4 +135,28 @@ async fn run(context: &JobContext) -> Result<(), SystemError> {
         }
     }
     Ok(())
+}
+
+/// Ends the bulk loads into the storage, and returns a timestamp above all batches that can still commit.
+async fn write_fences(router: &Router, work: &Work) -> Result<Timestamp, KvError> {
+    let mut fenced_at = Timestamp::ZERO;
+    for &(table, storage) in &work.storage {
+        let fence = Write::Delete { key: load_fence(table, storage) };
+        fenced_at = fenced_at.max(router.write(router.request_id()?, fence, deadline(router)).await?.1);
+    }
+    Ok(fenced_at)
+}
+
+/// Returns the first key of `span`. If there is none, none can be written at or below `not_before` afterwards.
+async fn first_key(router: &Router, mut span: KeySpan, not_before: Timestamp) -> Result<Option<Key>, KvError> {
+    let at = Some(router.clock().now()?.max(not_before));
+    while span.start < span.end {
+        let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 1, bytes_max: 1 << 20, at };
+        let chunk = router.scan(request, deadline(router)).await?;
+        if let Some(row) = chunk.rows.first() {
+            return Ok(Some(row.key.clone()));
+        }
+        span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
+    }
+    Ok(None)
 }

@@ -62,6 +62,10 @@ struct Progress {
     rows: u64,
     /// Why the build failed. The job's record has room only for a message.
     failure: Option<Failure>,
+    /// Whether the index turned out to be public when the job tried to remove it. A concurrent `TRUNCATE` or table
+    /// rewrite completes an index even if its build has failed.
+    #[serde(default)]
+    is_public: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -102,7 +106,9 @@ pub(in crate::ddl) async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Res
             _ => {}
         }
     };
-    match (job.state, job.checkpoint::<Checkpoint<Progress>>()?.and_then(|checkpoint| checkpoint.progress.failure)) {
+    let progress = job.checkpoint::<Checkpoint<Progress>>()?.map(|checkpoint| checkpoint.progress).unwrap_or_default();
+    match (job.state, progress.failure) {
+        _ if progress.is_public => Ok(()),
         (JobState::Succeeded, _) => Ok(()),
         (JobState::Cancelled, _) => Err(error!(QUERY_CANCELED, "job {id}, which built the index, was cancelled")),
         (_, Some(Failure { code, message, detail, constraint })) => {
@@ -153,13 +159,15 @@ impl JobKind for BuildIndex {
 
     fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
         Box::pin(async move {
-            let (work, _) = begin::<Work, Progress>(context).await?;
+            let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
             let mut span = storage_span(work.table, work.storage);
             let build = Build { catalog: &self.catalog, router: context.router(), work };
-            if retry(|| build.remove()).await.map_err(|error| job_error(&error))? {
-                while let Some(resume) = garbage::delete_step(context, span.clone()).await? {
-                    span.start = resume;
-                }
+            if !retry(|| build.remove()).await.map_err(|error| job_error(&error))? {
+                checkpoint.progress.is_public = true;
+                return checkpoint.store(context).await;
+            }
+            while let Some(resume) = garbage::delete_step(context, span.clone()).await? {
+                span.start = resume;
             }
             Ok(())
         })

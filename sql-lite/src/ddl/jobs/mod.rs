@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::DdlServices;
 use crate::catalog::Catalog;
 use crate::codec::relation_span;
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::schema::{Oid, StorageId};
 
@@ -90,7 +90,7 @@ async fn create(
     let (jobs, job) = (&services.jobs, &job);
     let created =
         records::transact(txn.router(), txn.deadline(), |txn| async move { jobs.create_in(&txn, job.clone()).await });
-    Ok(created.await?.id)
+    created.await.map(|job| job.id).map_err(|error| SqlError::from(error).of_auxiliary_transaction())
 }
 
 /// Waits until the transaction that created the job has ended, and returns the job's work and checkpoint.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::TxnOptions;
-use flotilla_types::Timestamp;
+use flotilla_types::{KeySpan, Timestamp};
 
 use super::batch::{Batch, Change};
 use super::foreign_key::Checks;
@@ -12,8 +12,9 @@ use super::reference::Reference;
 use super::row_bytes;
 use super::statement::RowIds;
 use crate::bind::bind_table;
+use crate::codec::load_fence;
 use crate::context::{Transaction, yield_now};
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
 use crate::schema::Table;
@@ -91,8 +92,12 @@ impl BulkLoader {
         let outer = self.context.txn();
         let txn = Transaction::begin(outer.router(), TxnOptions::default())?;
         txn.set_limits(outer.limits());
+        // If the outer transaction was aborted, a job may have deleted the storage already, and never does so again.
+        let table = &self.target.table;
+        let fence = load_fence(table.header.id, table.indexes[self.indexes[0]].storage);
+        txn.guard(KeySpan::point(fence), outer.began()).await?;
         batch.send(batch.insertions().to_vec(), &txn, &self.context.env).await?;
-        txn.commit().await
+        txn.commit().await.map_err(SqlError::of_auxiliary_transaction)
     }
 }
 
