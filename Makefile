@@ -22,7 +22,7 @@ Usage: make TARGET [VARIABLE=value ...]
   build              Build bin/flotilla and bin/flotilla-bench.
   dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
-  sim                Run the deterministic simulator.  SEEDS=1000
+  sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|sql_keys|import_rows
   e2e                Test three real processes under faults. Default: load, bank and histories.
@@ -98,7 +98,7 @@ image: dist-binaries
 	@deploy/docker/build bin $(IMAGE) $(BASE)
 
 sim: build
-	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS)
+	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS) $(ARGS)
 
 fuzz: packages
 	@scripts/fuzz $(SECONDS) $(TARGET)

@@ -7,6 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig};
 use flotilla_placement::{ClusterSnapshot, Status};
+use flotilla_sql_lite::Engine;
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
 
@@ -14,6 +17,7 @@ use crate::checks::recovery;
 use crate::runtime::disk::Disk;
 use crate::runtime::time::lock;
 use crate::setup::Setup;
+use crate::sql::new_engine;
 use crate::world::World;
 
 /// The result of a client call and its completion time.
@@ -95,7 +99,7 @@ impl Cluster {
     #[must_use]
     pub fn with_driver(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
         let settings = settings.iter().map(|(name, value)| Assignment::set(name, value).expect("a valid setting"));
-        let setup = Setup { stores, wan: Some(one_way), settings: Some(settings.collect()) };
+        let setup = Setup { stores, wan: Some(one_way), settings: Some(settings.collect()), has_sql: false };
         // The driver allocates range ids from the bottom.
         Self { next_range: 1 << 32, ..Self::warmed_up(World::new(seed, &setup)) }
     }
@@ -104,6 +108,20 @@ impl Cluster {
         let mut cluster = Self { world, next_range: 100 };
         cluster.run_for(Duration::from_secs(6));
         cluster
+    }
+
+    /// Starts a SQL engine and a job runner on a store of a cluster without a placement driver. They stop when the
+    /// store crashes. Returns `None` if the store is down. Sessions must run under [`with_stack`](crate::with_stack).
+    pub fn start_sql(&mut self, store: u64) -> Option<Engine> {
+        let store = StoreId(store);
+        let router = self.world.node(store)?.router.clone();
+        let (events, event_writer) = EventLog::new(router.clone(), store.into());
+        let jobs = Jobs::new(router.clone(), events.clone());
+        let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
+        let engine = new_engine(router, jobs, events, Arc::default(), &mut runner, store.0);
+        self.world.executor.spawn(store, event_writer.run());
+        self.world.executor.spawn(store, runner.run());
+        Some(engine)
     }
 
     /// Returns the virtual time since the cluster was created.

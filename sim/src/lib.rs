@@ -1,8 +1,8 @@
 //! Deterministic simulation testing: a whole Flotilla cluster in one thread, in virtual time, with injected network,
 //! disk and clock faults (docs/design/simulation.md).
 //!
-//! The simulator runs the production `RaftStore`, `Liveness`, `Router`, placement driver and system services unchanged.
-//! It replaces only the node's I/O layer: threads, sockets, disks and clocks.
+//! The simulator runs the production `RaftStore`, `Liveness`, `Router`, placement driver, system services and SQL
+//! engine unchanged. It replaces only the node's I/O layer: threads, sockets, disks and clocks.
 //!
 //! There are two entry points:
 //!
@@ -12,13 +12,14 @@
 //!
 //! ```text
 //!   run          schedules everything that happens in one seed
-//!    ├► workload   random clients: key-value operations and transactions
+//!    ├► workload   random clients: key-value operations, transactions and SQL
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
 //!    ├► checks     linearizability, invariants, state after healing
 //!    └► world      the event queue, which connects the nodes
 //!        ├► setup    the initial stores, localities and settings
 //!        ├► services the placement driver, jobs and settings of one node
+//!        ├► sql      the SQL engine of one node
 //!        ├► node     one store's I/O layer around RaftStore and Liveness
 //!        └► runtime  virtual time, async executor, network, disk
 //! ```
@@ -41,10 +42,12 @@ mod run;
 mod runtime;
 mod services;
 mod setup;
+mod sql;
 mod trace;
 mod workload;
 mod world;
 
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
-pub use run::{Options, Report, run};
+pub use run::{Options, Report, SqlSeeds, run};
+pub use sql::{Recorder, with_stack};

@@ -2,7 +2,8 @@
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
 //! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split, replica
-//! move, leader transfer, successor change or driver failover. `lib.rs` describes how the simulator works.
+//! move, leader transfer, successor change or driver failover, or lacks one of the main events of the SQL workload.
+//! `lib.rs` describes how the simulator works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use flotilla_sim::{Options, Report, run};
+use flotilla_sim::{Options, Report, SqlSeeds, run};
 
 /// Run simulated Flotilla clusters under random faults and check their correctness.
 ///
@@ -35,6 +36,9 @@ struct Args {
     /// Print every trace line to standard error. Use with `--seeds 1` to debug a failed seed.
     #[arg(long)]
     trace: bool,
+    /// Which seeds also run SQL transactions and schema changes.
+    #[arg(long, value_enum, default_value_t = SqlSeeds::Some)]
+    sql: SqlSeeds,
 }
 
 /// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
@@ -44,6 +48,13 @@ const DRIVER_COUNTERS: [(&str, &str); 5] = [
     ("leader_transfers", "driver leader transfers"),
     ("successor_changes", "driver successor changes"),
     ("driver_failovers", "driver failovers"),
+];
+/// The same for the SQL workload, of which only the seeds that run it count.
+const SQL_COUNTERS: [(&str, &str); 4] = [
+    ("sql_committed", "SQL transactions committed"),
+    ("schema_changes", "SQL schema changes committed"),
+    ("sql_unknown_outcomes", "SQL errors 40003 (unknown outcome)"),
+    ("index_builds_resumed", "SQL index builds resumed on another node"),
 ];
 const COVERAGE_SEEDS: u64 = 20;
 
@@ -69,7 +80,7 @@ fn main() -> ExitCode {
             default_hook(panic);
         }
     }));
-    let options = Options { seconds: args.seconds, trace: args.trace };
+    let options = Options { seconds: args.seconds, trace: args.trace, sql: args.sql };
     let (next, totals) = (AtomicU64::new(args.first), Mutex::new(Totals::default()));
     std::thread::scope(|scope| {
         for _ in 0..args.threads.max(1) {
@@ -81,7 +92,7 @@ fn main() -> ExitCode {
                     }
                     let panicked = |_| Report { seed, failures: vec!["panicked".to_owned()], ..Report::default() };
                     let report = std::panic::catch_unwind(|| run(seed, options)).unwrap_or_else(panicked);
-                    add_report(&totals, &report, args.seconds);
+                    add_report(&totals, &report, options);
                 }
             });
         }
@@ -93,20 +104,22 @@ fn main() -> ExitCode {
     for (reason, count) in &totals.operators {
         println!("{count:>12}  operators: {reason}");
     }
-    let (mut driver, mut is_covered) = (String::new(), true);
-    for (key, name) in DRIVER_COUNTERS {
-        let count = totals.counts.get(name).copied().unwrap_or(0);
-        driver += &format!(" {key}={count}");
-        if count == 0 && args.seeds >= COVERAGE_SEEDS && args.seconds >= 60 {
-            println!("FAILED: no {name} in {} seeds, so they say nothing about that code", args.seeds);
-            is_covered = false;
+    let (mut coverage, mut is_covered) = (String::new(), true);
+    let count_of = |name| totals.counts.get(name).copied().unwrap_or(0);
+    for (counters, seeds) in [(&DRIVER_COUNTERS[..], args.seeds), (&SQL_COUNTERS[..], count_of("seeds with SQL"))] {
+        for (key, name) in counters {
+            coverage += &format!(" {key}={}", count_of(*name));
+            if count_of(*name) == 0 && seeds >= COVERAGE_SEEDS && args.seconds >= 60 {
+                println!("FAILED: no {name} in {seeds} seeds, so they say nothing about that code");
+                is_covered = false;
+            }
         }
     }
     let (failed, operations, time) = (totals.failed, totals.operations, totals.virtual_time.as_secs());
     let (transactions, committed) = (totals.transactions, totals.committed);
     println!(
         "result seeds={} failed={failed} operations={operations} virtual_seconds={time} transactions={transactions} \
-         committed={committed}{driver}",
+         committed={committed}{coverage}",
         args.seeds
     );
     if failed == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -114,7 +127,7 @@ fn main() -> ExitCode {
 
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
-fn add_report(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
+fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
     let mut totals = totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     totals.operations += report.operations;
     totals.transactions += report.transactions.0;
@@ -134,5 +147,6 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
     report.failures.iter().for_each(|failure| println!("  {failure}"));
     println!("  last lines of the trace:");
     report.tail.iter().for_each(|line| println!("    {line}"));
-    println!("  replay: flotilla-sim --first {} --seeds 1 --seconds {seconds} --trace", report.seed);
+    let (seconds, sql) = (options.seconds, format!("{:?}", options.sql).to_lowercase());
+    println!("  replay: flotilla-sim --first {} --seeds 1 --seconds {seconds} --sql {sql} --trace", report.seed);
 }

@@ -169,6 +169,8 @@ pub(crate) struct Host {
     pub(crate) locality: Locality,
     /// Whether the node runs the placement driver and the other system services.
     pub(crate) runs_services: bool,
+    /// Whether every start knows the current cluster version.
+    pub(crate) knows_version: bool,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
@@ -206,6 +208,7 @@ impl Host {
             store,
             locality,
             runs_services,
+            knows_version: false,
             disk: Disk::new(),
             wall,
             node: None,
@@ -267,7 +270,7 @@ impl Host {
             Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
         // Some nodes have not learned yet that an upgrade was finalized, and must keep to the older operations.
-        let is_current = self.txn.is_some() || env.random.random_bool(0.85);
+        let is_current = self.knows_version || self.txn.is_some() || env.random.random_bool(0.85);
         let version = if is_current { VersionRange::BINARY.max } else { VersionRange::BINARY.min };
         let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone(), version });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();

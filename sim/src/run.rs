@@ -9,20 +9,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
-use flotilla_types::{Isolation, Key, StoreId, nanoseconds};
+use flotilla_types::{Isolation, Key, Keyspace, StoreId, nanoseconds};
 use rand::Rng;
+use rand::seq::IndexedRandom;
 
 use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
-use crate::checks::{placement, recovery};
+use crate::checks::{placement, recovery, sql};
 use crate::faults::{self, Fault, Profile};
 use crate::runtime::time::lock;
 use crate::setup::Setup;
+use crate::sql::with_stack;
 use crate::workload::kv::{
     Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
     SCAN_TOO_OLD, draw, key, perform, possible_writes, start_time,
 };
 use crate::workload::one_shots;
+use crate::workload::sql::SqlWorkload;
 use crate::workload::transactions::{self, TxnStatus};
 use crate::world::World;
 
@@ -34,6 +37,30 @@ pub(crate) const TXN_CLIENTS: usize = 4;
 /// transactions. It fails if it never does.
 const OPERATIONS_MIN: u64 = 500;
 const COMMITTED_MIN: usize = 200;
+/// A SQL session tries to commit for at most 60 s, and then to look up the outcome for at most 60 s.
+const ISOLATION_TIME_MAX: Duration = Duration::from_secs(130);
+
+/// The seeds that run the SQL workload beside the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum SqlSeeds {
+    /// No seed.
+    None,
+    /// Every fifth seed.
+    Some,
+    /// Every seed.
+    All,
+}
+
+impl SqlSeeds {
+    const fn contains(self, seed: u64) -> bool {
+        match self {
+            Self::None => false,
+            // Other choices depend on the remainders by 2, 3, 4, 7 and 9.
+            Self::Some => seed.is_multiple_of(5),
+            Self::All => true,
+        }
+    }
+}
 
 /// Options for one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +70,8 @@ pub struct Options {
     pub seconds: u64,
     /// Whether to print every trace line to standard error.
     pub trace: bool,
+    /// The seeds that run the SQL workload.
+    pub sql: SqlSeeds,
 }
 
 /// The result of one run.
@@ -123,6 +152,8 @@ pub(crate) struct Run {
     ops_started: u64,
     /// Planned duration of the workload.
     seconds: u64,
+    /// `None` if the seed runs no SQL, and after the checks of that workload.
+    pub(crate) sql: Option<SqlWorkload>,
     administrator: Administrator,
     /// Once set, no new faults are injected.
     faults_stopped: bool,
@@ -135,6 +166,10 @@ pub(crate) struct Run {
 /// Runs one seed to completion. Violations are returned in [`Report::failures`].
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Report {
+    with_stack(|| run_on_this_thread(seed, options))
+}
+
+fn run_on_this_thread(seed: u64, options: Options) -> Report {
     let mut run = Run::new(seed, options);
     let planned = Duration::from_secs(options.seconds);
     run.run_until(planned);
@@ -149,12 +184,15 @@ pub fn run(seed: u64, options: Options) -> Report {
         run.faults_stopped = now >= planned * 2;
         run.run_until(now + Duration::from_secs(5));
     }
+    if run.sql.is_some() && options.seconds >= 60 && run.world.random.random_bool(0.5) {
+        run.isolate_committing_gateway();
+    }
     run.finish()
 }
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let setup = Setup::draw(seed);
+        let setup = Setup::draw(seed, options.sql.contains(seed));
         let mut world = World::new(seed, &setup);
         world.trace.verbose = options.trace;
         let profile = Profile::draw(&mut world.random, setup.wan.is_some());
@@ -163,6 +201,8 @@ impl Run {
         let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
         let idle_ms = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
         let idle_period = (idle_begins, idle_begins + Duration::from_millis(idle_ms));
+        let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew));
+        world.trace.add("seeds with SQL", u64::from(setup.has_sql));
         let mut run = Self {
             world,
             profile,
@@ -178,6 +218,7 @@ impl Run {
             operations: 0,
             ops_started: 0,
             seconds: options.seconds,
+            sql,
             administrator,
             faults_stopped: false,
             idle_period,
@@ -219,6 +260,9 @@ impl Run {
             && let Some(due) = self.world.step(limit)
         {
             self.collect_completions();
+            if let Some(sql) = &mut self.sql {
+                sql.poll(&mut self.world, self.ending, !self.faults_stopped && !self.ending);
+            }
             for id in due {
                 let Some(plan) = self.plans.remove(&id) else { continue };
                 self.execute(plan);
@@ -475,6 +519,10 @@ impl Run {
         let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
         let at = if let Some(split_key) = first {
             split_key
+        } else if kind != 0
+            && let Some(sql_key) = self.draw_sql_range()
+        {
+            sql_key
         } else if use_txn_key {
             split_keys[self.world.random.random_range(0..split_keys.len())].clone()
         } else {
@@ -516,6 +564,44 @@ impl Run {
                 });
             }
         }
+    }
+
+    /// Sometimes returns the first key of a random range of the SQL keyspace. The SQL workload does its own splits.
+    fn draw_sql_range(&mut self) -> Option<Key> {
+        if self.sql.is_none() || self.world.random.random_bool(0.4) {
+            return None;
+        }
+        let starts = recovery::ranges(&self.world).into_values().map(|range| range.span.start);
+        let starts: Vec<_> = starts.filter(|start| start.keyspace() == Keyspace::Sql).collect();
+        starts.choose(&mut self.world.random).cloned()
+    }
+
+    /// Ends the workload by cutting off a gateway while one of its SQL sessions commits, until that session gives up.
+    /// The random faults rarely leave the outcome of a commit unknown.
+    fn isolate_committing_gateway(&mut self) {
+        // The end of another network fault would also end this partition.
+        self.plans.retain(|_, plan| !matches!(plan, Plan::EndFault(_)));
+        self.faults_stopped = true;
+        self.world.heal();
+        let take_committing = |run: &mut Self| run.sql.as_mut()?.take_committing();
+        take_committing(self);
+        let next_commit = (0..10_000).find_map(|_| {
+            self.run_until(self.world.now() + Duration::from_millis(1));
+            take_committing(self)
+        });
+        let Some((client, gateway)) = next_commit else { return };
+        let delay = Duration::from_micros(self.world.random.random_range(0..2000));
+        self.run_until(self.world.now() + delay);
+        self.ending = true;
+        self.world.inject(&Fault::Partition(vec![gateway]), ISOLATION_TIME_MAX);
+        let limit = self.world.now() + ISOLATION_TIME_MAX;
+        let is_connected = |sql: &SqlWorkload| sql.connected_clients().contains(&client);
+        while self.sql.as_ref().is_some_and(is_connected) && self.world.now() < limit && self.world.failures.is_empty()
+        {
+            self.run_until(self.world.now() + Duration::from_secs(1));
+        }
+        // The gateway rejects requests until its pings are answered again, which must happen before the checks.
+        self.world.network.heal();
     }
 
     /// Stops the workload, heals the cluster, runs all checks and builds the report.
@@ -567,13 +653,15 @@ impl Run {
         }
     }
 
-    /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, no locks
-    /// remain, placement settles, replicas are identical, and the meta records are correct.
+    /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, the SQL
+    /// workload ends cleanly, no locks remain, placement settles, replicas are identical, and the meta records are
+    /// correct.
     fn verify(&mut self) {
         self.world.heal();
         self.fail_orphaned_operations();
         recovery::leaders_elected(self);
         self.read_everything();
+        sql::workload_ends(self);
         recovery::no_lock_left(self);
         placement::driver_settles(self);
         recovery::replicas_equal(self);

@@ -32,22 +32,24 @@ pub(crate) struct Setup {
     pub(crate) wan: Option<Duration>,
     /// The initial cluster settings. If `None`, the nodes run no placement driver and no other system service.
     pub(crate) settings: Option<Vec<Assignment>>,
+    /// Whether the SQL workload runs, for which all nodes must know the current cluster version.
+    pub(crate) has_sql: bool,
 }
 
 impl Setup {
     /// Returns a cluster without localities, whose ranges change only on request.
     pub(crate) const fn without_driver(stores: u64) -> Self {
-        Self { stores, wan: None, settings: None }
+        Self { stores, wan: None, settings: None, has_sql: false }
     }
 
     /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
-    pub(crate) fn draw(seed: u64) -> Self {
+    pub(crate) fn draw(seed: u64, has_sql: bool) -> Self {
         // The complement keeps these choices independent of the world's first ones.
         let random = &mut ChaCha8Rng::seed_from_u64(!seed);
         let wan = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..8)));
         let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
-        Self { stores, wan, settings: Some(settings.into()) }
+        Self { stores, wan, settings: Some(settings.into()), has_sql }
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen};
-use flotilla_sim::{History, Options, run};
+use flotilla_sim::{History, Options, SqlSeeds, run};
 
 type Op = Operation<Bytes>;
 
 fn history(seed: u64) -> History {
-    let report = run(seed, Options { seconds: 60, trace: false });
+    let report = run(seed, Options { seconds: 60, trace: false, sql: SqlSeeds::None });
     assert!(report.failures.is_empty(), "seed {seed}: {:#?}", report.failures);
     report.history
 }

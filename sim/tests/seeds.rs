@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, run};
+use flotilla_sim::{Options, SqlSeeds, run};
 
-const MINUTE: Options = Options { seconds: 60, trace: false };
+const MINUTE: Options = Options { seconds: 60, trace: false, sql: SqlSeeds::None };
 
 #[test]
 fn sample_seeds_pass_and_cover_main_faults() {
@@ -67,4 +67,15 @@ fn trace_is_determined_by_seed() {
     assert_eq!(hash(7), hash(7));
     assert_eq!(hash(8), hash(8));
     assert_ne!(hash(7), hash(8));
+}
+
+#[test]
+fn a_short_seed_with_sql_passes_and_is_deterministic() {
+    let options = Options { seconds: 12, sql: SqlSeeds::All, ..MINUTE };
+    let report = run(3, options);
+    assert!(report.failures.is_empty(), "{:#?}\n{}", report.failures, report.tail.join("\n"));
+    for name in ["SQL transactions committed", "SQL schema changes committed", "SQL indexes checked"] {
+        assert!(report.counts.get(name).is_some_and(|count| *count > 0), "no {name}: {:?}", report.counts);
+    }
+    assert_eq!(run(3, options).trace_hash, report.trace_hash);
 }

@@ -5,3 +5,4 @@ pub(crate) mod history;
 pub(crate) mod invariants;
 pub(crate) mod placement;
 pub(crate) mod recovery;
+pub(crate) mod sql;

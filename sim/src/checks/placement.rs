@@ -12,6 +12,7 @@ use flotilla_system::jobs::{Job, JobState};
 use flotilla_types::{Locality, RangeDescriptor, StoreId, keys};
 
 use super::recovery::{call, leaders, ranges};
+use super::sql::is_sql_job;
 use crate::run::Run;
 use crate::services::Services;
 use crate::world::World;
@@ -50,7 +51,8 @@ pub(crate) fn driver_settles(run: &mut Run) {
 fn observe(run: &mut Run) -> Result<Observed, String> {
     async fn read(services: Services) -> Result<Observed, Box<dyn Error + Send + Sync>> {
         let (placement, deadline) = (&services.placement, services.deadline());
-        let (config, jobs) = (placement.config(deadline).await?, services.jobs.list(1000, deadline).await?);
+        let (config, mut jobs) = (placement.config(deadline).await?, services.jobs.list(1000, deadline).await?);
+        jobs.retain(|job| !is_sql_job(job));
         let (status, view) = placement.query(deadline, |driver, now| (driver.status(now), driver.snapshot())).await?;
         Ok(Observed { config, status, view, jobs })
     }

@@ -24,7 +24,7 @@ const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).sat
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(75);
 
 /// Returns the newest descriptor of every range that has a replica on a running store.
-pub(super) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
+pub(crate) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     let mut newest: BTreeMap<RangeId, RangeDescriptor> = BTreeMap::new();
     for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.raftstore.status()) {
         let descriptor = status.descriptor;

@@ -1,5 +1,5 @@
 //! Runs the production services of `flotilla_system` on a simulated node: the placement driver's runner, the event log
-//! and the jobs that drain and decommission nodes.
+//! and the jobs that drain and decommission nodes. The node's SQL engine shares them.
 //!
 //! This module makes no decisions. It supplies what the node's adapters supply, through RPCs on the simulated network,
 //! so a driver knows only what the reports that reach it say.
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{Membership, Notice};
+use flotilla_sql_lite::Engine;
 use flotilla_system::RangeIds;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
@@ -24,6 +25,7 @@ use futures::future::{BoxFuture, Either, select, select_ok};
 pub(crate) use self::peers::{Directory, Peers};
 use crate::runtime::control::Call;
 use crate::runtime::transport::TaskOutput;
+use crate::sql::new_engine;
 
 /// Stores apply `range.max_size` divided by this. The workloads write too little to reach the setting's minimum.
 const SIZE_DIVISOR: u64 = 16;
@@ -41,6 +43,7 @@ pub(crate) struct Services {
     pub(crate) jobs: Jobs,
     pub(crate) nodes: Nodes,
     pub(crate) placement: PlacementHandle,
+    pub(crate) sql: Engine,
 }
 
 impl Services {
@@ -54,7 +57,8 @@ impl Services {
         let mut job_runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
         register_jobs(&mut job_runner, &(Arc::clone(&peers) as _));
         let nodes = Nodes::new(router.clone(), jobs.clone(), events.clone());
-        let services = Self { router, peers, ids, events, jobs, nodes, placement };
+        let sql = new_engine(router.clone(), jobs.clone(), events.clone(), Arc::clone(&ids), &mut job_runner, seed);
+        let services = Self { router, peers, ids, events, jobs, nodes, placement, sql };
         let tasks = vec![
             Arc::clone(&services.peers).ping_for_ever().boxed(),
             async move { runner.run().await }.boxed(),

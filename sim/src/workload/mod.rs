@@ -3,4 +3,5 @@
 pub(crate) mod grow_only;
 pub(crate) mod kv;
 pub(crate) mod one_shots;
+pub(crate) mod sql;
 pub(crate) mod transactions;

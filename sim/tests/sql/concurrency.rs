@@ -1,18 +1,11 @@
 //! Sessions on different nodes: schema changes beside writes, locks, and retries.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-
-use flotilla_sim::Pending;
-use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 use super::harness::{Recorder, SqlCluster, with_stack};
 
 /// Long enough for the schema change window to close, so that nodes rely on their caches.
 const WINDOW_CLOSED: Duration = Duration::from_secs(8);
-const ACCOUNTS: u64 = 40;
 
 #[test]
 fn a_schema_change_is_seen_at_once_and_restarts_only_the_transactions_that_use_its_table() {
@@ -76,64 +69,5 @@ fn row_locks_and_advisory_locks_exclude_other_nodes() {
         sql.run(&a, "COMMIT");
         sql.wait(&update).unwrap();
         assert_eq!(sql.run(&b, "COMMIT; SELECT n, pg_try_advisory_lock(5) FROM q ORDER BY k"), ["11 t", "10 t"]);
-    });
-}
-
-/// Runs transfers on `node` until `stop` is set. Each also logs a row, so that inserts run beside the updates.
-fn start_transfers(sql: &mut SqlCluster, node: u64, stop: &Arc<AtomicBool>, done: &Arc<AtomicU64>) -> Pending<()> {
-    let (session, stop, done) = (sql.connect(node).session, Arc::clone(stop), Arc::clone(done));
-    let level = if node == 1 { "SERIALIZABLE" } else { "READ COMMITTED" };
-    sql.spawn(node, async move {
-        let (mut session, mut rng) = (session.lock().await, ChaCha8Rng::seed_from_u64(node));
-        while !stop.load(Ordering::Relaxed) {
-            let [from, to] = [(); 2].map(|()| rng.random_range(1..=ACCOUNTS));
-            let transfer = format!(
-                "BEGIN ISOLATION LEVEL {level}; UPDATE accounts SET balance = balance - 1 WHERE id = {from};
-                 UPDATE accounts SET balance = balance + 1 WHERE id = {to}; INSERT INTO log VALUES ({from}); COMMIT"
-            );
-            match session.simple_query(&transfer, &mut Recorder::default()).await {
-                Ok(()) => drop(done.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => assert!(error.is_retryable(), "{error}"),
-            }
-            session.simple_query("ROLLBACK; SELECT pg_sleep(0.1)", &mut Recorder::default()).await.unwrap();
-        }
-    })
-}
-
-#[test]
-fn indexes_match_their_table_after_schema_changes_beside_transfers_crashes_and_splits() {
-    with_stack(|| {
-        let mut sql = SqlCluster::new(4);
-        let admin = sql.connect(1);
-        sql.run(&admin, "CREATE TABLE accounts (id int PRIMARY KEY, balance int); CREATE TABLE log (account int)");
-        sql.run(&admin, &format!("INSERT INTO accounts SELECT generate_series(1, {ACCOUNTS}), 100"));
-        let (stop, done) = (Arc::default(), Arc::default());
-        let clients = [1, 2].map(|node| start_transfers(&mut sql, node, &stop, &done));
-        for (round, change) in [
-            "CREATE INDEX ON accounts (balance)",
-            "CREATE UNIQUE INDEX ON accounts (balance, id); SELECT 1",
-            "CREATE INDEX ON log (account)",
-            "ALTER TABLE accounts ALTER COLUMN balance TYPE numeric",
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            sql.cluster.run_for(if round % 2 == 0 { WINDOW_CLOSED } else { Duration::from_secs(1) });
-            sql.run(&admin, &format!("ALTER TABLE accounts SPLIT AT VALUES ({})", 8 * (round + 1)));
-            let changed = sql.start(&admin, change, Recorder::default());
-            sql.cluster.run_for(Duration::from_millis(1050));
-            sql.cluster.crash(3, Duration::from_secs(1));
-            sql.wait(&changed).unwrap_or_else(|error| panic!("{change}: {error}"));
-        }
-        stop.store(true, Ordering::Relaxed);
-        clients.iter().for_each(|client| sql.wait(client));
-
-        let done = done.load(Ordering::Relaxed);
-        assert!(done > 100, "only {done} transfers committed");
-        let totals = sql.run(&admin, "SELECT (SELECT sum(balance) FROM accounts), (SELECT count(*) FROM log)");
-        assert_eq!(totals, [format!("{} {done}", 100 * ACCOUNTS)]);
-        let indexes = [sql.run(&admin, "CHECK TABLE accounts"), sql.run(&admin, "CHECK TABLE log")].concat();
-        assert!(indexes.len() >= 3 && indexes.iter().all(|index| index.ends_with(" 0 0")), "{indexes:?}");
-        assert_eq!(sql.cluster.failures(), [""; 0]);
     });
 }

@@ -1,32 +1,16 @@
 //! SQL sessions on a simulated cluster.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
-use flotilla_kv::Router;
 use flotilla_sim::{Cluster, Pending};
-use flotilla_sql_lite::{
-    Client, ConnectOptions, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, Session, SqlError,
-};
-use flotilla_system::auth;
-use flotilla_system::events::EventLog;
-use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
-use flotilla_types::StoreId;
-use futures::future::BoxFuture;
+pub(crate) use flotilla_sim::{Recorder, with_stack};
+use flotilla_sql_lite::{ConnectOptions, Engine, Session, SqlError};
 use futures::lock::Mutex;
 
 /// Virtual time after which a statement counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Runs `test` on a thread whose stack is large enough for a session.
-pub(crate) fn with_stack(test: impl FnOnce() + Send) {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, test).unwrap();
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    });
-}
 
 /// A cluster of three nodes, each with a SQL engine.
 pub(crate) struct SqlCluster {
@@ -42,50 +26,6 @@ pub(crate) struct Connection {
     pub(crate) session: Arc<Mutex<Session>>,
 }
 
-/// A client that records the output, and supplies prepared data to `COPY FROM STDIN`.
-#[derive(Debug, Default)]
-pub(crate) struct Recorder {
-    pub(crate) output: Vec<Output>,
-    pub(crate) copy_data: VecDeque<Bytes>,
-}
-
-impl Client for Recorder {
-    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
-        self.output.extend(messages);
-        Box::pin(async { Ok(()) })
-    }
-
-    fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>> {
-        Box::pin(async { Ok(self.copy_data.pop_front()) })
-    }
-}
-
-impl Recorder {
-    /// Returns the rows as text, with `NULL` for NULL.
-    pub(crate) fn rows(&self) -> Vec<Vec<String>> {
-        let decode = |mut data: &[u8], count: i16| {
-            let value = |_| match usize::try_from(data.get_i32()) {
-                Ok(length) => String::from_utf8_lossy(&data.copy_to_bytes(length)).into_owned(),
-                Err(_) => "NULL".to_owned(),
-            };
-            (0..count).map(value).collect()
-        };
-        let row = |message: &Output| match message {
-            Output::DataRow { count, data } => Some(decode(data, *count)),
-            _ => None,
-        };
-        self.output.iter().filter_map(row).collect()
-    }
-
-    /// Returns the last command tag.
-    pub(crate) fn tag(&self) -> Option<&str> {
-        self.output.iter().rev().find_map(|message| match message {
-            Output::CommandComplete(tag) => Some(tag.as_str()),
-            _ => None,
-        })
-    }
-}
-
 pub(crate) type QueryResult = Result<Recorder, SqlError>;
 
 impl SqlCluster {
@@ -98,19 +38,7 @@ impl SqlCluster {
 
     /// Starts the engine of a node. Call it again after the node has restarted.
     pub(crate) fn start_engine(&mut self, node: u64) {
-        let router = self.cluster.call(node, TIMEOUT, |router, _| async { Ok(router) }).unwrap().result.unwrap();
-        let (events, event_writer) = EventLog::new(router.clone(), StoreId(node).into());
-        let (tasks, range_ids) = (Arc::clone(router.tasks()), Arc::default());
-        let jobs = Jobs::new(router.clone(), events.clone());
-        tasks.spawn(Box::pin(event_writer.run()));
-        let roles = Arc::new(StoredRoles(router.clone(), std::sync::Mutex::new(Arc::new(auth::Catalog::builtin()))));
-        let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
-        let config = EngineConfig { memory_bytes: 256 << 20, seed: [u8::try_from(node).unwrap(); 32] };
-        let engine =
-            Engine::new(EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) }, config);
-        engine.register_jobs(&mut runner);
-        tasks.spawn(Box::pin(runner.run()));
-        self.engines.insert(node, engine);
+        self.engines.insert(node, self.cluster.start_sql(node).expect("the node is down"));
     }
 
     /// Connects as `root` to the default database.
@@ -172,21 +100,5 @@ impl SqlCluster {
     #[track_caller]
     pub(crate) fn error(&mut self, connection: &Connection, sql: &str) -> &'static str {
         self.try_run(connection, sql).expect_err(sql).state.code()
-    }
-}
-
-struct StoredRoles(Router, std::sync::Mutex<Arc<auth::Catalog>>);
-
-impl Roles for StoredRoles {
-    fn current(&self) -> Arc<auth::Catalog> {
-        Arc::clone(&self.1.lock().unwrap())
-    }
-
-    fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if let Ok(Some(catalog)) = auth::read_if_newer(&self.0, &self.current(), deadline).await {
-                *self.1.lock().unwrap() = Arc::new(catalog);
-            }
-        })
     }
 }

@@ -6,3 +6,4 @@ mod distribution;
 mod foreign_keys;
 mod harness;
 mod limits;
+mod races;

@@ -1,0 +1,75 @@
+//! Checks that the SQL workload ends cleanly after all faults are healed: its statements return, its jobs finish, and a
+//! last audit passes.
+
+use std::time::Duration;
+
+use flotilla_system::jobs::Job;
+use rand::seq::IndexedRandom;
+
+use super::recovery::call;
+use crate::run::Run;
+use crate::workload::sql::{INDEX_BUILD, SqlWorkload};
+
+/// A job's lease lasts 15 s, its runner backs off for up to 30 s, and a statement is retried for up to 60 s.
+const ENDED_WITHIN: Duration = Duration::from_secs(180);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns whether a schema change created the job.
+pub(super) fn is_sql_job(job: &Job) -> bool {
+    job.kind.starts_with("sql_")
+}
+
+/// Runs the checks, and ends the SQL workload. Does nothing if the run has none.
+pub(crate) fn workload_ends(run: &mut Run) {
+    if run.sql.is_none() {
+        return;
+    }
+    eventually(run, sessions_ended);
+    eventually(run, jobs_finished);
+    eventually(run, audit);
+    run.sql = None;
+}
+
+/// Runs the simulation until `check` succeeds, and records a failure if `ENDED_WITHIN` passes first.
+fn eventually(run: &mut Run, check: fn(&mut Run) -> Result<(), String>) {
+    let limit = run.world.now() + ENDED_WITHIN;
+    while run.world.failures.is_empty() {
+        match check(run) {
+            Ok(()) => return,
+            Err(problem) if run.world.now() > limit => run.world.fail(format!("SQL: after healing, {problem}")),
+            Err(_) => run.run_until(run.world.now() + Duration::from_secs(1)),
+        }
+    }
+}
+
+fn sessions_ended(run: &mut Run) -> Result<(), String> {
+    let clients = run.sql.as_ref().map(SqlWorkload::connected_clients).unwrap_or_default();
+    if clients.is_empty() { Ok(()) } else { Err(format!("the statements of clients {clients:?} do not return")) }
+}
+
+fn jobs_finished(run: &mut Run) -> Result<(), String> {
+    let store = *run.world.up().choose(&mut run.world.random).ok_or("no node is running")?;
+    let services = run.world.services(store).ok_or("the node runs no services")?.clone();
+    let list = async move { services.jobs.list(usize::MAX, services.deadline()).await };
+    let jobs = call(run, store, ATTEMPT_TIMEOUT, list).ok_or("listing the jobs does not return")?;
+    let jobs: Vec<_> = jobs.map_err(|error| error.to_string())?.into_iter().filter(is_sql_job).collect();
+    if let Some(job) = jobs.iter().find(|job| !job.state.is_finished()) {
+        return Err(format!("a job does not finish: {job:?}"));
+    }
+    for job in jobs {
+        let is_build = job.kind == INDEX_BUILD;
+        match &job.error {
+            None => run.world.trace.count(if is_build { "SQL index build jobs" } else { "SQL storage deletion jobs" }),
+            Some(error) if is_build && error.contains("23505") => run.world.trace.count("SQL index builds failed"),
+            Some(_) => run.world.fail(format!("SQL: a job has failed: {job:?}")),
+        }
+        run.world.trace.add("SQL jobs adopted again", u64::from(job.epoch > 1));
+    }
+    Ok(())
+}
+
+fn audit(run: &mut Run) -> Result<(), String> {
+    let (store, task) = run.sql.as_ref().and_then(|sql| sql.final_audit(&mut run.world)).ok_or("no node is running")?;
+    let result = call(run, store, ATTEMPT_TIMEOUT, task).ok_or("the last audit does not return")?;
+    result.map_err(|error| format!("the last audit fails: {error}"))
+}

@@ -1,0 +1,126 @@
+//! Runs the production SQL engine on a simulated node, in place of the node's wire protocol and its cache of roles.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use flotilla_kv::Router;
+use flotilla_sql_lite::{Client, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, SqlError};
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{JobRunner, Jobs};
+use flotilla_system::{RangeIds, auth};
+use futures::future::BoxFuture;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use crate::runtime::time::lock;
+
+const MEMORY_BYTES: usize = 256 << 20;
+
+/// Runs `body` on a thread whose stack is large enough for a SQL session.
+///
+/// # Panics
+/// Panics if `body` does, or if the thread cannot be created.
+pub fn with_stack<T: Send>(body: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, body);
+        thread.expect("cannot create a thread").join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Creates the engine of a node, and registers its kinds of job with the node's `runner`.
+pub(crate) fn new_engine(
+    router: Router,
+    jobs: Jobs,
+    events: EventLog,
+    range_ids: Arc<RangeIds>,
+    runner: &mut JobRunner,
+    seed: u64,
+) -> Engine {
+    let cached = Mutex::new(Arc::new(auth::Catalog::builtin()));
+    let roles = Arc::new(StoredRoles { router: router.clone(), cached });
+    let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) };
+    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed: ChaCha8Rng::seed_from_u64(seed).random() };
+    let engine = Engine::new(services, config);
+    engine.register_jobs(runner);
+    engine
+}
+
+/// The users and roles, which are read only after a statement on this node has changed them.
+struct StoredRoles {
+    router: Router,
+    cached: Mutex<Arc<auth::Catalog>>,
+}
+
+impl Roles for StoredRoles {
+    fn current(&self) -> Arc<auth::Catalog> {
+        Arc::clone(&lock(&self.cached))
+    }
+
+    fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Ok(Some(catalog)) = auth::read_if_newer(&self.router, &self.current(), deadline).await {
+                *lock(&self.cached) = Arc::new(catalog);
+            }
+        })
+    }
+}
+
+/// A SQL client that records the output of a session, and supplies prepared data to `COPY FROM STDIN`.
+#[derive(Debug, Default)]
+pub struct Recorder {
+    /// The messages that the session has sent.
+    pub output: Vec<Output>,
+    /// The remaining pieces of input for `COPY FROM STDIN`.
+    pub copy_data: VecDeque<Bytes>,
+}
+
+impl Client for Recorder {
+    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
+        self.output.extend(messages);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>> {
+        Box::pin(async { Ok(self.copy_data.pop_front()) })
+    }
+}
+
+impl Recorder {
+    /// Returns the rows as text, with `NULL` for NULL.
+    #[must_use]
+    pub fn rows(&self) -> Vec<Vec<String>> {
+        let decode = |mut data: &[u8], count: i16| {
+            let value = |_| match usize::try_from(data.get_i32()) {
+                Ok(length) => String::from_utf8_lossy(&data.copy_to_bytes(length)).into_owned(),
+                Err(_) => "NULL".to_owned(),
+            };
+            (0..count).map(value).collect()
+        };
+        let row = |message: &Output| match message {
+            Output::DataRow { count, data } => Some(decode(data, *count)),
+            _ => None,
+        };
+        self.output.iter().filter_map(row).collect()
+    }
+
+    /// Returns the column names of the last statement that has a result.
+    #[must_use]
+    pub fn column_names(&self) -> Vec<String> {
+        let names = self.output.iter().rev().find_map(|message| match message {
+            Output::RowDescription(columns) => Some(columns.iter().map(|column| column.name.clone()).collect()),
+            _ => None,
+        });
+        names.unwrap_or_default()
+    }
+
+    /// Returns the last command tag.
+    #[must_use]
+    pub fn tag(&self) -> Option<&str> {
+        self.output.iter().rev().find_map(|message| match message {
+            Output::CommandComplete(tag) => Some(tag.as_str()),
+            _ => None,
+        })
+    }
+}

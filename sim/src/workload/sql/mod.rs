@@ -1,0 +1,254 @@
+//! The SQL workload: writes and random schema changes on the same tables, through sessions on random nodes.
+//!
+//! ```text
+//!  accounts (id, balance)                            transfers keep the total constant
+//!  ledger   (id, source, target, amount, ticket)     one row for each writing transaction; `ticket` is a nextval
+//!  parents  (id, code)                               `code` is unique
+//!  children (id, parent, other, tag, size, writer)   `parent` is a foreign key; schema changes add and drop
+//!                                                    constraints on `other`, `tag` and `size`, which writers violate
+//! ```
+//!
+//! Clients record what they were told in a [`Model`]. Audits read all tables and the catalog in one snapshot, and
+//! compare them with it. `checks::sql` has the checks that apply after healing.
+
+mod audit;
+mod client;
+mod model;
+mod schema_changes;
+mod writes;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_system::jobs::JobId;
+use flotilla_types::StoreId;
+use futures::channel::oneshot;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha8Rng;
+
+use self::client::{Client, Gateway};
+use self::model::Model;
+use self::schema_changes::Template;
+use crate::runtime::time::lock;
+use crate::world::World;
+
+/// The kind of the jobs that build indexes.
+pub(crate) const INDEX_BUILD: &str = "sql_build_index";
+/// Interval between reads of the unfinished jobs. A node that owns a job for less time may go unnoticed.
+const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Probability that the first owner of an index build is crashed.
+const OWNER_CRASH_PROBABILITY: f64 = 0.3;
+
+/// What a client does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Creates the tables, and then changes their schema.
+    FirstSchemaChanger,
+    SchemaChanger,
+    Writer,
+    Auditor,
+    /// Runs an audit as soon as a schema change has been acknowledged.
+    SchemaAuditor,
+}
+
+const ROLES: [Role; 8] = [
+    Role::FirstSchemaChanger,
+    Role::SchemaChanger,
+    Role::Writer,
+    Role::Writer,
+    Role::Writer,
+    Role::Writer,
+    Role::Auditor,
+    Role::SchemaAuditor,
+];
+
+/// What the tasks of the workload share with each other and with the run.
+#[derive(Default)]
+struct Shared {
+    model: Model,
+    /// The kinds of object that this run creates and drops.
+    templates: Vec<&'static Template>,
+    has_tables: bool,
+    is_ending: bool,
+    wants_audit: bool,
+    /// The client that last sent `COMMIT` as a message of its own.
+    committing: Option<usize>,
+    /// Trace lines, counters, violations and owners of index builds that the run has not collected yet.
+    notes: Vec<String>,
+    counts: Vec<&'static str>,
+    violations: Vec<String>,
+    build_owners: Vec<(JobId, StoreId)>,
+}
+
+/// A task on a node.
+struct Task {
+    gateway: StoreId,
+    /// Closed when the task has ended, or its node has crashed.
+    running: oneshot::Receiver<()>,
+}
+
+/// A task that is started again and again.
+#[derive(Default)]
+struct Slot {
+    task: Option<Task>,
+    next_start: Duration,
+}
+
+impl Slot {
+    /// Returns whether the next task should start, which is `pause` after the end of the last one.
+    fn is_due(&mut self, now: Duration, pause: Duration) -> bool {
+        if self.task.take_if(|task| task.running.try_recv().is_err()).is_some() {
+            self.next_start = now + pause;
+        }
+        self.task.is_none() && now >= self.next_start
+    }
+
+    fn start(&mut self, world: &mut World, gateway: StoreId, task: impl Future<Output = ()> + Send + 'static) {
+        let (sender, running) = oneshot::channel::<()>();
+        self.task = Some(Task { gateway, running });
+        world.executor.spawn(gateway, async move {
+            task.await;
+            drop(sender);
+        });
+        world.executor.run();
+    }
+}
+
+/// The state of the SQL workload of one run.
+pub(crate) struct SqlWorkload {
+    shared: Arc<Mutex<Shared>>,
+    clients: [Slot; ROLES.len()],
+    job_poller: Slot,
+    /// The last known owner of each index build.
+    build_owners: BTreeMap<JobId, StoreId>,
+}
+
+impl SqlWorkload {
+    /// `has_real_time_order` is false if clock skew may exceed the maximum offset. A read may then miss a commit that
+    /// was acknowledged shortly before.
+    pub(crate) fn new(random: &mut ChaCha8Rng, has_real_time_order: bool) -> Self {
+        let (model, templates) = (Model::new(has_real_time_order), schema_changes::draw_templates(random));
+        Self {
+            shared: Arc::new(Mutex::new(Shared { model, templates, ..Shared::default() })),
+            clients: Default::default(),
+            job_poller: Slot::default(),
+            build_owners: BTreeMap::new(),
+        }
+    }
+
+    /// Collects what the clients have reported, and starts the sessions that are due. Called after every event.
+    pub(crate) fn poll(&mut self, world: &mut World, is_ending: bool, may_crash: bool) {
+        lock(&self.shared).is_ending = is_ending;
+        self.collect(world, may_crash);
+        for (client, role) in ROLES.into_iter().enumerate() {
+            let pause = Duration::from_millis(if role == Role::SchemaAuditor { 0 } else { 50 });
+            if self.clients[client].is_due(world.now(), pause)
+                && !is_ending
+                && self.has_work(role)
+                && let Some(gateway) = self.draw_gateway(world)
+            {
+                self.clients[client].start(world, gateway.store, run_session(gateway, client, role));
+            }
+        }
+        if self.job_poller.is_due(world.now(), JOB_POLL_INTERVAL)
+            && let Some(gateway) = self.draw_gateway(world)
+        {
+            self.job_poller.start(world, gateway.store, poll_jobs(gateway));
+        }
+    }
+
+    fn has_work(&self, role: Role) -> bool {
+        let mut shared = lock(&self.shared);
+        match role {
+            Role::FirstSchemaChanger => true,
+            Role::SchemaAuditor => std::mem::take(&mut shared.wants_audit),
+            Role::SchemaChanger | Role::Writer | Role::Auditor => shared.has_tables,
+        }
+    }
+
+    fn draw_gateway(&self, world: &mut World) -> Option<Gateway> {
+        let store = *world.up().choose(&mut world.random)?;
+        let services = world.services(store)?.clone();
+        Some(Gateway { store, services, shared: Arc::clone(&self.shared), seed: world.random.random() })
+    }
+
+    fn collect(&mut self, world: &mut World, may_crash: bool) {
+        let mut shared = lock(&self.shared);
+        shared.notes.drain(..).for_each(|line| world.note(&line));
+        shared.counts.drain(..).for_each(|name| world.trace.count(name));
+        shared.violations.drain(..).for_each(|violation| world.fail(format!("SQL: {violation}")));
+        let owners = std::mem::take(&mut shared.build_owners);
+        drop(shared);
+        for (job, owner) in owners {
+            match self.build_owners.insert(job, owner) {
+                Some(last) if last != owner => world.trace.count("SQL index builds resumed on another node"),
+                None if may_crash && world.random.random_bool(OWNER_CRASH_PROBABILITY) => {
+                    world.trace.count("crashes during an index build");
+                    world.crash_and_restart(owner);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the client that has sent `COMMIT` since the last call, with its gateway.
+    pub(crate) fn take_committing(&mut self) -> Option<(usize, StoreId)> {
+        let client = lock(&self.shared).committing.take()?;
+        Some((client, self.clients[client].task.as_ref()?.gateway))
+    }
+
+    /// Returns the clients that have a session.
+    pub(crate) fn connected_clients(&self) -> Vec<usize> {
+        (0..ROLES.len()).filter(|client| self.clients[*client].task.is_some()).collect()
+    }
+
+    /// Returns a random node, and a task for it that audits everything. It must run when all sessions and jobs have
+    /// ended. Its error says why it could not finish.
+    pub(crate) fn final_audit(
+        &self,
+        world: &mut World,
+    ) -> Option<(StoreId, impl Future<Output = Result<(), String>> + Send + use<>)> {
+        let gateway = self.draw_gateway(world)?;
+        Some((gateway.store, async move {
+            let audit = async {
+                let mut client = Client::connect(gateway, ROLES.len(), false).await?;
+                schema_changes::create_tables(&mut client).await?;
+                audit::run_final(&mut client).await
+            };
+            audit.await.map_err(|error| error.to_string())
+        }))
+    }
+}
+
+/// Connects, and runs a few operations. The client has reported any unexpected error, so errors are ignored here.
+async fn run_session(gateway: Gateway, id: usize, role: Role) {
+    let has_tables = lock(&gateway.shared).has_tables;
+    let Ok(mut client) = Client::connect(gateway, id, has_tables).await else { return };
+    if !has_tables {
+        let _ = schema_changes::create_tables(&mut client).await;
+        return;
+    }
+    match role {
+        Role::FirstSchemaChanger | Role::SchemaChanger => {
+            schema_changes::pause(&mut client).await;
+            if !client.is_ending() {
+                let _ = schema_changes::run_one(&mut client).await;
+            }
+        }
+        Role::Writer => drop(writes::run_several(&mut client).await),
+        Role::Auditor => {
+            client.pause(2000).await;
+            let _ = audit::run(&mut client).await;
+        }
+        Role::SchemaAuditor => drop(audit::run(&mut client).await),
+    }
+}
+
+/// Reports the owners of the running index builds.
+async fn poll_jobs(Gateway { services, shared, .. }: Gateway) {
+    let jobs = services.jobs.unfinished(services.deadline()).await.unwrap_or_default();
+    let builds = jobs.iter().filter(|job| job.kind == INDEX_BUILD);
+    lock(&shared).build_owners.extend(builds.filter_map(|job| Some((job.id, StoreId::from(job.lease?.node)))));
+}

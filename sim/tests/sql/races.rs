@@ -1,0 +1,96 @@
+//! Schema changes, their jobs and catalog reads, when they race with a partition or with another schema change.
+
+use std::time::Duration;
+
+use flotilla_kv::ScanRequest;
+use flotilla_sql_lite::data_span;
+use flotilla_types::{Key, KeySpan, keys};
+
+use super::harness::{Recorder, SqlCluster, with_stack};
+
+/// Returns the keys of all tables and sequences.
+fn stored_keys(sql: &mut SqlCluster) -> Vec<Key> {
+    let span = KeySpan { start: data_span(&[0]).end, end: keys::SQL.prefix_end() };
+    let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
+    let scan = move |router: flotilla_kv::Router, deadline| async move { router.scan(request, deadline).await };
+    let chunk = sql.cluster.call(2, Duration::from_secs(10), scan).unwrap().result.unwrap();
+    chunk.rows.into_iter().map(|row| row.key).collect()
+}
+
+fn isolate(sql: &mut SqlCluster, node: u64) {
+    for other in (1..=3).filter(|other| *other != node) {
+        sql.cluster.cut(node, other);
+        sql.cluster.cut(other, node);
+    }
+}
+
+#[test]
+fn a_bulk_load_writes_nothing_after_its_storage_was_deleted() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "BEGIN; SELECT * FROM pg_namespace");
+        let load = sql.start(&a, "CREATE TABLE t AS SELECT pg_sleep(40) IS NULL AS k", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(3));
+        // Another node adopts the job, aborts the transaction, and deletes the storage, which is still empty.
+        isolate(&mut sql, 1);
+        sql.cluster.run_for(Duration::from_secs(30));
+        sql.cluster.heal();
+        let error = sql.wait(&load).and_then(|_| sql.try_run(&a, "COMMIT")).unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+        assert_eq!(stored_keys(&mut sql), []);
+    });
+}
+
+#[test]
+fn an_index_that_a_truncation_completes_after_its_build_has_failed_is_reported_as_created() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (builder, truncater, locker) = (sql.connect(1), sql.connect(2), sql.connect(3));
+        sql.run(&builder, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0)");
+        sql.run(&locker, "BEGIN; SELECT * FROM t FOR UPDATE");
+        let build = sql.start(&builder, "CREATE UNIQUE INDEX i ON t (v)", Recorder::default());
+        // The schema change window closes. The truncation and the removal of the index then wait for the next one,
+        // which starts first on the node whose clock is ahead.
+        sql.cluster.run_for(Duration::from_secs(8));
+        sql.cluster.step_clock(2, 100);
+        let truncation = sql.start(&truncater, "TRUNCATE t", Recorder::default());
+        sql.cluster.run_for(Duration::from_millis(100));
+        sql.run(&locker, "ROLLBACK");
+        sql.wait(&truncation).unwrap();
+        let built = sql.wait(&build);
+        assert_eq!(sql.run(&locker, "SELECT indisvalid FROM pg_index WHERE indexrelid = 'i'::regclass"), ["t"]);
+        built.unwrap();
+    });
+}
+
+#[test]
+fn a_statement_that_cannot_have_committed_does_not_report_an_unknown_outcome_or_a_timeout() {
+    with_stack(|| {
+        // The statement commits a job and a batch of rows in transactions of their own.
+        for messages in (0..).step_by(16) {
+            let mut sql = SqlCluster::new(1);
+            let a = sql.connect(1);
+            let create = sql.start(&a, "BEGIN; CREATE TABLE t AS SELECT 1", Recorder::default());
+            sql.cluster.run_messages(messages);
+            if create.is_complete() {
+                return;
+            }
+            isolate(&mut sql, 1);
+            let code = sql.wait(&create).err().map(|error| error.state.code());
+            assert!(!matches!(code, Some("40003" | "57014")), "{code:?} after {messages} messages");
+        }
+    });
+}
+
+#[test]
+fn a_statement_timeout_outside_the_transaction_is_reported_as_one() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE SEQUENCE s; SET statement_timeout = '10s'");
+        isolate(&mut sql, 1);
+        sql.cluster.run_for(Duration::from_secs(8));
+        assert_eq!(sql.error(&a, "SELECT nextval('s')"), "57014");
+    });
+}
