@@ -42,7 +42,7 @@ Usage: make TARGET [VARIABLE=value ...]
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-postgres|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|
                      geo|soak|overload
-                     These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
+                     These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, test, sim, fuzz, sqllogictest and the e2e targets end with a line `result key=value ...`, and exit with a nonzero

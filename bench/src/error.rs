@@ -4,8 +4,10 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use flotilla_client::Reason;
+use flotilla_security::tls::TlsError;
 use procfs::ProcError;
 use thiserror::Error;
+use tokio_postgres::error::{DbError, Severity, SqlState};
 use tonic::Code;
 use tonic_types::StatusExt;
 
@@ -18,6 +20,13 @@ pub(crate) enum BenchError {
     Scrape(#[from] ScrapeError),
     #[error(transparent)]
     Server(#[from] ServerError),
+    /// The options are valid one by one, but cannot be used together or with this database.
+    #[error("{0}")]
+    Usage(String),
+    #[error("the TPC-C tables are missing or incomplete: run `flotilla-bench tpcc load`")]
+    TpccNotLoaded,
+    #[error("the schema tpcc already exists: pass --drop to replace it")]
+    TpccExists,
     #[error("interrupted by a signal")]
     Interrupted,
     #[error("a load generator task failed: {0}")]
@@ -41,13 +50,52 @@ pub(crate) enum TargetError {
     Etcd(#[from] etcd_client::Error),
     #[error(transparent)]
     Plain(#[from] tonic::Status),
+    #[error(transparent)]
+    Sql(#[from] SqlError),
+    #[error("the workload rolled the transaction back")]
+    RolledBack,
     #[error("invalid address '{0}': expected host:port")]
     Address(String),
     #[error("a key that was written earlier was not found")]
     Missing,
 }
 
+impl From<tokio_postgres::Error> for TargetError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let fatal = |error: &DbError| matches!(error.parsed_severity(), Some(Severity::Fatal | Severity::Panic));
+        let broken = std::error::Error::source(&error).is_some_and(|cause| cause.is::<std::io::Error>());
+        let lost = broken || error.is_closed() || error.as_db_error().is_some_and(fatal);
+        Self::Sql(if lost { SqlError::ConnectionLost(error) } else { SqlError::Statement(error) })
+    }
+}
+
 impl TargetError {
+    /// Returns whether an operation of the SDK or over SQL may have taken effect although it failed.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        match self {
+            Self::Flotilla(error) => error.is_ambiguous(),
+            Self::Sql(SqlError::Statement(error)) => error.code() == Some(&SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN),
+            _ => self.is_connection_failure(),
+        }
+    }
+
+    /// Returns whether the SQL session on which the operation ran can no longer be used.
+    pub(crate) const fn is_connection_failure(&self) -> bool {
+        matches!(self, Self::Sql(SqlError::ConnectionLost(_) | SqlError::Timeout(_)))
+    }
+
+    /// Returns whether the data or a SQL statement is at fault, as opposed to contention, load or an outage.
+    pub(crate) fn is_permanent(&self) -> bool {
+        // Unsupported feature, data exception, constraint violation, and syntax error or access rule violation.
+        const CLASSES: [&str; 4] = ["0A", "22", "23", "42"];
+        match self {
+            Self::Sql(SqlError::Statement(error)) => {
+                error.code().is_none_or(|state| CLASSES.iter().any(|class| state.code().starts_with(class)))
+            }
+            _ => matches!(self, Self::Missing),
+        }
+    }
+
     /// Returns whether the target rejected the operation because it was overloaded.
     pub(crate) fn is_overload(&self) -> bool {
         match self {
@@ -60,7 +108,7 @@ impl TargetError {
             Self::Etcd(etcd_client::Error::GRpcStatus(status)) => {
                 status.code() == Code::ResourceExhausted && status.message().contains("too many requests")
             }
-            Self::Etcd(_) | Self::Address(_) | Self::Missing => false,
+            Self::Etcd(_) | Self::Sql(_) | Self::RolledBack | Self::Address(_) | Self::Missing => false,
         }
     }
 
@@ -72,8 +120,61 @@ impl TargetError {
             }
             Self::Etcd(etcd_client::Error::GRpcStatus(status)) | Self::Plain(status) => format!("{:?}", status.code()),
             Self::Etcd(_) | Self::Address(_) => "UNREACHABLE".to_owned(),
+            Self::Sql(error) => error.code().to_owned(),
+            Self::RolledBack => "ROLLED_BACK".to_owned(),
             Self::Missing => "MISSING".to_owned(),
         }
+    }
+}
+
+/// Failure of an operation over the PostgreSQL protocol.
+#[derive(Debug, Error)]
+pub(crate) enum SqlError {
+    #[error("no SQL server given: set --url")]
+    NoUrl,
+    #[error("SQL has no isolation level `strict`: use --isolation serializable")]
+    StrictIsolation,
+    #[error("the sslmode of --url contradicts --certs-dir or --insecure: remove it from the URL")]
+    SslMode,
+    #[error(transparent)]
+    Tls(TlsError),
+    #[error("failed to connect to --url: {}", describe(.0))]
+    Connect(tokio_postgres::Error),
+    #[error("failed to connect to --url within {0:?}")]
+    ConnectTimeout(Duration),
+    /// The session remains usable.
+    #[error("{}", describe(.0))]
+    Statement(tokio_postgres::Error),
+    #[error("the connection was lost, so the outcome is unknown: {}", describe(.0))]
+    ConnectionLost(tokio_postgres::Error),
+    #[error("no response within {0:?}, so the outcome is unknown")]
+    Timeout(Duration),
+}
+
+impl SqlError {
+    /// Returns whether the transaction was rolled back because of a serialization failure or a deadlock.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self.code(), "40001" | "40P01")
+    }
+
+    /// Returns the SQLSTATE of a failed statement, and otherwise a name for the kind of failure.
+    fn code(&self) -> &str {
+        match self {
+            Self::Statement(error) => error.code().map_or("BAD_RESPONSE", SqlState::code),
+            Self::ConnectionLost(_) => "CONNECTION_LOST",
+            Self::Timeout(_) => "TIMEOUT",
+            Self::Connect(_) | Self::ConnectTimeout(_) => "UNREACHABLE",
+            Self::NoUrl | Self::StrictIsolation | Self::SslMode | Self::Tls(_) => "INVALID",
+        }
+    }
+}
+
+/// Formats an error with its cause. The error's own text names only a category, such as "db error".
+fn describe(error: &tokio_postgres::Error) -> String {
+    match (error.as_db_error(), std::error::Error::source(error)) {
+        (Some(error), _) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
+        (None, Some(cause)) => format!("{error}: {cause}"),
+        (None, None) => error.to_string(),
     }
 }
 

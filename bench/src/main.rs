@@ -12,19 +12,19 @@
 //! - [`workload`]: the operations that clients run, as implementations of [`runner::run::Workload`].
 //! - [`report`]: result types such as [`report::Run`], printed as tables, JSON or HTML.
 //! - [`runner`]: drives the clients, records latencies and collects server metrics.
-//! - [`target`]: one key-value interface, [`target::Target`], over Flotilla and etcd.
+//! - [`target`]: one key-value interface, [`target::Target`], over Flotilla, etcd and SQL.
 //! - [`args`], [`error`], [`table`] and [`output`]: the command line, the error types, text tables, and output files.
 //!
 //! # Invariants
 //! - In an open loop, latency is measured from an operation's scheduled start, which avoids coordinated omission.
-//! - Systems that are compared run the same workload code over the same kind of gRPC channel.
+//! - Systems that are compared run the same workload code over the same kind of gRPC channel or SQL driver.
 //! - A server metric that is unavailable, for example after a node restart, is left out of a run's results.
 //! - No server process outlives this process.
 //!
 //! # Exit status
 //! 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an invalid command line.
-//! `kv`, `ycsb` and `txn` fail if any operation fails. `bank`, `counter` and `consistency` tolerate failed operations,
-//! so they can run while nodes are being killed.
+//! `kv`, `ycsb` and `txn` fail if any operation fails. `bank`, `counter`, `tpcc` and `consistency` tolerate failed
+//! operations, so they can run while nodes are being killed.
 
 #![warn(clippy::print_stderr)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -52,12 +52,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::runtime::Builder;
 
-use args::{Cli, Command, Options};
+use args::{Cli, Command, Options, Tpcc};
 use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
 use scenario::{breakdown, contention, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus};
-use workload::{bank, consistency, counter, kv, txn, ycsb};
+use workload::{bank, consistency, counter, kv, tpcc, txn, ycsb};
 
 /// CPU time that the load generator uses is lost to servers on the same machine. With the system allocator, half of its
 /// CPU time per RPC goes to memory that one thread allocates and another frees.
@@ -77,7 +77,7 @@ fn main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(failure) => {
             note!("error: {failure}");
-            ExitCode::FAILURE
+            if matches!(failure, BenchError::Usage(_)) { ExitCode::from(2) } else { ExitCode::FAILURE }
         }
     }
 }
@@ -85,9 +85,10 @@ fn main() -> ExitCode {
 /// Returns the number of runtime threads. Scenarios share the machine with the servers and use only half of its cores:
 /// on two cores, a second thread takes more CPU from the servers than it adds in load.
 fn threads(command: &Command) -> usize {
-    use Command::{Bank, Consistency, Counter, Kv, Txn, Ycsb};
+    use Command::{Bank, Consistency, Counter, Kv, Tpcc, Txn, Ycsb};
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let external_cluster = matches!(command, Kv(_) | Bank(_) | Counter(_) | Ycsb(_) | Txn(_) | Consistency(_));
+    let external_cluster =
+        matches!(command, Kv(_) | Bank(_) | Counter(_) | Ycsb(_) | Tpcc(_) | Txn(_) | Consistency(_));
     if external_cluster { cores } else { cores.div_ceil(2) }
 }
 
@@ -103,10 +104,16 @@ fn raise_open_file_limit() {
 /// Executes the subcommand. Returns `false` if a run failed.
 async fn run(cli: Cli) -> Result<bool, BenchError> {
     match cli.command {
+        Command::Txn(Options { run, .. }) | Command::Consistency(Options { run, .. }) if run.cluster.uses_sql() => Err(
+            BenchError::Usage("this workload needs Flotilla's key-value API: use --host instead of --url".to_owned()),
+        ),
         Command::Kv(args) => run_workload("kv", &args, kv::run(&args.run, &args.own)).await,
         Command::Bank(args) => run_workload("bank", &args, bank::run(&args.run, &args.own)).await,
         Command::Counter(args) => run_workload("counter", &args, counter::run(&args.run, &args.own)).await,
         Command::Ycsb(args) => run_workload("ycsb", &args, ycsb::run(&args.run, &args.own)).await,
+        Command::Tpcc(Tpcc::Load(args)) => tpcc::load(&args).await.map(|()| true),
+        Command::Tpcc(Tpcc::Run(args)) => run_workload("tpcc", &args, tpcc::run(&args.run, &args.own)).await,
+        Command::Tpcc(Tpcc::Check(args)) => tpcc::check(&args).await,
         Command::Txn(args) => run_workload("txn", &args, txn::run(&args.run, &args.own)).await,
         Command::Consistency(args) => run_workload("consistency", &args, consistency::run(&args.run, &args.own)).await,
         Command::Versus(args) => versus::run(&args).await,

@@ -1,4 +1,4 @@
-//! Runs the `flotilla-bench` binary against an in-process fake cluster.
+//! Runs the `flotilla-bench` binary against an in-process fake cluster or, for SQL, a single real node.
 //!
 //! The tests share one binary to save compile time. `versus.rs` is separate and runs afterwards, because its real
 //! clusters need all CPUs.
@@ -12,4 +12,5 @@ mod fake;
 mod harness;
 mod kv;
 mod pipes;
+mod sql;
 mod transactions;

@@ -89,6 +89,11 @@ pub(crate) struct ClusterArgs {
     #[arg(long, env = "FLOTILLA_HOST", value_delimiter = ',', default_value = "127.0.0.1:26257")]
     #[serde(skip)]
     pub(crate) host: Vec<String>,
+    /// Run over SQL instead of connecting to --host: the URL of Flotilla's SQL port or of PostgreSQL, such as
+    /// postgresql://root@127.0.0.1:5432/flotilla. Repeat the option for each node. Not for txn and consistency.
+    #[arg(long, conflicts_with_all = ["connections", "unary", "no_wait"])]
+    #[serde(rename = "sql", skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_presence")]
+    pub(crate) url: Vec<String>,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) security: SecurityArgs,
@@ -127,6 +132,11 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
+    /// Returns whether the workload is to run over SQL.
+    pub(crate) const fn uses_sql(&self) -> bool {
+        !self.url.is_empty()
+    }
+
     /// Returns a copy with about one connection per client for unary RPCs, or one connection per node for streams.
     pub(crate) fn for_clients(&self, clients: u32) -> Self {
         let each = clients as usize / self.host.len();
@@ -138,6 +148,11 @@ impl ClusterArgs {
 /// Serializes a duration in command-line syntax, such as `1m 30s`.
 pub(super) fn serialize_duration<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&humantime::format_duration(*duration))
+}
+
+/// Serializes only whether there are URLs. They do not define the workload, and may contain passwords.
+fn serialize_presence<S: Serializer>(urls: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bool(!urls.is_empty())
 }
 
 /// Parses the path of an output file. Checks that its directory exists, so that a typo fails before the measurement and

@@ -2,6 +2,7 @@
 
 mod common;
 mod scenario;
+mod tpcc;
 mod versus;
 mod workload;
 
@@ -14,6 +15,7 @@ pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
 };
+pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
 pub(crate) use versus::{Baseline, SqlWorkload, VersusEtcd, VersusPostgres, VersusWorkload};
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
@@ -21,8 +23,8 @@ pub(crate) use workload::{
 
 /// Load generator and benchmark suite for Flotilla.
 ///
-/// Workloads (kv to consistency in the list below) run against an existing cluster, given by --host. Scenarios (versus
-/// to overload) start their own three-node clusters on this machine and remove them afterwards.
+/// Workloads (kv to consistency in the list below) run against an existing cluster, given by --host or --url.
+/// Scenarios (versus to overload) start their own three-node clusters on this machine and remove them afterwards.
 ///
 /// The exit status is 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an
 /// invalid command line.
@@ -44,6 +46,9 @@ pub(crate) enum Command {
     Counter(Options<Counter>),
     /// Run a core workload of the Yahoo! Cloud Serving Benchmark (YCSB).
     Ycsb(Options<Ycsb>),
+    /// Load, run or check a workload derived from TPC-C, over SQL. Its results are not audited TPC-C results.
+    #[command(subcommand)]
+    Tpcc(Tpcc),
     /// Compare multi-range one-shot transactions with single puts.
     Txn(Options<Txn>),
     /// Run random transactions and check their history for isolation anomalies.

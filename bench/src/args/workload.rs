@@ -40,6 +40,16 @@ impl IsolationArg {
         TxnOptions { isolation, strict: self == Self::Strict, ..TxnOptions::default() }
     }
 
+    /// Returns the name of the level in SQL, or `None` if SQL has no such level.
+    pub(crate) const fn sql(self) -> Option<&'static str> {
+        match self {
+            Self::Strict => None,
+            Self::Serializable => Some("serializable"),
+            Self::Snapshot => Some("repeatable read"),
+            Self::ReadCommitted => Some("read committed"),
+        }
+    }
+
     /// Converts to the history checker's isolation level.
     pub(crate) const fn level(self) -> Level {
         match self {
@@ -55,10 +65,10 @@ impl IsolationArg {
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Kv {
     /// System to benchmark. For etcd, pass its client addresses to --host and, for metrics, also to --http.
-    #[arg(long, value_enum, default_value_t = TargetArg::Flotilla)]
+    #[arg(long, value_enum, default_value_t = TargetArg::Flotilla, conflicts_with = "url")]
     pub(crate) target: TargetArg,
     /// Give each client its own connection. Clients are assigned to nodes round-robin.
-    #[arg(long, conflicts_with = "connections")]
+    #[arg(long, conflicts_with_all = ["connections", "url"])]
     pub(crate) connection_per_client: bool,
     /// Fraction of operations that are gets, from 0 to 1. The rest are puts and scans.
     #[arg(long, default_value_t = 0.5, value_parser = fraction)]

@@ -120,6 +120,7 @@ impl Servers {
         let running = || self.nodes.iter().filter(|node| node.child.is_some());
         ClusterArgs {
             discovery: Discovery::Auto,
+            url: Vec::new(),
             host: running().map(|node| node.ports.client.clone()).collect(),
             http: running().map(|node| node.ports.http.clone()).collect(),
             server_pids: running().filter_map(|node| node.child.as_ref()?.id()).collect(),

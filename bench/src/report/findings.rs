@@ -16,6 +16,7 @@ pub(crate) enum Findings {
     Bank(BankFindings),
     Counter(CounterFindings),
     Ycsb(YcsbFindings),
+    Tpcc(TpccFindings),
     Txn(TxnFindings),
     Consistency(ConsistencyFindings),
 }
@@ -27,6 +28,7 @@ impl Findings {
             Self::Bank(findings) => Some(findings.passed()),
             Self::Counter(findings) => Some(findings.passed()),
             Self::Consistency(findings) => Some(findings.passed()),
+            Self::Tpcc(findings) => Some(findings.passed()),
             Self::Ycsb(_) | Self::Txn(_) => None,
         }
     }
@@ -37,6 +39,7 @@ impl Findings {
             Self::Bank(findings) => findings.line(),
             Self::Counter(findings) => findings.line(),
             Self::Ycsb(findings) => findings.line(),
+            Self::Tpcc(findings) => findings.line(),
             Self::Txn(findings) => findings.line(),
             Self::Consistency(findings) => findings.line(),
         }
@@ -100,6 +103,50 @@ pub(crate) struct YcsbFindings {
 impl YcsbFindings {
     fn line(&self) -> String {
         format!("records={}", self.final_records)
+    }
+}
+
+/// The results of the `tpcc` workload.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct TpccFindings {
+    /// New-Order transactions per minute, including the intended rollbacks. This is not an audited TPC-C result.
+    pub(crate) tpmc: f64,
+    pub(crate) warehouses: i32,
+    pub(crate) items: i32,
+    /// Number of customers per district.
+    pub(crate) customers: i32,
+    /// Number of transactions that found a row missing or whose statement was rejected, including the warm-up.
+    pub(crate) unexpected_errors: u64,
+    /// The consistency conditions that did not hold after the run, or `None` if they were not checked.
+    pub(crate) violations: Option<Vec<Violation>>,
+}
+
+impl TpccFindings {
+    fn passed(&self) -> bool {
+        self.unexpected_errors == 0 && self.violations.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    fn line(&self) -> String {
+        let Self { tpmc, warehouses, unexpected_errors, .. } = self;
+        let violated = self.violations.as_deref().map_or("unchecked".to_owned(), Violation::list);
+        format!("tpmc={tpmc:.1} warehouses={warehouses} unexpected_errors={unexpected_errors} violated={violated}")
+    }
+}
+
+/// A violated consistency condition of TPC-C.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Violation {
+    /// The number of the condition, from 1 to 12.
+    pub(crate) condition: u32,
+    /// The values of one row that violates the condition.
+    pub(crate) example: String,
+}
+
+impl Violation {
+    /// Formats the numbers of the conditions for a `result` line, such as `1,8` or `none`.
+    pub(crate) fn list(violations: &[Self]) -> String {
+        let numbers: Vec<String> = violations.iter().map(|violation| violation.condition.to_string()).collect();
+        if numbers.is_empty() { "none".to_owned() } else { numbers.join(",") }
     }
 }
 

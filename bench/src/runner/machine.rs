@@ -70,12 +70,21 @@ impl Environment {
         Ok(Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: std::env::var("FLOTILLA_REVISION").ok().filter(|revision| !revision.is_empty()),
-            command: std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect(),
+            command: std::env::args_os().map(|argument| redact(&argument.to_string_lossy())).collect(),
             options: serde_json::to_value(options)?,
             started_at: at.as_secs(),
             machine: Machine::capture(),
             fsync,
         })
+    }
+}
+
+/// Replaces a connection URL that contains a password, because reports are meant to be shared.
+fn redact(argument: &str) -> String {
+    let url = argument.strip_prefix("--url=").unwrap_or(argument);
+    match url.parse::<tokio_postgres::Config>() {
+        Ok(config) if config.get_password().is_some() => argument.replace(url, "<URL with a password>"),
+        _ => argument.to_owned(),
     }
 }
 

@@ -21,7 +21,7 @@ const QUANTILES: [f64; 14] =
 
 /// The type of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum OpKind {
     Get,
     Put,
@@ -38,10 +38,16 @@ pub(crate) enum OpKind {
     Transact,
     /// An interactive transaction with random steps.
     Interactive,
+    // The transactions of TPC-C.
+    NewOrder,
+    Payment,
+    OrderStatus,
+    Delivery,
+    StockLevel,
 }
 
 impl OpKind {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::Get,
         Self::Put,
         Self::Insert,
@@ -52,6 +58,11 @@ impl OpKind {
         Self::Check,
         Self::Transact,
         Self::Interactive,
+        Self::NewOrder,
+        Self::Payment,
+        Self::OrderStatus,
+        Self::Delivery,
+        Self::StockLevel,
     ];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -66,6 +77,11 @@ impl OpKind {
             Self::Check => "check",
             Self::Transact => "transact",
             Self::Interactive => "interactive",
+            Self::NewOrder => "new_order",
+            Self::Payment => "payment",
+            Self::OrderStatus => "order_status",
+            Self::Delivery => "delivery",
+            Self::StockLevel => "stock_level",
         }
     }
 }

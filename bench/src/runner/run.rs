@@ -14,6 +14,7 @@ use flotilla_client::Client;
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::pace::{Arrivals, Load};
@@ -37,6 +38,11 @@ const RECORDERS: usize = 8;
 pub(crate) trait Workload<C = Client>: Send + Sync + 'static {
     /// Runs one operation.
     fn operate(&self, client: &C, context: OpContext<'_>) -> impl Future<Output = OpResult> + Send;
+
+    /// Returns how long a client of a closed loop waits before its next operation. The wait is not part of the latency.
+    fn pause(&self, _context: OpContext<'_>) -> Duration {
+        Duration::ZERO
+    }
 
     /// Returns the number of extra clients that check invariants. They are numbered after the load clients and are not
     /// rate-limited.
@@ -100,6 +106,8 @@ struct RunState<W> {
     /// Time of the latest successful operation, in microseconds since the start of the window.
     last_success_us: AtomicU64,
     stop: AtomicBool,
+    /// Wakes the pausing clients after `stop` has been set.
+    stopped: Notify,
     /// `None` in a closed loop.
     arrivals: Option<Arrivals>,
     /// The operation timeout. An operation that could not be started within it is dropped, because a real caller would
@@ -141,6 +149,7 @@ pub(crate) async fn measure_each<C: Clone + Send + Sync + 'static, W: Workload<C
         began: OnceLock::new(),
         last_success_us: AtomicU64::new(0),
         stop: AtomicBool::new(false),
+        stopped: Notify::new(),
         arrivals: load.rate.map(Arrivals::start),
         timeout: args.cluster.timeout,
         recorders: std::array::from_fn(|_| Mutex::new(Recorder::new())),
@@ -181,6 +190,7 @@ pub(crate) async fn measure_each<C: Clone + Send + Sync + 'static, W: Workload<C
     let own_cpu = own_before.and_then(|before| Some(process_cpu(std::process::id()).ok()? - before));
 
     state.stop.store(true, Ordering::Relaxed);
+    state.stopped.notify_waiters();
     state.arrivals.iter().for_each(Arrivals::stop);
     let mut per_client = vec![0; clients as usize];
     while let Some(joined) = tasks.join_next().await {
@@ -248,7 +258,14 @@ async fn client_loop<C: Sync, W: Workload<C>>(
     let mut succeeded = 0;
     while !state.stop.load(Ordering::Relaxed) {
         let due = match state.arrivals.as_ref().filter(|_| paced) {
-            None => Instant::now(),
+            None => {
+                let mode = state.mode.load(Ordering::Relaxed);
+                let pause = state.workload.pause(OpContext { client: number, mode, random: &mut random });
+                if !pause.is_zero() && state.stops_within(pause).await {
+                    break;
+                }
+                Instant::now()
+            }
             Some(arrivals) => match arrivals.next().await {
                 Some(due) => due,
                 None => break,
@@ -289,6 +306,13 @@ impl<W> RunState<W> {
         while self.last_recorded_mode.load(Ordering::Relaxed) != mode && began.elapsed() < self.timeout {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits for `duration` or until the run stops. Returns whether it has stopped.
+    async fn stops_within(&self, duration: Duration) -> bool {
+        // Create the future before reading the flag, so that a notification between the two is not missed.
+        let stopped = self.stopped.notified();
+        self.stop.load(Ordering::Relaxed) || tokio::time::timeout(duration, stopped).await.is_ok()
     }
 
     /// Notes a success at time `at` and returns the time since the previous success of any client.
@@ -350,6 +374,28 @@ mod tests {
         assert!(measured.record.kinds().eq([OpKind::Put, OpKind::Transact]));
     }
 
+    /// A workload whose second client pauses for much longer than the run lasts.
+    struct Pauses;
+
+    impl Workload<()> for Pauses {
+        fn pause(&self, context: OpContext<'_>) -> Duration {
+            [Duration::from_millis(1), Duration::from_secs(3_600)][context.client as usize]
+        }
+
+        async fn operate(&self, (): &(), _: OpContext<'_>) -> OpResult {
+            OpResult::plain(OpKind::Put, Ok::<_, TargetError>(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn end_of_the_run_interrupts_a_pause() {
+        let cluster = ClusterArgs { timeout: Duration::from_secs(60), ..ClusterArgs::default() };
+        let args = RunArgs::once(cluster, Duration::ZERO, Duration::from_millis(2), 1);
+        let run = measure(&(), Pauses, &args, Load { clients: 2, rate: None });
+        let (measured, _) = tokio::time::timeout(Duration::from_secs(60), run).await.unwrap().unwrap();
+        assert!(measured.per_client[0] > 0 && measured.per_client[1] == 0, "{:?}", measured.per_client);
+    }
+
     /// A workload that always fails immediately and counts its invocations.
     struct Fails(AtomicU64);
 
@@ -372,6 +418,7 @@ mod tests {
             began: OnceLock::new(),
             last_success_us: AtomicU64::new(0),
             stop: AtomicBool::new(false),
+            stopped: Notify::new(),
             arrivals: None,
             timeout: Duration::from_secs(10),
             recorders: std::array::from_fn(|_| Mutex::new(Recorder::new())),

@@ -28,8 +28,20 @@ pub(crate) trait Target: Clone + Send + Sync + 'static {
     /// Writes one key.
     fn write(&self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), TargetError>> + Send;
 
+    /// Writes one key like [`Target::write`], and also returns the number of attempts that conflicts caused.
+    fn write_with_attempts(
+        &self,
+        key: Bytes,
+        value: Bytes,
+    ) -> impl Future<Output = (u64, Result<(), TargetError>)> + Send {
+        async move { (1, self.write(key, value).await) }
+    }
+
     /// Writes several keys in one request. The keys must be distinct.
     fn write_all(&self, rows: Vec<(Bytes, Bytes)>) -> impl Future<Output = Result<(), TargetError>> + Send;
+
+    /// Releases what the concurrent writes of a bulk load have acquired, so that it does not affect the measurement.
+    fn finish_load(&self) {}
 }
 
 /// Creates `clients` single-connection clients, assigned to the nodes round-robin.

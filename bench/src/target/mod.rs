@@ -1,15 +1,17 @@
-//! The key-value stores under test, behind the [`Target`] trait.
+//! The databases under test, behind the [`Target`] trait.
 //!
-//! Workloads are generic over the target, so no target pays for an adapter that another avoids. Features that only
-//! Flotilla has, such as interactive transactions, are not part of the trait. Workloads that need them use the SDK
-//! directly.
+//! Workloads are generic over the target, so no target pays for an adapter that another avoids. Features that only some
+//! targets have, such as interactive transactions, are not part of the trait. Workloads that need them use the SDK or
+//! [`Postgres`] directly.
 
 mod api;
 mod channel;
 mod etcd;
 mod flotilla;
 mod plain;
+mod postgres;
 
 pub(crate) use api::{Target, open_each, require_found};
 pub(crate) use etcd::Etcd;
 pub(crate) use plain::Plain;
+pub(crate) use postgres::{Access, Postgres, Session};

@@ -10,24 +10,40 @@ use bytes::Bytes;
 use flotilla_client::{Client, Error};
 
 use super::sweep::each_load;
-use crate::args::{Counter as Args, RunArgs};
+use crate::args::{Counter as Args, RunArgs, TxnArgs};
 use crate::error::{BenchError, TargetError};
 use crate::report::Run;
 use crate::report::findings::{CounterFindings, Findings};
 use crate::runner::record::{OpKind, OpResult};
 use crate::runner::run::{OpContext, Workload, measure};
-use crate::target::Target;
+use crate::target::{Access, Postgres, Target};
 
 const KEY: &str = "bench-counter";
 
+const CREATE: &str = "
+    CREATE TABLE IF NOT EXISTS bench_counter (id integer PRIMARY KEY, value bigint NOT NULL);
+    INSERT INTO bench_counter VALUES (1, 0) ON CONFLICT DO NOTHING";
+const ADD: &str = "UPDATE bench_counter SET value = value + $1 WHERE id = 1 RETURNING value";
+const READ: &str = "SELECT value FROM bench_counter WHERE id = 1";
+const READ_FOR_UPDATE: &str = "SELECT value FROM bench_counter WHERE id = 1 FOR UPDATE";
+const WRITE: &str = "UPDATE bench_counter SET value = $1 WHERE id = 1";
+
 /// Runs the workload at each requested load level.
 pub(crate) async fn run(run: &RunArgs, args: &Args) -> Result<Vec<Run>, BenchError> {
-    let client = Client::open(&run.cluster).await?;
+    if !run.cluster.uses_sql() {
+        return run_on(Client::open(&run.cluster).await?, run, args).await;
+    }
+    let client = Postgres::from_args(&run.cluster, args.txn.isolation)?;
+    client.setup(CREATE).await?;
+    run_on(client, run, args).await
+}
+
+async fn run_on(client: impl CounterStore, run: &RunArgs, args: &Args) -> Result<Vec<Run>, BenchError> {
     each_load(run, async |run, load| {
-        let before = client.increment(KEY, 0).await?;
+        let before = client.add(0).await.1?;
         let counter = Counter { args: args.clone(), acknowledged: AtomicI64::new(0), unknown: AtomicI64::new(0) };
         let (measured, counter) = measure(&client, counter, run, load).await?;
-        let grown = client.increment(KEY, 0).await? - before;
+        let grown = client.add(0).await.1? - before;
         let (acknowledged, unknown) = (counter.acknowledged.into_inner(), counter.unknown.into_inner());
         let findings = CounterFindings { grown, acknowledged, unknown };
         Ok(Run::new(&measured, Some(Findings::Counter(findings))))
@@ -41,28 +57,58 @@ struct Counter {
     unknown: AtomicI64,
 }
 
-impl Workload for Counter {
-    async fn operate(&self, client: &Client, _: OpContext<'_>) -> OpResult {
-        let done = match self.args.interactive {
-            true => self.add_in_transaction(client).await,
-            false => OpResult::plain(OpKind::Increment, client.increment(KEY, 1).await),
+impl<T: CounterStore> Workload<T> for Counter {
+    async fn operate(&self, client: &T, _: OpContext<'_>) -> OpResult {
+        let done = if self.args.interactive {
+            client.add_in_transaction(self.args.txn).await
+        } else {
+            let (attempts, result) = client.add(1).await;
+            OpResult::transaction(OpKind::Increment, attempts, result)
         };
         match &done.result {
             Ok(()) => self.acknowledged.fetch_add(1, Ordering::Relaxed),
-            Err(TargetError::Flotilla(error)) if error.is_ambiguous() => self.unknown.fetch_add(1, Ordering::Relaxed),
+            Err(error) if error.is_ambiguous() => self.unknown.fetch_add(1, Ordering::Relaxed),
             Err(_) => 0,
         };
         done
     }
 }
 
-impl Counter {
-    async fn add_in_transaction(&self, client: &Client) -> OpResult {
+/// A database that stores the counter.
+trait CounterStore: Clone + Send + Sync + 'static {
+    /// Adds `delta` in one request. Returns the number of attempts and the new value.
+    fn add(&self, delta: i64) -> impl Future<Output = (u64, Result<i64, TargetError>)> + Send;
+
+    /// Adds 1 with a read and a write in an interactive transaction.
+    fn add_in_transaction(&self, args: TxnArgs) -> impl Future<Output = OpResult> + Send;
+}
+
+impl CounterStore for Postgres {
+    async fn add(&self, delta: i64) -> (u64, Result<i64, TargetError>) {
+        self.run(|session| async move { Ok(session.row(ADD, &[&delta]).await?.try_get(0)?) }).await
+    }
+
+    async fn add_in_transaction(&self, args: TxnArgs) -> OpResult {
+        let added = self.transaction(Access::ReadWrite, |session| async move {
+            let value: i64 = session.row(if args.lock { READ_FOR_UPDATE } else { READ }, &[]).await?.try_get(0)?;
+            session.change(WRITE, &[&(value + 1)]).await
+        });
+        let (attempts, result) = added.await;
+        OpResult::transaction(OpKind::Increment, attempts, result)
+    }
+}
+
+impl CounterStore for Client {
+    async fn add(&self, delta: i64) -> (u64, Result<i64, TargetError>) {
+        (1, self.increment(KEY, delta).await.map_err(Into::into))
+    }
+
+    async fn add_in_transaction(&self, args: TxnArgs) -> OpResult {
         let mut attempts = 0_u64;
-        let added = client.run(self.args.txn.isolation.options(), |txn| {
+        let added = self.run(args.isolation.options(), |txn| {
             attempts += 1;
             async move {
-                let found = match self.args.txn.lock {
+                let found = match args.lock {
                     true => txn.get_for_update(KEY).await?,
                     false => txn.get(KEY).await?,
                 };

@@ -15,11 +15,12 @@ use crate::report::Run;
 use crate::runner::pace::Load;
 use crate::runner::record::{OpKind, OpResult};
 use crate::runner::run::{OpContext, Workload, measure, measure_each};
-use crate::target::{Etcd, Plain, Target, open_each, require_found};
+use crate::target::{Etcd, Plain, Postgres, Target, open_each, require_found};
 
 /// Runs the workload at each requested load level.
 pub(crate) async fn run(run: &RunArgs, args: &Kv) -> Result<Vec<Run>, BenchError> {
     match args.target {
+        _ if run.cluster.uses_sql() => run_on::<Postgres>(run, args).await,
         TargetArg::Flotilla => run_on::<Client>(run, args).await,
         TargetArg::Plain => run_on::<Plain>(run, args).await,
         TargetArg::Etcd => run_on::<Etcd>(run, args).await,
@@ -112,7 +113,8 @@ impl<T: Target> Workload<T> for SingleKeys {
             let found = client.read(key(number)).await;
             OpResult::plain(OpKind::Get, require_found(found.map(|found| found || !self.loaded)))
         } else {
-            OpResult::plain(OpKind::Put, client.write(key(number), self.values.next(context.random)).await)
+            let (attempts, result) = client.write_with_attempts(key(number), self.values.next(context.random)).await;
+            OpResult::transaction(OpKind::Put, attempts, result)
         }
     }
 }

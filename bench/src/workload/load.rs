@@ -65,6 +65,7 @@ pub(crate) async fn load_rows(client: &impl Target, rows: Arc<impl Rows>, count:
         }
     }
     bar.finish_and_clear();
+    client.finish_load();
     let seconds = began.elapsed().as_secs_f64();
     let rate = count as f64 / seconds;
     note!("loaded {count} keys in {seconds:.1} s, {rate:.0} keys/s");

@@ -10,5 +10,6 @@ pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod sweep;
+pub(crate) mod tpcc;
 pub(crate) mod txn;
 pub(crate) mod ycsb;

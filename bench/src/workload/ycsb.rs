@@ -8,31 +8,39 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use flotilla_client::{Client, Error, ScanOptions, Span};
+use flotilla_client::{Client, Error, Span};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::keys::{KeyChooser, ValueGenerator, hash};
 use super::load::{Rows, load_rows};
 use super::sweep::each_load;
-use crate::args::{Distribution, Mix, RunArgs, Ycsb as Args};
-use crate::error::BenchError;
+use crate::args::{Distribution, Mix, RunArgs, TxnArgs, Ycsb as Args};
+use crate::error::{BenchError, TargetError};
 use crate::report::Run;
 use crate::report::findings::{Findings, YcsbFindings};
 use crate::runner::record::{OpKind, OpResult};
 use crate::runner::run::{OpContext, Workload, measure};
-use crate::target::{Target, require_found};
+use crate::target::{Postgres, Target, require_found};
 
 /// Maximum scan length, in records.
-const SCAN_MAX: u64 = 100;
+const SCAN_MAX: u32 = 100;
 const PREFIX: &str = "ycsb/";
+/// The first key after all keys with [`PREFIX`].
+const PREFIX_END: &str = "ycsb0";
 
 /// Runs the workload at each requested load level.
 pub(crate) async fn run(run: &RunArgs, args: &Args) -> Result<Vec<Run>, BenchError> {
-    let client = Client::open(&run.cluster).await?;
+    match run.cluster.uses_sql() {
+        true => run_on(Postgres::open_kv(&run.cluster, args.txn.isolation).await?, run, args).await,
+        false => run_on(Client::open(&run.cluster).await?, run, args).await,
+    }
+}
+
+async fn run_on(client: impl RecordStore, run: &RunArgs, args: &Args) -> Result<Vec<Run>, BenchError> {
     let values = Arc::new(ValueGenerator::new(args.value_size, &mut StdRng::seed_from_u64(run.seed)));
     if !args.skip_load {
-        client.delete_range(Span::prefix(PREFIX)).await?;
+        client.delete_records().await?;
         load_rows(&client, Arc::new(Records(Arc::clone(&values))), args.records).await?;
     }
     let mut records = args.records;
@@ -103,8 +111,8 @@ struct Ycsb {
     inserted: Mutex<Inserted>,
 }
 
-impl Workload for Ycsb {
-    async fn operate(&self, client: &Client, context: OpContext<'_>) -> OpResult {
+impl<T: RecordStore> Workload<T> for Ycsb {
+    async fn operate(&self, client: &T, context: OpContext<'_>) -> OpResult {
         let random = context.random;
         let percent = random.random_range(0..100);
         match self.args.workload {
@@ -112,7 +120,7 @@ impl Workload for Ycsb {
             Mix::B if percent < 5 => self.update(client, random).await,
             Mix::D | Mix::E if percent < 5 => self.insert(client, random).await,
             Mix::E => self.scan(client, random).await,
-            Mix::F if percent < 50 => self.modify(client, random).await,
+            Mix::F if percent < 50 => client.modify(self.choose(random), self.values.next(random), self.args.txn).await,
             Mix::A | Mix::B | Mix::C | Mix::D | Mix::F => self.read(client, random).await,
         }
     }
@@ -144,36 +152,49 @@ impl Ycsb {
         record_key(number)
     }
 
-    async fn read(&self, client: &Client, random: &mut StdRng) -> OpResult {
-        let found = client.get(self.choose(random)).await;
-        OpResult::plain(OpKind::Get, require_found(found.map(|found| found.is_some())))
+    async fn read(&self, client: &impl Target, random: &mut StdRng) -> OpResult {
+        OpResult::plain(OpKind::Get, require_found(client.read(self.choose(random)).await))
     }
 
-    async fn update(&self, client: &Client, random: &mut StdRng) -> OpResult {
-        OpResult::plain(OpKind::Put, client.put(self.choose(random), self.values.next(random)).await)
+    async fn update(&self, client: &impl Target, random: &mut StdRng) -> OpResult {
+        let (attempts, result) = client.write_with_attempts(self.choose(random), self.values.next(random)).await;
+        OpResult::transaction(OpKind::Put, attempts, result)
     }
 
-    async fn insert(&self, client: &Client, random: &mut StdRng) -> OpResult {
+    async fn insert(&self, client: &impl Target, random: &mut StdRng) -> OpResult {
         let number = self.inserted().begin();
-        let done = client.put(record_key(number), self.values.next(random)).await;
-        self.inserted().end(number, done.is_ok());
-        OpResult::plain(OpKind::Insert, done)
+        let (attempts, result) = client.write_with_attempts(record_key(number), self.values.next(random)).await;
+        self.inserted().end(number, result.is_ok());
+        OpResult::transaction(OpKind::Insert, attempts, result)
     }
 
-    async fn scan(&self, client: &Client, random: &mut StdRng) -> OpResult {
-        let span = Span { start: self.choose(random), ..Span::prefix(PREFIX) };
-        let rows_max = random.random_range(1..=SCAN_MAX);
-        let rows = client.scan(span, ScanOptions { rows_max, ..ScanOptions::default() }).collect().await;
-        OpResult::plain(OpKind::Scan, require_found(rows.map(|rows| !rows.is_empty())))
+    async fn scan(&self, client: &impl Target, random: &mut StdRng) -> OpResult {
+        let rows = client.scan(self.choose(random), PREFIX_END.into(), random.random_range(1..=SCAN_MAX)).await;
+        OpResult::plain(OpKind::Scan, require_found(rows.map(|rows| rows > 0)))
     }
+}
+
+/// The operations that YCSB needs beyond those of [`Target`].
+trait RecordStore: Target {
+    /// Deletes the records of earlier runs.
+    async fn delete_records(&self) -> Result<(), TargetError>;
 
     /// Reads and then overwrites a record in one transaction.
-    async fn modify(&self, client: &Client, random: &mut StdRng) -> OpResult {
-        let (key, value, mut attempts) = (&self.choose(random), &self.values.next(random), 0_u64);
-        let modified = client.run(self.args.txn.isolation.options(), |txn| {
+    fn modify(&self, key: Bytes, value: Bytes, args: TxnArgs) -> impl Future<Output = OpResult> + Send;
+}
+
+impl RecordStore for Client {
+    async fn delete_records(&self) -> Result<(), TargetError> {
+        self.delete_range(Span::prefix(PREFIX)).await?;
+        Ok(())
+    }
+
+    async fn modify(&self, key: Bytes, value: Bytes, args: TxnArgs) -> OpResult {
+        let (key, value, mut attempts) = (&key, &value, 0_u64);
+        let modified = self.run(args.isolation.options(), |txn| {
             attempts += 1;
             async move {
-                let found = match self.args.txn.lock {
+                let found = match args.lock {
                     true => txn.get_for_update(key.clone()).await?,
                     false => txn.get(key.clone()).await?,
                 };
@@ -182,6 +203,17 @@ impl Ycsb {
             }
         });
         let result = require_found(modified.await.map(|committed| committed.value));
+        OpResult::transaction(OpKind::Modify, attempts, result)
+    }
+}
+
+impl RecordStore for Postgres {
+    async fn delete_records(&self) -> Result<(), TargetError> {
+        self.delete_keys(PREFIX.as_bytes(), PREFIX_END.as_bytes()).await
+    }
+
+    async fn modify(&self, key: Bytes, value: Bytes, args: TxnArgs) -> OpResult {
+        let (attempts, result) = self.overwrite(&key, &value, args.lock).await;
         OpResult::transaction(OpKind::Modify, attempts, result)
     }
 }
