@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, Seq, Timestamp, TxnHeader, Wait};
+use flotilla_types::{Key, KeySpan, Seq, Timestamp, TxnHeader, Wait};
 use futures::future::try_join_all;
 
 use super::Txn;
@@ -39,13 +39,34 @@ impl Txn {
         *known = valid_until.max(*known);
     }
 
+    /// Removes the guard on exactly `span`, if there is one. A rollback to a savepoint keeps the guards, as it keeps
+    /// the reads: only the caller knows whether anything still depends on them.
+    pub fn remove_guard(&mut self, span: &KeySpan) {
+        self.guards.spans.remove(span);
+    }
+
+    /// Returns a key in `span` on which another transaction has an intent at or below the read timestamp. A read may
+    /// pass such an intent by pushing its owner, but a guard on the span fails for as long as the intent exists.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn find_intent(&mut self, span: KeySpan, deadline: Duration) -> Result<Option<Key>, KvError> {
+        self.check_usable(false)?;
+        let header = self.header(&span.start, Seq::default(), Wait::Error)?;
+        // No version lies in an empty interval, so only an intent can fail this refresh.
+        match refresh(&self.router, &header, span, header.read, deadline).await {
+            Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, key, .. }) => Ok(key),
+            refreshed => refreshed.map(|()| None),
+        }
+    }
+
     /// Makes the commit fail with `RetryTxn` instead of using a timestamp above `at`. Replaces an earlier deadline.
     pub fn set_commit_deadline(&mut self, at: Timestamp) {
         self.guards.commit_deadline = Some(at);
     }
 
-    /// Checks that the guarded spans are unchanged at the read timestamp. Any step may move that timestamp, so call this
-    /// before using a result that depends on them. Sends nothing if all guards are valid at that timestamp.
+    /// Checks that the guarded spans are unchanged at the read timestamp. Any step may move that timestamp, so call
+    /// this before using a result that depends on them. Sends nothing if all guards are valid at that timestamp.
     ///
     /// # Errors
     /// Returns `RetryTxn` if a span has changed. See [`KvError`] for the rest.
