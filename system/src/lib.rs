@@ -9,7 +9,7 @@
 //! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
 //! - [`policies`] stores the placement policies.
 //! - [`placement`] runs the placement driver and executes its actions.
-//! - [`RangeIds`] allocates range IDs.
+//! - [`IdAllocator`] allocates unique IDs, and [`RangeIds`] those of ranges.
 //!
 //! # Invariants
 //!
@@ -24,13 +24,13 @@
 pub mod auth;
 mod error;
 pub mod events;
+mod ids;
 pub mod jobs;
 pub mod nodes;
 pub mod placement;
 pub mod policies;
-mod range_ids;
 pub mod records;
 pub mod settings;
 
 pub use error::SystemError;
-pub use range_ids::RangeIds;
+pub use ids::{IdAllocator, RangeIds};

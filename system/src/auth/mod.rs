@@ -38,12 +38,25 @@ use crate::{SystemError, records};
 /// password and a grant.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
-fn catalog_key() -> Key {
+/// Returns the key of the record, for a transaction that must not commit after the roles that it relies on have
+/// changed. [`decode_catalog`] reads its value.
+#[must_use]
+pub fn catalog_key() -> Key {
     keys::system("auth/catalog")
 }
 
 fn version_key() -> Key {
     keys::system("auth/version")
+}
+
+/// Decodes the value of [`catalog_key`], which is `None` until the first change.
+///
+/// # Errors
+/// Fails if the record is corrupt.
+pub fn decode_catalog(value: Option<&[u8]>) -> Result<Catalog, SystemError> {
+    let record = value.map(serde_json::from_slice::<Record>).transpose();
+    let record = record.map_err(|error| SystemError::Corrupt { key: catalog_key(), message: error.to_string() })?;
+    Ok(Catalog::new(record.unwrap_or_default()))
 }
 
 /// Returns the stored catalog, or `None` if `known` is up to date. In that case it reads only a few bytes. This writes
@@ -79,18 +92,29 @@ pub async fn change(
     change: &Change,
     deadline: Duration,
 ) -> Result<(Catalog, bool), SystemError> {
-    let record = records::transact(router, deadline, |txn| async move {
-        let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
-        record.check_actor(actor, change)?;
-        if let Some(event) = record.apply(request, change)? {
-            check_size(&record, change)?;
-            txn.put(&catalog_key(), &record).await?;
-            txn.put(&version_key(), &record.version).await?;
-            events.append(&txn, event).await?;
-        }
-        Ok(record)
-    });
-    let record = record.await?;
+    records::transact(router, deadline, |txn| async move { change_in(&txn, events, actor, request, change).await })
+        .await
+}
+
+/// Does the same as [`change()`], as part of `txn`.
+///
+/// # Errors
+/// See [`change()`].
+pub async fn change_in(
+    txn: &records::Transaction,
+    events: &EventLog,
+    actor: Actor<'_>,
+    request: RequestId,
+    change: &Change,
+) -> Result<(Catalog, bool), SystemError> {
+    let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
+    record.check_actor(actor, change)?;
+    if let Some(event) = record.apply(request, change)? {
+        check_size(&record, change)?;
+        txn.put(&catalog_key(), &record).await?;
+        txn.put(&version_key(), &record.version).await?;
+        events.append(txn, event).await?;
+    }
     let changed = record.includes(request);
     Ok((Catalog::new(record), changed))
 }

@@ -1,0 +1,87 @@
+//! Allocation of IDs that are unique in the cluster. Each node reserves blocks of IDs from a stored counter. A restart
+//! discards the rest of the current block, which only leaves a gap.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::{KvError, Router};
+use flotilla_types::{Key, RangeId, Write, WriteResult, keys};
+use futures::lock::Mutex;
+
+/// Number of range IDs reserved at a time: few splits wait for the system range, and a restart wastes few IDs.
+const RANGE_ID_BLOCK: u64 = 64;
+/// The first range ID to allocate. Lower IDs are reserved for the ranges created at bootstrap.
+const FIRST_RANGE_ID: u64 = 16;
+
+/// The IDs that this node has reserved from one counter and not used yet.
+pub struct IdAllocator {
+    /// The key of the counter, which holds the first ID that nobody has reserved.
+    key: Key,
+    first: u64,
+    block_size: u64,
+    /// An async mutex, because the caller that finds the block empty refills it while the others wait.
+    block: Mutex<Range<u64>>,
+}
+
+impl IdAllocator {
+    /// Returns an allocator for the counter at `key`, which starts at `first`. It reserves at least `block_size` IDs at
+    /// a time.
+    #[must_use]
+    pub fn new(key: Key, first: u64, block_size: u64) -> Self {
+        Self { key, first, block_size, block: Mutex::default() }
+    }
+
+    /// Returns `count` consecutive unused IDs, reserving a new block if necessary. The IDs increase on each node.
+    ///
+    /// # Errors
+    /// Fails if a new block is needed and the counter's range is unavailable.
+    pub async fn allocate(&self, router: &Router, count: u64, deadline: Duration) -> Result<Range<u64>, KvError> {
+        let mut block = self.block.lock().await;
+        if block.end - block.start < count {
+            *block = self.reserve_block(router, count.max(self.block_size), deadline).await?;
+        }
+        block.start += count;
+        Ok(block.start - count..block.start)
+    }
+
+    /// Reserves the next `size` IDs by compare-and-swap on the counter.
+    async fn reserve_block(&self, router: &Router, size: u64, deadline: Duration) -> Result<Range<u64>, KvError> {
+        let corrupt = || KvError::Invalid { message: format!("the ID counter {} is corrupt", self.key) };
+        loop {
+            let expected = router.get(self.key.clone(), deadline).await?.row.map(|row| row.value);
+            let start = match &expected {
+                Some(bytes) => u64::from_be_bytes(bytes[..].try_into().map_err(|_| corrupt())?),
+                None => self.first,
+            };
+            let end = start.checked_add(size).ok_or_else(corrupt)?;
+            let new = Some(Bytes::copy_from_slice(&end.to_be_bytes()));
+            let write = Write::CompareAndSwap { key: self.key.clone(), expected, new };
+            match router.write(router.request_id()?, write, deadline).await {
+                Ok((WriteResult::Done, _)) => return Ok(start..end),
+                // Another node won the race, or the result is ambiguous. The block may not be ours, so reserve another.
+                Ok(_) | Err(KvError::Ambiguous { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// The allocator of range IDs, whose counter is in the system range.
+pub struct RangeIds(IdAllocator);
+
+impl Default for RangeIds {
+    fn default() -> Self {
+        Self(IdAllocator::new(keys::system("range_ids"), FIRST_RANGE_ID, RANGE_ID_BLOCK))
+    }
+}
+
+impl RangeIds {
+    /// Returns an unused ID, reserving a new block if necessary.
+    ///
+    /// # Errors
+    /// Fails if a new block is needed and the system range is unavailable.
+    pub async fn next(&self, router: &Router, deadline: Duration) -> Result<RangeId, KvError> {
+        Ok(RangeId(self.0.allocate(router, 1, deadline).await?.start))
+    }
+}
