@@ -71,3 +71,38 @@ fn row_locks_and_advisory_locks_exclude_other_nodes() {
         assert_eq!(sql.run(&b, "COMMIT; SELECT n, pg_try_advisory_lock(5) FROM q ORDER BY k"), ["11 t", "10 t"]);
     });
 }
+
+#[test]
+fn shared_locks_exclude_only_exclusive_ones() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(3);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE q (k int PRIMARY KEY); INSERT INTO q VALUES (1), (2)");
+        sql.run(&a, "BEGIN; SELECT FROM q WHERE k = 1 FOR SHARE; SELECT pg_advisory_lock_shared(1, 2)");
+        assert_eq!(sql.run(&b, "SELECT k FROM q FOR SHARE NOWAIT"), ["1", "2"]);
+        assert_eq!(sql.run(&b, "SELECT k FROM q FOR UPDATE SKIP LOCKED"), ["2"]);
+        assert_eq!(sql.error(&b, "SELECT k FROM q FOR UPDATE NOWAIT"), "55P03");
+        sql.run(&a, "ROLLBACK");
+        assert_eq!(sql.run(&b, "SELECT pg_try_advisory_xact_lock_shared(1, 2), pg_try_advisory_lock(1, 2)"), ["t f"]);
+
+        let exclusive = sql.start(&b, "SELECT pg_advisory_lock(1, 2)", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(2));
+        assert!(!exclusive.is_complete());
+        sql.call(1, async move { drop(a) });
+        sql.wait(&exclusive).unwrap();
+    });
+}
+
+#[test]
+fn a_historical_read_sees_the_rows_and_the_schema_of_its_time() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(3);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'old')");
+        let time = sql.run(&a, "SELECT pg_sleep(1); SELECT clock_timestamp(); SELECT pg_sleep(1)").remove(1);
+        for change in ["UPDATE t SET v = 'new'", "ALTER TABLE t DROP v, ALTER k TYPE text", "DROP TABLE t"] {
+            sql.run(&a, change);
+            assert_eq!(sql.run(&a, &format!("SELECT * FROM t AS OF SYSTEM TIME '{time}'")), ["1 old"], "{change}");
+        }
+    });
+}

@@ -59,3 +59,15 @@ fn changing_the_bounds_of_a_sequence_repeats_no_value() {
         assert_eq!(sql.run(&a, "COMMIT; SELECT nextval('s')"), ["2"]);
     });
 }
+
+#[test]
+fn windows_that_inherit_a_large_definition_count_towards_the_size_of_the_statement() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let copies: Vec<_> = (0..600).map(|n| format!("w{n} AS (w)")).collect();
+        let base = format!("w AS (PARTITION BY coalesce(g{}))", ", g".repeat(2000));
+        let query = format!("SELECT FROM generate_series(1, 2) g WINDOW {base}, {}", copies.join(", "));
+        assert_eq!(sql.error(&a, &query), "54001");
+    });
+}

@@ -6,4 +6,6 @@ mod distribution;
 mod foreign_keys;
 mod harness;
 mod limits;
+mod privileges;
 mod races;
+mod schema_changes;

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
+use flotilla_system::IdAllocator;
 use flotilla_types::Timestamp;
 use futures::lock::Mutex as AsyncMutex;
 
-use super::counters::BlockAllocator;
 use super::keys;
 use super::window::{self, State};
 use crate::context::lock;
@@ -35,8 +35,8 @@ struct Shared {
     /// Held while descriptors are read, so that concurrent statements share one scan.
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
-    ids: BlockAllocator,
-    row_ids: BlockAllocator,
+    ids: IdAllocator,
+    row_ids: IdAllocator,
 }
 
 /// One version of the catalog, and the timestamps at which it is known to be the current one.
@@ -57,8 +57,8 @@ impl Catalog {
             cached: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
-            ids: BlockAllocator::new(keys::id_counter(), ID_BLOCK),
-            row_ids: BlockAllocator::new(keys::row_id_counter(), ROW_ID_BLOCK),
+            ids: IdAllocator::new(keys::id_counter(), 0, ID_BLOCK),
+            row_ids: IdAllocator::new(keys::row_id_counter(), 0, ROW_ID_BLOCK),
         }))
     }
 
@@ -157,6 +157,7 @@ impl Catalog {
 
     /// Allocates `count` unused values for the hidden key column. They increase on each node.
     pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Range<i64>> {
-        self.0.row_ids.allocate(self.router(), count, deadline).await
+        let ids = self.0.row_ids.allocate(self.router(), count, deadline).await?;
+        Ok(ids.start.cast_signed()..ids.end.cast_signed())
     }
 }

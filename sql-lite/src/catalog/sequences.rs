@@ -10,13 +10,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::Router;
-use flotilla_types::{Key, Write, counter};
+use flotilla_kv::{KvError, Router};
+use flotilla_types::{Increment, Key, Write, WriteResult, counter};
 
-use super::{Catalog, counters};
+use super::Catalog;
+use super::transaction::conflict;
 use crate::codec::storage_span;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Oid, Sequence};
+use crate::schema::{Descriptor, Oid, Sequence};
 
 /// The factor by which the blocks of one statement grow, and their maximum number of values.
 const BLOCK_GROWTH: i64 = 16;
@@ -35,6 +36,7 @@ pub(crate) struct Sequences {
 /// Values that the session has taken from a counter.
 struct Block {
     key: Key,
+    increment: i64,
     /// The counter's value for the last value that was used, and after the block was taken.
     used: i64,
     end: i64,
@@ -96,8 +98,9 @@ impl Sequences {
 
     async fn next_counter(&mut self, sequence: &Sequence, deadline: Duration) -> Result<i64> {
         let key = counter_key(sequence);
-        let mut size = sequence.cache;
-        if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(|block| block.key == key) {
+        let (mut size, increment) = (sequence.cache, sequence.increment);
+        let is_valid = |block: &&mut Block| block.key == key && block.increment == increment;
+        if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(is_valid) {
             if block.used != block.end {
                 block.used += sequence.increment;
                 return Ok(block.used);
@@ -107,15 +110,48 @@ impl Sequences {
         // A large increment leaves no space in the counter for unused values.
         let fits = |size: &i64| size.checked_mul(sequence.increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
         let size = Some(size).filter(fits).unwrap_or(1);
-        let end = counters::increment(self.catalog.router(), key.clone(), size * sequence.increment, deadline).await?;
-        let used = end - (size - 1) * sequence.increment;
-        self.blocks.insert(sequence.header.id, Block { key, used, end, size, is_cached: sequence.cache > 1 });
+        let add = Write::Increment(Increment { key: key.clone(), by: size * increment });
+        let WriteResult::Number(end) = self.write(add, deadline).await? else {
+            return Err(SqlError::internal("an increment returned no number"));
+        };
+        self.check_not_replaced(sequence, deadline).await?;
+        let (used, is_cached) = (end - (size - 1) * increment, sequence.cache > 1);
+        self.blocks.insert(sequence.header.id, Block { key, increment, used, end, size, is_cached });
         Ok(used)
+    }
+
+    /// Applies a write to a counter.
+    async fn write(&self, write: Write, deadline: Duration) -> Result<WriteResult> {
+        let router = self.catalog.router();
+        match router.write(router.request_id()?, write, deadline).await {
+            Ok((result, _)) => Ok(result),
+            // At worst some values are skipped. The statement itself has certainly failed.
+            Err(KvError::Ambiguous { message }) => Err(error!(SYSTEM_ERROR, "could not update a sequence: {message}")),
+            Err(KvError::Invalid { message }) => Err(error!(SEQUENCE_GENERATOR_LIMIT_EXCEEDED, "{message}")),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fails with a retryable error if another transaction has restarted or dropped the sequence. The old counter is
+    /// then deleted, and would start again at its first value. The guard on the descriptor does not prevent this,
+    /// because a counter is not read at the transaction's timestamp. Call this after using the counter.
+    async fn check_not_replaced(&self, sequence: &Sequence, deadline: Duration) -> Result<()> {
+        let version = sequence.header.version;
+        // No other transaction can see a sequence that has not been committed.
+        if version == 0 {
+            return Ok(());
+        }
+        match self.catalog.current(deadline).await?.get(sequence.header.id) {
+            Some(Descriptor::Sequence(now)) if now.header.version <= version || now.storage == sequence.storage => {
+                Ok(())
+            }
+            replaced => Err(conflict(replaced)),
+        }
     }
 
     async fn swap(&self, key: Key, expected: i64, new: i64, deadline: Duration) -> Result<()> {
         let swap = Write::CompareAndSwap { key, expected: Some(encode(expected)), new: Some(encode(new)) };
-        counters::write(self.catalog.router(), swap, deadline).await.map(drop)
+        self.write(swap, deadline).await.map(drop)
     }
 
     pub(crate) async fn set_value(
@@ -136,7 +172,8 @@ impl Sequences {
         let counter = counter_of(sequence, i128::from(value) - i128::from(if is_called { 0 } else { *increment }))?;
         self.blocks.remove(&header.id);
         let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
-        counters::write(self.catalog.router(), put, deadline).await?;
+        self.write(put, deadline).await?;
+        self.check_not_replaced(sequence, deadline).await?;
         if is_called {
             self.current.insert(header.id, value);
         }
@@ -178,9 +215,8 @@ pub(crate) async fn sequence_state(router: &Router, sequence: &Sequence, deadlin
     let key = counter_key(sequence);
     let row = router.get(key.clone(), deadline).await?.row;
     let counter = counter::decode(&key, row.as_ref().map(|row| &row.value)).map_err(SqlError::internal)?;
-    if counter == 0 {
-        return Ok((sequence.first, false));
-    }
-    let value = value_of(sequence, counter).clamp(sequence.min.into(), sequence.max.into());
-    Ok((i64::try_from(value).map_err(SqlError::internal)?, true))
+    let (last, min, max) = (value_of(sequence, counter), i128::from(sequence.min), i128::from(sequence.max));
+    let is_called = counter != 0 && if sequence.increment > 0 { last >= min } else { last <= max };
+    let value = if is_called { last } else { last + i128::from(sequence.increment) };
+    Ok((i64::try_from(value.clamp(min, max)).map_err(SqlError::internal)?, is_called))
 }

@@ -10,15 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 
 use flotilla_kv::{KeyWrite, Router};
+use flotilla_system::auth;
 use flotilla_types::{Isolation, KeySpan, Timestamp, Wait};
 
 use super::cache::{Catalog, Version};
-use super::keys;
 use super::window::{self, State};
+use super::{keys, table_lock};
 use crate::codec::storage_span;
 use crate::context::{Transaction, lock};
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot};
+use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Snapshot};
 
 /// The catalog with a transaction's uncommitted changes. Clones share the state.
 #[derive(Clone)]
@@ -59,9 +60,12 @@ struct Use {
     writes: bool,
 }
 
-/// The uncommitted changes at one point.
+/// The uncommitted changes and the used relations at one point.
 #[derive(Clone)]
-pub(crate) struct CatalogSavepoint(Option<Changes>);
+pub(crate) struct CatalogSavepoint {
+    changes: Option<Changes>,
+    used: BTreeMap<Oid, Use>,
+}
 
 fn version_of(snapshot: &Snapshot, id: Oid) -> Option<u64> {
     snapshot.get(id).map(|descriptor| descriptor.header().version)
@@ -78,6 +82,19 @@ impl View {
     fn committed(&self) -> Snapshot {
         self.base.as_ref().map(|base| base.snapshot.clone()).unwrap_or_default()
     }
+
+    /// Returns the spans that are guarded because relations were used or scanned.
+    fn guarded_spans(&self) -> BTreeSet<KeySpan> {
+        let committed = self.committed();
+        let scanned = self.changes.iter().flat_map(|changes| &changes.scanned).filter_map(|id| committed.table(*id));
+        let rows = scanned.map(|table| storage_span(table.header.id, table.primary_index().storage));
+        rows.chain(self.used.iter().flat_map(|(id, used)| spans_of_use(*id, used.writes))).collect()
+    }
+}
+
+/// Returns the spans that the user of a relation guards.
+fn spans_of_use(id: Oid, writes: bool) -> impl Iterator<Item = KeySpan> {
+    [keys::descriptor(id)].into_iter().chain(writes.then(|| keys::table_lock(id))).map(KeySpan::point)
 }
 
 impl TxnCatalog {
@@ -146,9 +163,8 @@ impl TxnCatalog {
     }
 
     async fn guard(&self, id: Oid, writes: bool, valid_until: Timestamp) -> Result<()> {
-        self.0.txn.guard(KeySpan::point(keys::descriptor(id)), valid_until).await?;
-        if writes {
-            self.0.txn.guard(KeySpan::point(keys::table_lock(id)), valid_until).await?;
+        for span in spans_of_use(id, writes) {
+            self.0.txn.guard(span, valid_until).await?;
         }
         Ok(())
     }
@@ -166,7 +182,8 @@ impl TxnCatalog {
     }
 
     /// Declares that the transaction reads or writes the data of a relation. It then fails with a retryable error if
-    /// the descriptor changes before it commits. This sends a request only around the time of a schema change.
+    /// the descriptor changes before it commits. This sends a request only around the time of a schema change, or
+    /// if the transaction is older than its cached descriptors are valid.
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
         let (used, valid_until, may_change) = {
             let view = lock(&self.0.view);
@@ -180,9 +197,9 @@ impl TxnCatalog {
         };
         self.guard(id, writes, valid_until).await?;
         lock(&self.0.view).used.insert(id, used);
-        if writes && may_change {
+        if writes && (may_change || valid_until < window::now(self.router())?) {
             // Wait for a schema change that is scanning the table, instead of failing the guard again and again.
-            self.0.txn.get_many(vec![keys::table_lock(id)], None, Wait::Block).await?;
+            table_lock::share_if_requested(&self.0.txn, id).await?;
         }
         self.renew_guards().await
     }
@@ -218,25 +235,29 @@ impl TxnCatalog {
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
     /// committed writes. A schema change calls this before it scans the table.
     ///
-    /// The lock only ensures progress. What ensures correctness is a guard on the rows: at every isolation level, the
-    /// commit fails with a retryable error if another transaction has written one after all.
+    /// At every isolation level, the commit fails with a retryable error if another transaction has written a row
+    /// after all.
     pub(crate) async fn lock_table(&self, id: Oid) -> Result<()> {
         let txn = &self.0.txn;
         let Some(table) = lock(&self.0.view).committed().table(id).cloned() else { return Ok(()) };
-        // Writers look for the lock only while the window is open.
+        if lock(&self.0.view).changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
+            // The lock is held. Raising the guard would hide the writes since the first scan.
+            return txn.forward_to(window::now(self.router())?).await;
+        }
+        // Writers look for the request only while the window is open. Those that start during the wait for it then
+        // share the lock, and can commit.
+        table_lock::request(txn, id).await?;
         window::open(self.router(), txn.deadline()).await?;
         if !std::mem::replace(&mut lock(&self.0.view).has_table_locks, true) {
             self.router().tasks().spawn(Box::pin(keep_window_open(self.router().clone(), Arc::downgrade(&self.0))));
         }
         self.touch(id);
-        txn.write_many(vec![KeyWrite { key: keys::table_lock(id), value: None, must_be_absent: false }]).await?;
-        txn.flush().await?;
-        let now = window::now(self.router())?;
+        table_lock::acquire(txn, id).await?;
+        let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
-        let storage = table.primary_index().storage;
-        // Raising the guard would hide the writes since the first scan.
-        let is_first = lock(&self.0.view).changes.as_mut().is_some_and(|changes| changes.scanned.insert(id));
-        if is_first && self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
+        lock(&self.0.view).changes.iter_mut().for_each(|changes| changes.scanned.extend([id]));
+        if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
+            table_lock::wait_for_intents(txn, storage_span(id, storage)).await?;
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
         }
         Ok(())
@@ -252,11 +273,34 @@ impl TxnCatalog {
     }
 
     pub(crate) fn savepoint(&self) -> CatalogSavepoint {
-        CatalogSavepoint(lock(&self.0.view).changes.clone())
+        let view = lock(&self.0.view);
+        CatalogSavepoint { changes: view.changes.clone(), used: view.used.clone() }
     }
 
-    pub(crate) fn rollback_to(&self, savepoint: &CatalogSavepoint) {
-        lock(&self.0.view).changes.clone_from(&savepoint.0);
+    /// Undoes the changes since `savepoint`.
+    ///
+    /// READ COMMITTED also removes the guards since then, because it never validates the reads of earlier statements.
+    /// The other levels keep them: the client may act on the rows that it has seen, which must stay part of one
+    /// snapshot, and a refresh of those rows would not notice a `TRUNCATE` or a dropped column.
+    pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
+        let unneeded = {
+            let mut view = lock(&self.0.view);
+            let guarded = view.guarded_spans();
+            view.changes.clone_from(&savepoint.changes);
+            if self.0.txn.isolation() != Isolation::ReadCommitted {
+                return Ok(());
+            }
+            // A transaction with own changes keeps its descriptors, so a statement that has failed their guard would
+            // fail again. Keeping that guard prevents the retry.
+            if view.changes.is_none() {
+                view.used.clone_from(&savepoint.used);
+            }
+            &guarded - &view.guarded_spans()
+        };
+        for span in &unneeded {
+            self.0.txn.remove_guard(span).await?;
+        }
+        Ok(())
     }
 
     /// Writes the changes, if any, and commits the KV transaction. Fails with a retryable error if they conflict with a
@@ -276,6 +320,8 @@ impl TxnCatalog {
     async fn write_changes(&self, changes: &Changes, base: &Version) -> Result<()> {
         let txn = &self.0.txn;
         window::open(self.router(), txn.deadline()).await?;
+        // Under READ COMMITTED this discards the reads of the last statement, which may well have changed since.
+        txn.begin_statement().await?;
         let now = window::now(self.router())?;
         txn.forward_to(now).await?;
         let state = State::lock(txn).await?;
@@ -288,6 +334,7 @@ impl TxnCatalog {
             let latest = self.0.catalog.snapshot(state.version, read, txn.deadline()).await?;
             check_conflicts(changes, &base.snapshot, latest)?;
         }
+        check_roles(txn, changes, &base.snapshot).await?;
         let mut next = state.extended(now);
         next.version += 1;
         let mut ids = changes.ids.clone();
@@ -302,8 +349,30 @@ impl TxnCatalog {
             }
             let value = descriptor.as_ref().map(keys::encode).transpose()?;
             writes.push(KeyWrite { key: keys::descriptor(id), value, must_be_absent: false });
+            writes.extend(base.snapshot.table(id).map(|_| table_lock::withdraw_request(id)));
         }
         txn.write_many(writes).await.map(drop)
+    }
+}
+
+/// Checks that the roles that `changes` make owners or grantees exist at the commit. A later role of the same name
+/// would otherwise inherit their privileges. `DROP ROLE` in turn fails if the catalog changes before it commits.
+async fn check_roles(txn: &Transaction, changes: &Changes, base: &Snapshot) -> Result<()> {
+    let roles_of = |snapshot: &Snapshot, id| -> BTreeSet<String> {
+        let header = snapshot.get(id).map(Descriptor::header);
+        header.into_iter().flat_map(|header| header.grants.keys().chain([&header.owner])).cloned().collect()
+    };
+    let added = changes.ids.iter().flat_map(|id| &roles_of(&changes.snapshot, *id) - &roles_of(base, *id));
+    let added: Vec<_> = added.filter(|name| name != PUBLIC_ROLE && !auth::is_builtin(name)).collect();
+    if added.is_empty() {
+        return Ok(());
+    }
+    let record = txn.get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
+    txn.guard(KeySpan::point(auth::catalog_key()), txn.read_timestamp().await.unwrap_or_default()).await?;
+    let current = auth::decode_catalog(record.as_deref())?;
+    match added.iter().find(|name| !current.roles().contains_key(*name)) {
+        Some(name) => Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped")),
+        None => Ok(()),
     }
 }
 
@@ -353,7 +422,7 @@ fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> 
     Ok(())
 }
 
-fn conflict(object: Option<&Descriptor>) -> SqlError {
+pub(super) fn conflict(object: Option<&Descriptor>) -> SqlError {
     let object = object.map_or("an object".to_owned(), |object| format!("{} {}", object.kind(), object.header().name));
     error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change of {object}")
         .with_hint("The transaction might succeed if retried.")

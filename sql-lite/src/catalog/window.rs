@@ -22,6 +22,7 @@
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions};
+use flotilla_system::{SystemError, records};
 use flotilla_types::{Priority, Strength, Timestamp, Wait};
 use serde::{Deserialize, Serialize};
 
@@ -84,6 +85,11 @@ impl State {
     pub(super) fn valid_until(self, read: Timestamp, lease: Duration) -> Timestamp {
         if read > self.end() { read.plus(lease) } else { read.max(self.start().minus(Duration::from_nanos(1))) }
     }
+}
+
+/// Reads the catalog's version in a system transaction, which is then serialized with all schema changes.
+pub(crate) async fn version_in(txn: &records::Transaction) -> Result<u64, SystemError> {
+    Ok(txn.get::<State>(&keys::state()).await?.unwrap_or_default().version)
 }
 
 /// Announces or extends the window if necessary, and waits until this node's clock is within it.

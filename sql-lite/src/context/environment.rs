@@ -8,7 +8,7 @@ use rand_chacha::ChaCha12Rng;
 
 use super::Settings;
 use crate::error::{Result, error};
-use crate::schema::{Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Snapshot};
+use crate::schema::{Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Relation, Snapshot};
 use crate::value::{BaseType, Datum, FormatContext, TimeZone};
 
 /// The state of the session and the catalog at the start of a statement. Cloning is cheap.
@@ -60,6 +60,13 @@ pub(crate) trait SessionState: Send + Sync {
 impl Environment {
     pub(crate) fn database_name(&self) -> &str {
         self.snapshot.get(self.database).map_or("", |database| &database.header().name)
+    }
+
+    /// Returns a relation of the current database. Use this for an OID that a statement supplies, because the snapshot
+    /// also has the databases to which the user may not connect.
+    pub(crate) fn relation(&self, id: Oid) -> Option<Relation<'_>> {
+        let relation = self.snapshot.relation(id)?;
+        (self.snapshot.get(relation.header().parent)?.header().parent == self.database).then_some(relation)
     }
 
     /// Returns the id of a schema of the current database.

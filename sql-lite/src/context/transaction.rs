@@ -186,6 +186,23 @@ impl Transaction {
         self.0.state.lock().await.txn().map(|txn| txn.guard(span, valid_until))
     }
 
+    /// Removes the guard on exactly `span`.
+    pub(crate) async fn remove_guard(&self, span: &KeySpan) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.remove_guard(span))
+    }
+
+    /// Fails with a retryable error if a guarded span has changed before the read timestamp.
+    pub(crate) async fn check_guards(&self) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        self.counted(state.txn()?.check_guards(self.limited_deadline())).await.map_err(|error| self.convert(error))
+    }
+
+    /// Returns a key in `span` on which another transaction has an intent that would fail a guard on the span.
+    pub(crate) async fn find_intent(&self, span: KeySpan) -> Result<Option<Key>> {
+        let mut state = self.0.state.lock().await;
+        self.counted(state.txn()?.find_intent(span, self.limited_deadline())).await.map_err(|error| self.convert(error))
+    }
+
     /// Makes the commit fail with a retryable error instead of using a timestamp above `deadline`.
     pub(crate) async fn set_commit_deadline(&self, deadline: Timestamp) -> Result<()> {
         self.0.state.lock().await.txn().map(|txn| txn.set_commit_deadline(deadline))

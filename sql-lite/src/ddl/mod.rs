@@ -26,10 +26,9 @@ mod view;
 
 use std::sync::Arc;
 
-use flotilla_kv::Router;
 use flotilla_system::RangeIds;
 use flotilla_system::events::{Event, EventLog};
-use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::jobs::Jobs;
 use flotilla_types::{Locality, StoreId};
 use pg_query::NodeEnum;
 
@@ -37,7 +36,7 @@ use self::editor::Editor;
 pub(crate) use self::extensions::result_columns;
 pub(crate) use self::jobs::register_jobs;
 use self::jobs::{Allocations, garbage, index_build};
-use crate::error::{Notice, Result, SqlError};
+use crate::error::{Notice, Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::parse::{Ast, Extension};
 use crate::schema::{Descriptor, Table};
@@ -59,7 +58,7 @@ pub(crate) struct SchemaChanges {
     services: DdlServices,
     allocations: Allocations,
     /// The online index builds that `before_commit` has created.
-    builds: Vec<(Router, JobId)>,
+    builds: Vec<index_build::StartedBuild>,
     /// The events to record if the transaction commits, each with its user.
     events: Vec<(Arc<str>, Event)>,
 }
@@ -128,8 +127,7 @@ impl SchemaChanges {
         garbage::delete_on_commit(&self.services, context, &changes, &self.allocations).await?;
         for (before, after) in &changes {
             if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
-                let jobs = index_build::start(&self.services, context, before, after).await?;
-                self.builds.extend(jobs.into_iter().map(|job| (context.txn().router().clone(), job)));
+                self.builds.extend(index_build::start(&self.services, context, before, after).await?);
             }
             self.events.extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.user.clone(), event)));
         }
@@ -137,15 +135,29 @@ impl SchemaChanges {
     }
 
     /// Waits for the online index builds that the committed transaction has started, and returns their error. If the
-    /// future is dropped, they continue in the background.
-    pub(crate) async fn after_commit(self) -> Result<()> {
-        for (user, event) in self.events {
+    /// future is dropped, call [`Self::interrupt_builds`].
+    pub(crate) async fn after_commit(&mut self) -> Result<()> {
+        for (user, event) in self.events.drain(..) {
             self.services.events.for_user(Some(&user)).record(event);
         }
-        for (router, job) in &self.builds {
-            index_build::wait(&self.services.jobs, router, *job).await?;
+        for build in &self.builds {
+            build.wait(&self.services.jobs).await?;
         }
         Ok(())
+    }
+
+    /// Returns the outcome of a statement that `cause` has interrupted in [`Self::after_commit`]. After a cancel
+    /// request or a timeout, the statement fails and leaves no index, or succeeds if the build was faster. If the
+    /// session ends, the build continues.
+    pub(crate) async fn interrupt_builds(&self, cause: SqlError) -> Result<()> {
+        if cause.state != SqlState::QUERY_CANCELED {
+            return Err(cause.with_detail("The index build continues as a job."));
+        }
+        let mut is_undone = false;
+        for build in &self.builds {
+            is_undone |= build.cancel(&self.services.jobs).await?;
+        }
+        if is_undone { Err(cause) } else { Ok(()) }
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_security::password::{Password, Verifier};
-use flotilla_system::SystemError;
 use flotilla_system::auth::{self, ADMIN, Actor, Change, Membership};
+use flotilla_system::{SystemError, records};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterRoleStmt, CreateRoleStmt, DefElem, DropRoleStmt, GrantRoleStmt, RoleSpec, RoleSpecType, RoleStmtType,
@@ -15,6 +15,7 @@ use pg_query::protobuf::{
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
+use crate::catalog::version_in;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::PUBLIC_ROLE;
 
@@ -70,14 +71,19 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) 
     if existing(editor, &name).await.is_ok() {
         return Err(error!(DUPLICATE_OBJECT, "role \"{name}\" already exists"));
     }
-    apply(editor, change).await
+    apply(editor, &[change]).await
 }
 
 pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) -> Result<()> {
     editor.check_alone("ALTER ROLE")?;
     let name = resolve(editor, required(&statement.role)?).await?;
-    let mut changes = Vec::new();
-    for option in tree::options(&statement.options)? {
+    let (options, mut changes) = (tree::options(&statement.options)?, Vec::new());
+    // This comes first, because hashing a password is expensive.
+    let sets_password = matches!(options[..], [option] if option.defname == "password" && password(option).is_some());
+    if name != *editor.env().user || !sets_password {
+        editor.check_admin("alter role")?;
+    }
+    for option in options {
         match option.defname.as_str() {
             "password" => changes.push(Change::SetPassword { user: name.clone(), password: verifier(option)? }),
             "superuser" => changes.push(membership(is_enabled(option)?, ADMIN, &name)),
@@ -85,13 +91,7 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
             _ => check_default(option)?,
         }
     }
-    if name != *editor.env().user || !matches!(changes[..], [Change::SetPassword { password: Some(_), .. }]) {
-        editor.check_admin("alter role")?;
-    }
-    for change in changes {
-        apply(editor, change).await?;
-    }
-    Ok(())
+    apply(editor, &changes).await
 }
 
 pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> Result<()> {
@@ -106,10 +106,9 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
             }
         }
     }
-    for name in names {
-        apply(editor, Change::Drop { login: can_log_in(editor, &name), name, if_exists: true }).await?;
-    }
-    Ok(())
+    let change = |name: String| Change::Drop { login: can_log_in(editor, &name), name, if_exists: true };
+    let changes: Vec<_> = names.into_iter().map(change).collect();
+    apply(editor, &changes).await
 }
 
 /// Returns `name` unless a descriptor refers to it. A later role of that name would inherit those privileges.
@@ -145,10 +144,7 @@ pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantRoleStmt) ->
             changes.push(membership(statement.is_grant, &role, &resolve(editor, member).await?));
         }
     }
-    for change in changes {
-        apply(editor, change).await?;
-    }
-    Ok(tag.to_owned())
+    apply(editor, &changes).await.map(|()| tag.to_owned())
 }
 
 fn membership(is_grant: bool, role: &str, member: &str) -> Change {
@@ -175,26 +171,47 @@ fn check_default(option: &DefElem) -> Result<()> {
     }
 }
 
+/// Returns `None` for `PASSWORD NULL` and for an empty password.
+fn password(option: &DefElem) -> Option<String> {
+    tree::option_text(option).ok().filter(|text| !text.is_empty())
+}
+
 fn verifier(option: &DefElem) -> Result<Option<Verifier>> {
-    let Some(text) = tree::option_text(option).ok().filter(|text| !text.is_empty()) else { return Ok(None) };
+    let Some(text) = password(option) else { return Ok(None) };
     let is_md5 = text.strip_prefix("md5").is_some_and(|hash| hash.len() == 32);
     tree::reject(&[(is_md5 || text.starts_with("SCRAM-SHA-256$"), "a password that is already hashed")])?;
     let password = Password::new(text).map_err(|error| error!(INVALID_PARAMETER_VALUE, "{error}"))?;
     Ok(Some(Verifier::new(&password)))
 }
 
-async fn apply(editor: &mut Editor<'_>, change: Change) -> Result<()> {
+/// Applies all changes or none. Fails with a retryable error if one drops a role and the descriptors, which the
+/// statement has searched for that role, have changed.
+async fn apply(editor: &mut Editor<'_>, changes: &[Change]) -> Result<()> {
+    if changes.is_empty() {
+        return Ok(());
+    }
     let (router, user) = (editor.txn().router(), &*editor.env().user);
-    let (events, actor) = (editor.services.events.for_user(Some(user)), Actor { user, generation: None });
-    let changed =
-        auth::change(router, &events, actor, router.request_id()?, &change, editor.txn().limited_deadline()).await;
-    let (roles, _) = changed.map_err(|error| match error {
+    let (events, actor) = (&editor.services.events.for_user(Some(user)), Actor { user, generation: None });
+    let drops = changes.iter().any(|change| matches!(change, Change::Drop { .. }));
+    let version = editor.context.catalog.version();
+    let changed = records::transact(router, editor.txn().limited_deadline(), |txn| async move {
+        if drops && Some(version_in(&txn).await?) != version {
+            return Ok(None);
+        }
+        let mut roles = None;
+        for change in changes {
+            roles = Some(auth::change_in(&txn, events, actor, router.request_id()?, change).await?.0);
+        }
+        Ok(roles)
+    });
+    let roles = changed.await.map_err(|error| match error {
         SystemError::RoleExists(message) => error!(DUPLICATE_OBJECT, "{message}"),
         SystemError::RoleNotFound(message) => error!(UNDEFINED_OBJECT, "{message}"),
         SystemError::Rejected(message) => error!(INVALID_GRANT_OPERATION, "{message}"),
         other => other.into(),
     })?;
-    editor.context.env.roles = Arc::new(roles);
+    let conflict = || error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change");
+    editor.context.env.roles = Arc::new(roles.ok_or_else(conflict)?);
     editor.result.changed_roles = true;
     Ok(())
 }

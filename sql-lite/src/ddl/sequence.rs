@@ -1,7 +1,8 @@
 //! `CREATE SEQUENCE` and `ALTER SEQUENCE`, and the sequences of serial and identity columns.
 //!
-//! A counter is not transactional. A change of the values that it yields therefore switches to a new counter, which
-//! starts at `Sequence::first`, and a rollback returns to the old one.
+//! A counter is not transactional. A restart therefore switches to a new counter, which starts at `Sequence::first`,
+//! and a rollback returns to the old one. Other changes keep the counter, because sessions that still use the old
+//! descriptor draw values from it until the commit.
 
 use std::sync::Arc;
 
@@ -99,10 +100,14 @@ pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, o
     if first.is_none() && progression(&new) != progression(&old) {
         let (last, is_called) = sequence_state(editor.txn().router(), &old, editor.txn().deadline()).await?;
         check_within("RESTART", last, &new)?;
-        // Values that are drawn before the commit would be lost with the old counter, so keep it if possible. One that
-        // has reached a bound may have run past it.
-        if new.increment != old.increment || (is_called && [old.min, old.max][usize::from(old.increment > 0)] == last) {
-            first = Some(if is_called { successor(&new, last)? } else { last });
+        // A counter that has reached a bound may have run past it. One that runs in both directions repeats values.
+        let is_at_bound = is_called && [old.min, old.max][usize::from(old.increment > 0)] == last;
+        let keeps_counter = !is_at_bound && (new.increment > 0) == (old.increment > 0);
+        // The next value is `first` plus the counter, so `first` moves by as much as the next value does.
+        let shift = if is_called { new.increment.checked_sub(old.increment) } else { Some(0) };
+        match shift.and_then(|shift| old.first.checked_add(shift)).filter(|_| keeps_counter) {
+            Some(shifted) => new.first = shifted,
+            None => first = Some(if is_called { successor(&new, last)? } else { last }),
         }
     }
     if let Some(first) = first {

@@ -173,6 +173,12 @@ pub(crate) enum Effect {
     SetConfig,
     CancelBackend,
     TerminateBackend,
+    /// `pg_relation_size` and its variants, which count the relation's own `data`, its secondary `indexes`, or both.
+    RelationSize {
+        data: bool,
+        indexes: bool,
+    },
+    DatabaseSize,
 }
 
 impl Function {

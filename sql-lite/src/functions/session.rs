@@ -63,7 +63,12 @@ pub(super) const ADVISORY_LOCKS: &[Function] = advisory! {
     "pg_advisory_unlock_shared" -> BOOL = Effect::AdvisoryUnlock { shared: true },
 };
 
-const fn effect(name: &'static str, parameters: &'static [Declared], result: Declared, effect: Effect) -> Function {
+pub(super) const fn effect(
+    name: &'static str,
+    parameters: &'static [Declared],
+    result: Declared,
+    effect: Effect,
+) -> Function {
     Function::new(name, parameters, result, Body::Effect(effect)).volatile()
 }
 

@@ -1,8 +1,8 @@
 //! The virtual tables of `pg_catalog` and `information_schema`, and the resolution of object names.
 //!
 //! A virtual table stores nothing. Each scan computes its rows from the statement's snapshot of the descriptors, so it
-//! shows the schema changes of its own transaction and costs no round trip. `tables` declares the columns, and the
-//! other modules have one function for each table, which builds rows by column name.
+//! shows the schema changes of its own transaction, and only `pg_sequences` costs round trips. `tables` declares the
+//! columns, and the other modules have one function for each table, which builds rows by column name.
 
 /// Builds a [`Row`] from `column: value` pairs.
 macro_rules! row {
@@ -18,13 +18,15 @@ mod names;
 mod objects;
 mod oid_aliases;
 mod relations;
+mod sizes;
 mod tables;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::names::{find_relation, resolve_relation, resolve_type};
 pub(crate) use self::oid_aliases::{object_name, object_oid};
-use crate::context::Environment;
+pub(crate) use self::sizes::{database_size, relation_size};
+use crate::context::{Environment, Transaction};
 use crate::error::{Result, SqlError};
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
@@ -50,8 +52,20 @@ impl VirtualTable {
         tables::all().find(|table| table.schema == schema && table.name == name)
     }
 
-    /// Computes all rows, with one value for each column.
-    pub(crate) fn rows(&self, env: &Environment) -> Result<Vec<Vec<Datum>>> {
+    /// Returns all rows, with one value for each column.
+    pub(crate) async fn read(&self, env: &Environment, txn: &Transaction) -> Result<Vec<Vec<Datum>>> {
+        let mut rows = self.rows(env)?;
+        if self.name == "pg_sequences" {
+            let position = self.position("last_value")?;
+            for (row, value) in rows.iter_mut().zip(relations::last_values(env, txn).await?) {
+                row[position] = value;
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Computes all rows from the descriptors and the session.
+    fn rows(&self, env: &Environment) -> Result<Vec<Vec<Datum>>> {
         let defaults: Vec<_> = self.columns.iter().map(|(_, ty)| self.default_value(*ty)).collect();
         let complete = |row: Row| {
             let mut values = defaults.clone();

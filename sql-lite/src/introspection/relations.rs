@@ -1,15 +1,19 @@
 //! The tables of `pg_catalog` that describe relations, with their columns, indexes and constraints.
 
+use futures::future::try_join_all;
+
 use super::Row;
 use super::built_in::{BTREE, HEAP, alignment, collation, is_by_value, operator_class, storage};
 use super::objects::{
     Attribute, Class, access_list, classes, indexes, is_identity, relations, sequences, user_tables, vector, views,
 };
-use crate::context::Environment;
+use crate::catalog::sequence_state;
+use crate::context::{Environment, Transaction};
 use crate::error::Result;
 use crate::functions::definitions::{self, Constraint, PG_CLASS, PG_NAMESPACE};
 use crate::schema::{
-    ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, ReferentialAction, Relation, Table, role_oid,
+    ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, Privilege, ReferentialAction, Relation, Sequence,
+    Table, role_oid,
 };
 use crate::value::Datum;
 
@@ -244,4 +248,25 @@ pub(super) fn pg_sequences(env: &Environment) -> Result<Vec<Row>> {
         }
     });
     Ok(rows.collect())
+}
+
+/// Returns `last_value` for each row of [`pg_sequences`].
+pub(super) async fn last_values(env: &Environment, txn: &Transaction) -> Result<Vec<Datum>> {
+    const CONCURRENT_READS: usize = 32;
+    let (all, mut values): (Vec<_>, _) = (sequences(env).collect(), Vec::new());
+    for chunk in all.chunks(CONCURRENT_READS) {
+        let reads: Vec<_> = chunk.iter().map(|sequence| last_value(sequence, env, txn)).collect();
+        values.extend(try_join_all(reads).await?);
+    }
+    Ok(values)
+}
+
+/// As in PostgreSQL, the value is NULL before the first `nextval`, and for a user who may not read it.
+async fn last_value(sequence: &Sequence, env: &Environment, txn: &Transaction) -> Result<Datum> {
+    let may = |privilege| env.has_privilege(&env.user, &sequence.header, privilege);
+    if !may(Privilege::Select) && !may(Privilege::Usage) {
+        return Ok(Datum::Null);
+    }
+    let (value, is_called) = sequence_state(txn.router(), sequence, txn.deadline()).await?;
+    Ok(is_called.then_some(value).into())
 }

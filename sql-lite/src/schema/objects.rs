@@ -126,7 +126,7 @@ pub(crate) struct Sequence {
     pub(crate) ty: Type,
     /// The value to which `RESTART` returns.
     pub(crate) start: i64,
-    /// The first value that the counter in `storage` yields.
+    /// The next value when the counter in `storage` is zero.
     pub(crate) first: i64,
     pub(crate) increment: i64,
     pub(crate) min: i64,

@@ -12,7 +12,7 @@ use crate::context::{Environment, lock};
 use crate::error::{Result, SqlError, error};
 use crate::exec::{Effects, ExecContext};
 use crate::functions::Effect;
-use crate::introspection::VirtualTable;
+use crate::introspection::{VirtualTable, database_size, relation_size};
 use crate::schema::{ColumnDefault, Oid, Privilege, Relation, Sequence};
 use crate::value::Datum;
 
@@ -74,6 +74,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         (Effect::CancelBackend | Effect::TerminateBackend, [process_id]) => {
             signal(session, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
         }
+        (Effect::RelationSize { data, indexes }, [id]) => relation_size(id, data, indexes, env, context.txn()).await,
+        (Effect::DatabaseSize, [database]) => database_size(database, env, context.txn()).await,
         _ => Err(SqlError::internal(format_args!("{effect:?} was called with {} arguments", args.len()))),
     }
 }
@@ -82,7 +84,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
 fn find_sequence<'a>(id: &Datum, privileges: &[Privilege], env: &'a Environment) -> Result<&'a Sequence> {
     let id = Oid(u32::try_from(id.as_int()?).unwrap_or(0));
     let not_a_sequence = |name: &str| error!(WRONG_OBJECT_TYPE, "\"{name}\" is not a sequence");
-    let sequence = match (env.snapshot.relation(id), VirtualTable::by_id(id)) {
+    let sequence = match (env.relation(id), VirtualTable::by_id(id)) {
         (Some(Relation::Sequence(sequence)), _) => sequence,
         (Some(relation), _) => return Err(not_a_sequence(relation.name())),
         (None, Some(table)) => return Err(not_a_sequence(table.name)),

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::command::{Call, Executor};
@@ -257,11 +258,14 @@ impl Runner {
         session.note_side_effect();
         lock(&session.settings).commit();
         self.end_transaction(true).await;
-        let Some(Work { schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
+        let Some(Work { mut schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
         if changed_roles {
             session.node.roles.refresh(session.node.deadline()).await;
         }
-        session.interruptible(deadline, Box::pin(schema_changes.after_commit())).await
+        match session.interruptible(deadline, Box::pin(schema_changes.after_commit().map(Ok))).await {
+            Ok(built) => built,
+            Err(cause) => Box::pin(schema_changes.interrupt_builds(cause)).await,
+        }
     }
 
     async fn roll_back(&mut self) {

@@ -102,7 +102,7 @@ impl Work {
 
     async fn roll_back_to(&mut self, mark: &Mark) -> Result<()> {
         self.catalog.txn().rollback_to(mark.data).await?;
-        self.catalog.rollback_to(&mark.catalog);
+        self.catalog.rollback_to(&mark.catalog).await?;
         self.deferred.rollback_to(&mark.deferred);
         Ok(())
     }
@@ -182,8 +182,10 @@ impl SqlTransaction {
     /// that the KV transaction had not begun before it.
     pub(super) async fn undo_statement(&mut self, is_first: bool) -> bool {
         // A rollback to a savepoint keeps the locks, so the next attempt cannot lose against the same rows' writers.
+        // If a relation that an earlier statement used has changed, every attempt would fail.
         if let (Some(work), Some(mark)) = (&mut self.work, self.statement_start.take())
             && work.roll_back_to(&mark).await.is_ok()
+            && work.catalog.txn().check_guards().await.is_ok()
         {
             work.release(mark).await;
             return true;

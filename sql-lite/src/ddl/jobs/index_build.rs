@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
-use flotilla_system::jobs::{JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
+use flotilla_system::jobs::{Control, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
 use flotilla_system::{SystemError, auth};
 use flotilla_types::{Key, Strength, Wait};
 use futures::future::BoxFuture;
@@ -46,7 +46,7 @@ const ATTEMPTS_MAX: u32 = 8;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 struct Work {
     table: Oid,
     index: Oid,
@@ -76,26 +76,58 @@ struct Failure {
     constraint: Option<String>,
 }
 
+/// A build that a statement has created a job for.
+pub(in crate::ddl) struct StartedBuild {
+    job: JobId,
+    catalog: Catalog,
+    work: Work,
+}
+
+impl StartedBuild {
+    /// Waits until the build has ended, and returns its error.
+    pub(in crate::ddl) async fn wait(&self, jobs: &Jobs) -> Result<()> {
+        wait(jobs, self.catalog.router(), self.job).await
+    }
+
+    /// Cancels the job and removes the index. Returns false if the index has already become public, and so stays.
+    pub(in crate::ddl) async fn cancel(&self, jobs: &Jobs) -> Result<bool> {
+        let (router, job) = (self.catalog.router(), self.job);
+        let removed = match jobs.control(job, Control::Cancel, deadline(router)).await {
+            // The job would remove the index too, but only after its node has noticed the request. It still deletes
+            // the entries. A job that has ended rejects the request.
+            Ok(_) | Err(SystemError::Rejected(_)) => {
+                let build = Build { catalog: &self.catalog, router, work: self.work };
+                retry(|| build.remove()).await
+            }
+            Err(error) => Err(error.into()),
+        };
+        removed.map_err(|cause| {
+            error!(STATEMENT_COMPLETION_UNKNOWN, "could not cancel job {job}, which builds the index: {cause}")
+                .with_hint("Check whether the index exists before you create it again.")
+        })
+    }
+}
+
 /// Creates a job for each write-only index that the transaction has added to a table.
 pub(in crate::ddl) async fn start(
     services: &DdlServices,
     context: &ExecContext,
     before: &Table,
     after: &Table,
-) -> Result<Vec<JobId>> {
-    let mut jobs = Vec::new();
+) -> Result<Vec<StartedBuild>> {
+    let mut builds = Vec::new();
     for index in &after.indexes {
         if index.state == IndexState::WriteOnly && before.index(index.id).is_none() {
             let description = format!("build index {} of table {}", index.name, after.header.name);
             let work = Work { table: after.header.id, index: index.id, storage: index.storage };
-            jobs.push(create(services, context, KIND, description, work).await?);
+            let job = create(services, context, KIND, description, work).await?;
+            builds.push(StartedBuild { job, catalog: context.catalog.catalog().clone(), work });
         }
     }
-    Ok(jobs)
+    Ok(builds)
 }
 
-/// Waits until a build has ended, and returns its error.
-pub(in crate::ddl) async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
+async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
     let mut interval = POLL_INTERVAL_MIN;
     let job = loop {
         router.clock().sleep(interval).await;

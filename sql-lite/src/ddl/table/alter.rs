@@ -44,6 +44,7 @@ fn phase(command: &AlterTableCmd) -> u8 {
     use AlterTableType as Kind;
     match (command.subtype(), tree::child(&command.def).ok()) {
         (Kind::AtDropColumn | Kind::AtDropConstraint | Kind::AtDropNotNull | Kind::AtDropIdentity, _)
+        | (Kind::AtDropExpression, _)
         | (Kind::AtColumnDefault, None) => 0,
         (Kind::AtAlterColumnType, _) => 1,
         (Kind::AtAddColumn, _) => 2,
@@ -91,6 +92,10 @@ async fn apply(editor: &mut Editor<'_>, table: &Arc<Table>, command: &AlterTable
             }
             Err(error) => editor.skip_or_fail(command.missing_ok, error),
         },
+        (Kind::AtDropExpression, _) => drop_expression(editor, table, position()?, command.missing_ok),
+        (Kind::AtAlterConstraint, Some(NodeEnum::AtalterConstraint(change))) => {
+            constraint::alter(editor, table, find_constraint(table, &change.conname)?, change)
+        }
         (Kind::AtAddConstraint, Some(NodeEnum::Constraint(added))) => constraint::add(editor, id, added).await,
         (Kind::AtDropConstraint, _) => match find_constraint(table, &command.name) {
             Ok(constraint) => drop::objects(editor, vec![Object::part_of(table, constraint)], cascades).await,
@@ -160,6 +165,17 @@ fn set_default(editor: &mut Editor<'_>, table: &Table, position: usize, ast: Opt
         }
     };
     Err(error!(SYNTAX_ERROR, "{} is {kind} column", subject(table, column)))
+}
+
+/// Turns a generated column into an ordinary one, which keeps its values.
+fn drop_expression(editor: &mut Editor<'_>, table: &Table, position: usize, if_exists: bool) -> Result<()> {
+    let column = &table.columns[position];
+    if matches!(column.default, Some(ColumnDefault::Generated(_))) {
+        return store_default(editor, table.header.id, position, None);
+    }
+    let subject = subject(table, column);
+    editor
+        .skip_or_fail(if_exists, error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{subject} is not a stored generated column"))
 }
 
 async fn set_not_null(editor: &mut Editor<'_>, table: &Table, position: usize) -> Result<()> {
@@ -242,6 +258,7 @@ async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, defi
     let keys: Vec<_> =
         outgoing.chain(incoming.filter(|(_, key)| key.referenced_columns.contains(&column.id))).collect();
     for (child, key) in keys {
+        constraint::check_no_pending(editor, old, key)?;
         constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key)?;
         if rewrites && key.validated {
             rewrite::validate_foreign_key(editor, child, key).await?;

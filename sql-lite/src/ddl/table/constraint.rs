@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use pg_query::protobuf::{self, ColumnDef, ConstrType, Constraint};
+use pg_query::protobuf::{self, AtAlterConstraint, ColumnDef, ConstrType, Constraint};
 use pg_query::{Node, NodeEnum};
 
 use super::{column, index, rewrite};
@@ -12,10 +12,11 @@ use crate::context::yield_now;
 use crate::ddl::editor::Editor;
 use crate::ddl::names;
 use crate::ddl::tree::{self, nodes, required};
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::plan::to_stored;
 use crate::schema::{
-    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexState, Oid, Privilege, ReferentialAction, Table,
+    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexState, Oid, Privilege, ReferentialAction,
+    Relation, Table,
 };
 use crate::value::{CastContext, Type, cast_context};
 
@@ -138,7 +139,6 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     tree::reject(&[
         (constraint.deferrable, "a deferrable unique constraint"),
         (constraint.without_overlaps, "WITHOUT OVERLAPS"),
-        (!constraint.indexname.is_empty(), "a constraint with USING INDEX"),
         (!constraint.indexspace.is_empty(), "a tablespace"),
     ])?;
     tree::check_storage_parameters(&constraint.options)?;
@@ -146,6 +146,9 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     if is_primary && table.has_primary_key() {
         let name = &table.header.name;
         return Err(error!(INVALID_TABLE_DEFINITION, "multiple primary keys for table \"{name}\" are not allowed"));
+    }
+    if !constraint.indexname.is_empty() {
+        return adopt_index(editor, table, constraint, is_primary).await;
     }
     let (keys, include) = (tree::strings(&constraint.keys)?, tree::strings(&constraint.including)?);
     let columns = column_ids(table, &keys, "named in key")?;
@@ -174,10 +177,58 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
         ..index
     };
     index::check_keys(table, &index)?;
-    if !is_primary {
-        return rewrite::add_index(editor, table.header.id, index).await;
+    if is_primary {
+        set_primary_key(editor, table, index).await
+    } else {
+        rewrite::add_index(editor, table.header.id, index).await
     }
-    let mut new = Table::clone(table);
+}
+
+/// Adds a primary key or a unique constraint with `USING INDEX`. The index takes the name of the constraint.
+async fn adopt_index(editor: &mut Editor<'_>, table: &Table, constraint: &Constraint, is_primary: bool) -> Result<()> {
+    tree::reject(&[(editor.new_table == Some(table.header.id), "USING INDEX in CREATE TABLE")])?;
+    let mut index = adoptable_index(editor, table, &constraint.indexname)?;
+    if !constraint.conname.is_empty() && constraint.conname != index.name {
+        names::check_relation_unused(editor.snapshot(), table.header.parent, &constraint.conname)?;
+        index.name.clone_from(&constraint.conname);
+    }
+    names::check_constraint_unused(table, &index.name)?;
+    index.constraint = Some(editor.allocate_oid().await?);
+    if is_primary {
+        set_primary_key(editor, table, index).await
+    } else {
+        editor.edit_index(table.header.id, index.id, |stored| *stored = index.clone())
+    }
+}
+
+/// Returns the index called `name`, if it is what the definition of a constraint would have created.
+fn adoptable_index(editor: &Editor<'_>, table: &Table, name: &str) -> Result<Index> {
+    let relation = editor.snapshot().lookup(table.header.parent, name).and_then(|id| editor.snapshot().relation(id));
+    let (owner, index) = match relation {
+        Some(Relation::Index(owner, index)) => (owner.header.id, index),
+        Some(_) => return Err(error!(WRONG_OBJECT_TYPE, "\"{name}\" is not an index")),
+        None => return Err(error!(UNDEFINED_OBJECT, "index \"{name}\" does not exist")),
+    };
+    let (state, kind) = (SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE, SqlState::WRONG_OBJECT_TYPE);
+    let is_plain = index.keys.iter().cloned().eq(index.key_columns().map(index::ascending));
+    let problems = [
+        (index.constraint.is_some(), state, "is already associated with a constraint"),
+        (owner != table.header.id, state, "belongs to another table"),
+        (index.state != IndexState::Public, state, "is still being built"),
+        (!index.unique, kind, "is not unique"),
+        (index.predicate.is_some(), kind, "is partial"),
+        (!is_plain, kind, "contains expressions, or does not have the default order"),
+    ];
+    match problems.into_iter().find(|(applies, ..)| *applies) {
+        Some((_, state, problem)) => Err(SqlError::new(state, format!("index \"{name}\" {problem}"))),
+        None => Ok(index.clone()),
+    }
+}
+
+/// Rewrites a table that has no primary key, with `index` as its primary index.
+async fn set_primary_key(editor: &mut Editor<'_>, table: &Table, index: Index) -> Result<()> {
+    let mut new = table.clone();
+    new.indexes.retain(|other| other.id != index.id);
     new.columns.retain(|column| column.id != ColumnId::ROW_ID);
     new.columns.iter_mut().for_each(|column| column.not_null |= index.key_columns().any(|key| key == column.id));
     new.indexes[0] = index;
@@ -220,15 +271,44 @@ fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &
         match_full: constraint.fk_matchtype == "f",
         on_delete: action(&constraint.fk_del_action),
         on_update: action(&constraint.fk_upd_action),
-        deferral: match (constraint.deferrable, constraint.initdeferred) {
-            (_, true) => Deferral::InitiallyDeferred,
-            (true, false) => Deferral::InitiallyImmediate,
-            (false, false) => Deferral::NotDeferrable,
-        },
+        deferral: deferral(constraint.deferrable, constraint.initdeferred),
         validated: false,
     };
     check_actions(table, &key)?;
     check_key_types(table, &parent, &key).map(|()| key)
+}
+
+const fn deferral(is_deferrable: bool, is_initially_deferred: bool) -> Deferral {
+    match (is_deferrable, is_initially_deferred) {
+        (_, true) => Deferral::InitiallyDeferred,
+        (true, false) => Deferral::InitiallyImmediate,
+        (false, false) => Deferral::NotDeferrable,
+    }
+}
+
+/// Runs `ALTER CONSTRAINT`, which changes when the foreign key `id` is checked.
+pub(super) fn alter(editor: &mut Editor<'_>, table: &Table, id: Oid, change: &AtAlterConstraint) -> Result<()> {
+    tree::reject(&[
+        (change.alter_enforceability, "a change of whether a constraint is enforced"),
+        (change.alter_inheritability, "a change of whether a constraint is inherited"),
+    ])?;
+    let Some(position) = table.foreign_keys.iter().position(|key| key.id == id) else {
+        let subject = format!("constraint \"{}\" of relation \"{}\"", change.conname, table.header.name);
+        return Err(error!(WRONG_OBJECT_TYPE, "{subject} is not a foreign key constraint"));
+    };
+    check_no_pending(editor, table, &table.foreign_keys[position])?;
+    let deferral = deferral(change.deferrable, change.initdeferred);
+    editor.edit_table(table.header.id, |table| table.foreign_keys[position].deferral = deferral).map(drop)
+}
+
+/// Fails if checks of `key` wait for the commit. They hold values of the types that its columns have now.
+pub(super) fn check_no_pending(editor: &Editor<'_>, altered: &Table, key: &ForeignKey) -> Result<()> {
+    if editor.context.deferred.has_pending(key.id) {
+        let (table, key) = (&altered.header.name, &key.name);
+        return Err(error!(OBJECT_IN_USE, "cannot ALTER TABLE \"{table}\" because it has pending checks of \"{key}\"")
+            .with_hint("Run SET CONSTRAINTS ALL IMMEDIATE first."));
+    }
+    Ok(())
 }
 
 fn action(code: &str) -> ReferentialAction {

@@ -201,7 +201,7 @@ impl<'p> VirtualScan<'p> {
             vec![vec![last_value.into(), Datum::Int(0), is_called.into()]]
         } else {
             let unknown = || SqlError::internal(format!("there is no virtual table {}", self.table));
-            VirtualTable::by_id(self.table).ok_or_else(unknown)?.rows(env)?
+            VirtualTable::by_id(self.table).ok_or_else(unknown)?.read(env, txn).await?
         };
         let mut rows = Rows::new(computed.first().map_or(0, Vec::len), runtime.memory());
         computed.into_iter().try_for_each(|row| rows.push(row))?;

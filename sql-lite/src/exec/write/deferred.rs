@@ -65,6 +65,11 @@ impl DeferredChecks {
         lock(&self.0).state.pending.is_empty()
     }
 
+    /// Returns whether checks of the foreign key with this id wait for the commit.
+    pub(crate) fn has_pending(&self, key: Oid) -> bool {
+        lock(&self.0).state.pending.iter().any(|(id, _)| id.key == key)
+    }
+
     /// Runs all pending checks, before the commit.
     pub(crate) async fn check_all(&self, context: &ExecContext) -> Result<()> {
         self.run_pending(|_| true, context).await

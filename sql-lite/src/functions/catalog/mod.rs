@@ -9,7 +9,8 @@ pub(super) mod privileges;
 
 use self::definitions::{Constraint, PG_CLASS, PG_DATABASE, PG_NAMESPACE, UTF8};
 use super::declared::*;
-use super::{Args, Body, Declared, Function};
+use super::session::effect;
+use super::{Args, Body, Declared, Effect, Function};
 use crate::context::Environment;
 use crate::error::{Result, SqlState, error};
 use crate::schema::{Descriptor, Oid, Relation, SequenceOwner, role_oid, split_qualified_name};
@@ -69,13 +70,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::set("pg_partition_ancestors", &[REGCLASS], REGCLASS, |_| Ok(Box::new(std::iter::empty())))
         .with_columns(&[("relid", REGCLASS)])
         .stable(),
-    // Sizes are unknown here. An error instead of NULL would break psql's `\dt+` and `\l+`.
-    stable("pg_relation_size", &[REGCLASS], INT8, null),
-    stable("pg_table_size", &[REGCLASS], INT8, null),
-    stable("pg_indexes_size", &[REGCLASS], INT8, null),
-    stable("pg_total_relation_size", &[REGCLASS], INT8, null),
-    stable("pg_database_size", &[NAME], INT8, null),
-    stable("pg_database_size", &[OID], INT8, null),
+    effect("pg_relation_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
+    effect("pg_table_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
+    effect("pg_indexes_size", &[REGCLASS], INT8, Effect::RelationSize { data: false, indexes: true }),
+    effect("pg_total_relation_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: true }),
+    effect("pg_database_size", &[NAME], INT8, Effect::DatabaseSize),
+    effect("pg_database_size", &[OID], INT8, Effect::DatabaseSize),
 ];
 
 const fn stable(
@@ -138,7 +138,7 @@ fn expression(args: Args<'_>) -> Result<Datum> {
 }
 
 fn index_definition(args: Args<'_>) -> Result<Datum> {
-    let Some(Relation::Index(table, index)) = args.env.snapshot.relation(oid(&args[0])?) else {
+    let Some(Relation::Index(table, index)) = args.env.relation(oid(&args[0])?) else {
         return Ok(Datum::Null);
     };
     let column = args.values.get(1).map_or(Ok(0), Datum::as_int)?;
@@ -156,12 +156,13 @@ fn constraint_definition(args: Args<'_>) -> Result<Datum> {
         let Descriptor::Table(table) = descriptor else { return None };
         Some((table, Constraint::all(table).find(|constraint| constraint.id() == id)?))
     });
+    let found = found.filter(|(table, _)| args.env.relation(table.header.id).is_some());
     Ok(found.map(|(table, constraint)| constraint.definition(table, is_pretty(args), args.env)).transpose()?.into())
 }
 
 fn view_definition(args: Args<'_>) -> Result<Datum> {
-    match args.env.snapshot.get(relation_oid(&args[0], args.env)?) {
-        Some(Descriptor::View(view)) => Ok(definitions::view(view).into()),
+    match args.env.relation(relation_oid(&args[0], args.env)?) {
+        Some(Relation::View(view)) => Ok(definitions::view(view).into()),
         _ => Ok(Datum::Null),
     }
 }
