@@ -19,6 +19,7 @@ mod system;
 mod txn;
 
 use std::io::Write;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -45,15 +46,19 @@ const REFUSED_WAIT: Duration = Duration::from_secs(5);
 /// | 2 | invalid usage, or the command failed |
 /// | 3 | the user is not authenticated, or lacks a permission |
 /// | 141 | the reader closed the pipe before it had all keys and values |
-pub async fn run(command: Command, planner: Planner) -> ExitCode {
-    let to = &mut std::io::stdout();
-    let outcome = match command {
-        Command::Placement(Placement { common, command: PlacementCommand::Plan { topology, losses } }) => {
-            placement::whatif::plan(planner, &topology, &losses.lose, &mut Output { to, json: common.json })
-        }
-        command => execute(command, to).await,
-    };
-    exit_status(outcome)
+#[must_use]
+pub fn run(command: Command, planner: Planner) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
+    Box::pin(async move {
+        let to = &mut std::io::stdout();
+        let outcome = match command {
+            Command::Placement(Placement { common, command: PlacementCommand::Plan { topology, losses } }) => {
+                placement::whatif::plan(planner, &topology, &losses.lose, &mut Output { to, json: common.json })
+            }
+            command => execute(command, to).await,
+        };
+        exit_status(outcome)
+    })
 }
 
 /// Runs a `flotilla cert` command like [`run`]. Blocks on disk I/O.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{NodeId, VersionRange};
+use futures::future::BoxFuture;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -59,7 +60,15 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if the configuration or the certificates are invalid, or an address cannot be bound.
-    pub async fn start(config: GatewayConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
+    pub fn start(
+        config: GatewayConfig,
+        metrics: Option<PrometheusHandle>,
+    ) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
+        Box::pin(Self::start_unboxed(config, metrics))
+    }
+
+    async fn start_unboxed(config: GatewayConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
         let budget = FileBudget::for_gateway(open_file_limit())?;
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;

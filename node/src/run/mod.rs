@@ -27,6 +27,7 @@ use std::time::Duration;
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
 use flotilla_types::ClusterId;
+use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
@@ -165,7 +166,12 @@ impl Node {
     /// # Errors
     /// Fails if the configuration is invalid, an address cannot be bound, the data directory cannot be used, a disk
     /// fault has not been cleared, or the node knows that it was removed from its cluster.
-    pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
+    pub fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
+        Box::pin(Self::start_unboxed(config, metrics))
+    }
+
+    async fn start_unboxed(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
         let budget = FileBudget::for_node(open_file_limit())?;
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;

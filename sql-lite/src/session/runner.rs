@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::command::{Call, Executor};
@@ -63,22 +64,25 @@ impl Runner {
     }
 
     /// Runs the statements of one message. `rows` holds the unsent rows of a portal, before and afterwards.
-    pub(super) async fn run(
-        &mut self,
-        mut calls: &[Call<'_>],
-        rows: &mut Option<Rows>,
-        request: &mut Request<'_>,
-    ) -> Result<()> {
-        while !calls.is_empty() {
-            match self.run_transaction(calls, rows, request).await {
-                Ok(count) => calls = &calls[count..],
-                Err(error) => {
-                    self.record(request, true);
-                    return Err(error);
+    pub(super) fn run<'a>(
+        &'a mut self,
+        mut calls: &'a [Call<'_>],
+        rows: &'a mut Option<Rows>,
+        request: &'a mut Request<'_>,
+    ) -> BoxFuture<'a, Result<()>> {
+        // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
+        Box::pin(async move {
+            while !calls.is_empty() {
+                match self.run_transaction(calls, rows, request).await {
+                    Ok(count) => calls = &calls[count..],
+                    Err(error) => {
+                        self.record(request, true);
+                        return Err(error);
+                    }
                 }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Runs statements until their transaction ends, with retries. Returns their number.
