@@ -7,10 +7,11 @@ export CXX := ccache c++
 
 NODES ?= 6
 SEEDS ?= 1000
+FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist dist-binaries image sim fuzz bench instruction-count packages
+.PHONY: help demo test lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql sqllogictest
 
 define HELP
@@ -24,7 +25,9 @@ Usage: make TARGET [VARIABLE=value ...]
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
-                     TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|sql_keys|import_rows
+                     TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|
+                     pg_messages|sql_text|sql_values|sql_keys|copy_data
+  random-sql         Run random SQL statements, function calls and input.  SEEDS=1000  FIRST_SEED=0
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
@@ -65,7 +68,8 @@ OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 # Expands to the options that apply the profile setting $(1) to the crates $(2).
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))
 # With a single codegen unit, LLVM optimises each function once instead of twice.
-TEST_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) \
+# Arithmetic on SQL values must not wrap silently, so the tests of sql-lite panic if it does.
+TEST_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) $(call set,overflow-checks=true,sql-lite) \
 	$(call set,opt-level=1,$(OPTIMISED_CRATES)) $(call set,codegen-units=1,$(OPTIMISED_CRATES))
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
@@ -102,6 +106,10 @@ sim: build
 
 fuzz: packages
 	@scripts/fuzz $(SECONDS) $(TARGET)
+
+random-sql: packages
+	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test $(TEST_PROFILE) --workspace --tests -- --nocapture \
+		fuzz::tests::random functions::tests::random sql::random
 
 # The scenarios are described in docs/design/testing.md.
 e2e: build

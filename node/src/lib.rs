@@ -54,3 +54,6 @@ mod sql_threads;
 pub mod stderr;
 pub mod store;
 pub mod system;
+
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::pg::fuzz as pg_fuzz;

@@ -1,6 +1,7 @@
 //! The PostgreSQL protocol, with a real driver and with raw bytes.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use flotilla_node::config::NodeConfig;
 use futures::TryStreamExt;
@@ -14,6 +15,13 @@ use tokio_postgres::{Client, Config, NoTls};
 
 use crate::lifecycle::soon;
 use crate::test_node::{TestNode, cluster};
+
+const STARTUP: &[u8] = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0";
+
+fn push_message(input: &mut Vec<u8>, tag: u8, body: &[u8]) {
+    input.push(tag);
+    input.extend((u32::try_from(body.len()).unwrap() + 4).to_be_bytes().iter().chain(body));
+}
 
 pub(crate) fn enable_sql(config: &mut NodeConfig) {
     config.sql_listen = Some("127.0.0.1:0".to_owned());
@@ -96,11 +104,8 @@ async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
     }
 
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-    let mut input = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0".to_vec();
-    let mut push = |tag: u8, body: &[u8]| {
-        input.push(tag);
-        input.extend((u32::try_from(body.len()).unwrap() + 4).to_be_bytes().iter().chain(body));
-    };
+    let mut input = STARTUP.to_vec();
+    let mut push = |tag: u8, body: &[u8]| push_message(&mut input, tag, body);
     for _ in 0..2000 {
         let body: Vec<u8> = (0..rng.random_range(0..12)).map(|_| b"\0\0\0\x01SP\xff"[rng.random_range(0..7)]).collect();
         push(b"QPBDECFHSdcf"[rng.random_range(0..12)], &body);
@@ -114,4 +119,72 @@ async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
     written.and(read).unwrap();
     let output = String::from_utf8_lossy(&output);
     assert!(output.contains("still usable") && !output.contains("XX000"));
+}
+
+/// Valid messages, which refer to each other's statements and portals.
+const MESSAGES: [(u8, &[u8]); 20] = [
+    (b'Q', b"BEGIN; SELECT 1\0"),
+    (b'Q', b"COMMIT\0"),
+    (b'Q', b"COPY t FROM STDIN\0"),
+    (b'P', b"\0SELECT generate_series(1, 3), $1\0\0\x01\0\0\0\x17"),
+    (b'P', b"s\0INSERT INTO t VALUES ($1) RETURNING *\0\0\0"),
+    (b'P', b"\0COPY t FROM STDIN\0\0\0"),
+    (b'B', b"\0\0\0\0\0\0\0\0"),
+    (b'B', b"\0\0\0\0\0\x01\0\0\0\x017\0\0"),
+    (b'B', b"p\0s\0\0\x01\0\x01\0\x01\0\0\0\x04\0\0\0\x07\0\x01\0\x01"),
+    (b'D', b"Ss\0"),
+    (b'D', b"P\0"),
+    (b'E', b"\0\0\0\0\x01"),
+    (b'E', b"p\0\0\0\0\0"),
+    (b'C', b"Ss\0"),
+    (b'C', b"Pp\0"),
+    (b'd', b"1\n"),
+    (b'c', b""),
+    (b'H', b""),
+    (b'S', b""),
+    (b'S', b""),
+];
+
+/// Returns a startup message, random messages with some damaged bodies, and a query that must succeed after them.
+fn random_conversation(rng: &mut impl Rng) -> Vec<u8> {
+    let mut input = STARTUP.to_vec();
+    for _ in 0..30 {
+        let (tag, body) = MESSAGES[rng.random_range(0..MESSAGES.len())];
+        let mut body = body.to_vec();
+        if !body.is_empty() && rng.random_bool(0.15) {
+            let at = rng.random_range(0..body.len());
+            if rng.random() { body[at] = rng.random() } else { body.truncate(at) }
+        }
+        push_message(&mut input, tag, &body);
+    }
+    let ending = [(b'f', ""), (b'S', ""), (b'Q', "ROLLBACK; SELECT 'still ' || 'usable'\0"), (b'X', "")];
+    ending.into_iter().for_each(|(tag, body)| push_message(&mut input, tag, body.as_bytes()));
+    input
+}
+
+#[tokio::test]
+async fn random_messages_end_in_ready_for_query_or_a_closed_connection() {
+    let server = cluster(enable_sql).await;
+    let client = connect(&server).await;
+    client.batch_execute("CREATE TABLE t (k int)").await.unwrap();
+    for seed in 0..100 {
+        let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
+        let (mut input, is_framed) = (random_conversation(&mut rng), seed % 2 == 0);
+        let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
+        if is_framed {
+            stream.write_all(&input).await.unwrap();
+        } else {
+            // After a damaged length the server may wait for more input, until the client closes its side.
+            let at = rng.random_range(0..if seed % 4 == 1 { STARTUP.len() } else { input.len() });
+            input[at] = rng.random();
+            let _ = (stream.write_all(&input).await, stream.shutdown().await);
+        }
+        let mut output = Vec::new();
+        let closed = tokio::time::timeout(Duration::from_secs(60), stream.read_to_end(&mut output)).await;
+        let output = String::from_utf8_lossy(&output);
+        assert!(closed.is_ok() && !output.contains("XX000"), "seed {seed}: {output:?}");
+        let is_ready = output.contains("still usable") && output.ends_with("Z\0\0\0\x05I");
+        assert!(is_ready || !is_framed, "seed {seed}: {output:?}");
+    }
+    client.batch_execute("INSERT INTO t VALUES (1)").await.unwrap();
 }

@@ -33,6 +33,8 @@ mod ddl;
 mod error;
 mod exec;
 mod functions;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod introspection;
 mod optimize;
 mod parse;
@@ -42,9 +44,8 @@ mod session;
 mod value;
 
 pub use codec::data_span;
-#[cfg(any(test, feature = "fuzzing"))]
-pub use codec::fuzz;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
+pub use functions::{Signature, SignatureKind, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,

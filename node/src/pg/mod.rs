@@ -17,6 +17,8 @@ mod backend;
 mod cancel;
 mod connection;
 mod frontend;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod scram;
 mod startup;
 

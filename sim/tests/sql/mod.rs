@@ -8,4 +8,5 @@ mod harness;
 mod limits;
 mod privileges;
 mod races;
+mod random;
 mod schema_changes;

@@ -4,6 +4,7 @@
 
 use crate::error::{Result, error};
 use crate::parse::DEPTH_MAX;
+use crate::value::Datum;
 
 /// Maximum length of a select list or a row constructor, as in PostgreSQL.
 const TARGETS_MAX: usize = 1664;
@@ -11,6 +12,8 @@ const TARGETS_MAX: usize = 1664;
 const VIEW_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of columns that `*`, whole-row references, row comparisons and joins expand to in one statement.
 const EXPANDED_COLUMNS_MAX: usize = 1 << 20;
+/// Maximum work for parsing the constants of one statement, which is at least their size in bytes.
+const CONSTANT_STEPS_MAX: usize = 128 << 20;
 
 #[derive(Default)]
 pub(super) struct Limits {
@@ -18,6 +21,7 @@ pub(super) struct Limits {
     operators: usize,
     view_bytes: usize,
     expanded_columns: usize,
+    constant_steps: usize,
 }
 
 impl Limits {
@@ -41,6 +45,11 @@ impl Limits {
 
     pub(super) fn add_view(&mut self, bytes: usize) -> Result<()> {
         charge(&mut self.view_bytes, bytes, VIEW_BYTES_MAX, "bytes of view definitions")
+    }
+
+    /// Counts a constant that was parsed. A short one such as `1e100000` can be large.
+    pub(super) fn add_constant(&mut self, value: &Datum) -> Result<()> {
+        charge(&mut self.constant_steps, value.work_steps(), CONSTANT_STEPS_MAX, "steps of work for its constants")
     }
 
     pub(super) fn add_columns(&mut self, count: usize) -> Result<()> {

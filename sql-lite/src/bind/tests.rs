@@ -11,9 +11,7 @@ use crate::value::Type;
 fn bind(sql: &str) -> Result<Statement> {
     let Ast::Postgres(ast) = parse(sql)?.remove(0).ast else { panic!("{sql} is an extension") };
     let statement = bind_statement(&ast, Some(&[]), &Environment::for_test())?;
-    assert!(Node::Plan(&statement.plan).free_vars().is_empty(), "{sql}");
-    let produced = statement.plan.output_vars();
-    assert!(statement.output.iter().flatten().all(|column| produced.contains(&column.var)), "{sql}");
+    super::fuzz::check_variables(&statement);
     Ok(statement)
 }
 

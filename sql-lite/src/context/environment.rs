@@ -6,10 +6,13 @@ use flotilla_kv::Clock;
 use flotilla_system::auth::{self, ADMIN};
 use rand_chacha::ChaCha12Rng;
 
-use super::Settings;
+use super::{MemoryBudget, Settings, WorkMeter};
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Relation, Snapshot};
 use crate::value::{BaseType, Datum, FormatContext, TimeZone};
+
+/// The work of converting between the name and the OID of an object.
+const LOOKUP_STEPS: usize = 4 << 10;
 
 /// The state of the session and the catalog at the start of a statement. Cloning is cheap.
 #[derive(Clone)]
@@ -26,6 +29,9 @@ pub(crate) struct Environment {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) rng: Arc<Mutex<ChaCha12Rng>>,
     pub(crate) session: Arc<dyn SessionState>,
+    /// The session's budget for syntax trees and plans.
+    pub(crate) memory: MemoryBudget,
+    pub(crate) work: WorkMeter,
 }
 
 /// A virtual table whose rows come from the session or the node instead of from descriptors.
@@ -133,15 +139,17 @@ impl FormatContext for Environment {
     }
 
     fn object_name(&self, kind: BaseType, oid: u32) -> Option<String> {
+        self.work.add(LOOKUP_STEPS);
         self.session.object_name(kind, oid, self)
     }
 
     fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32> {
+        self.work.add(LOOKUP_STEPS);
         self.session.object_oid(kind, name, self)
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 mod fixture {
     use std::time::Duration;
 
@@ -200,7 +208,7 @@ mod fixture {
         pub(crate) fn for_test() -> Self {
             let snapshot = Snapshot::initial();
             Self {
-                database: snapshot.lookup(Oid::NONE, "flotilla").unwrap(),
+                database: snapshot.lookup(Oid::NONE, "flotilla").expect("a new cluster has this database"),
                 snapshot,
                 user: auth::ROOT.into(),
                 roles: Arc::new(auth::Catalog::builtin()),
@@ -210,6 +218,8 @@ mod fixture {
                 clock: Arc::new(Idle),
                 rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
                 session: Arc::new(Idle),
+                memory: MemoryBudget::for_node(usize::MAX),
+                work: WorkMeter::default(),
             }
         }
     }

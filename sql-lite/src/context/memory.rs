@@ -3,17 +3,40 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::error::{Result, error};
+use crate::error::{Result, SqlError, error};
 
 /// A reservation takes memory from its budget in multiples of this, so that most rows touch no shared counter.
 const GRANULE_BYTES: usize = 4 << 10;
 
-/// A limit on memory. A statement's budget is part of the node's. Clones share the count.
+/// A limit on memory. The budgets of sessions and statements are part of the node's. Clones share the count.
 #[derive(Debug, Clone)]
 pub(crate) struct MemoryBudget(Arc<Account>);
 
+#[derive(Debug, Clone, Copy)]
+enum Owner {
+    Node,
+    Session,
+    Statement,
+}
+
+impl Owner {
+    fn exceeded(self, limit: usize) -> SqlError {
+        match self {
+            Self::Node => error!(OUT_OF_MEMORY, "the statements on this node need more than {limit} bytes of memory")
+                .with_hint("Retry when fewer large statements are running, or raise --sql-memory."),
+            Self::Session => {
+                error!(OUT_OF_MEMORY, "the session's syntax trees, plans and parameters need more than {limit} bytes")
+                    .with_hint("Split the query, load rows with COPY, or close prepared statements and cursors.")
+            }
+            Self::Statement => error!(OUT_OF_MEMORY, "the statement needs more than its {limit} bytes of memory")
+                .with_hint("Process fewer rows at a time, add an index, or raise the setting statement_memory."),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Account {
+    owner: Owner,
     limit: usize,
     used: AtomicUsize,
     peak: AtomicUsize,
@@ -24,18 +47,32 @@ struct Account {
 impl MemoryBudget {
     /// Creates the budget that all statements of a node share.
     pub(crate) fn for_node(limit: usize) -> Self {
-        Self(Arc::new(Account { limit, used: AtomicUsize::new(0), peak: AtomicUsize::new(0), parent: None }))
+        Self::new(Owner::Node, limit, None)
     }
 
-    /// Creates a budget within this one.
+    /// Creates a budget within this one for what a session keeps: syntax trees, plans and parameters.
+    pub(crate) fn for_session(&self, limit: usize) -> Self {
+        Self::new(Owner::Session, limit, Some(self.clone()))
+    }
+
+    /// Creates a budget within this one for the rows of a statement.
     pub(crate) fn for_statement(&self, limit: usize) -> Self {
-        let parent = Some(self.clone());
-        Self(Arc::new(Account { limit, used: AtomicUsize::new(0), peak: AtomicUsize::new(0), parent }))
+        Self::new(Owner::Statement, limit, Some(self.clone()))
+    }
+
+    fn new(owner: Owner, limit: usize, parent: Option<Self>) -> Self {
+        Self(Arc::new(Account { owner, limit, used: AtomicUsize::new(0), peak: AtomicUsize::new(0), parent }))
     }
 
     /// Returns an empty reservation.
     pub(crate) fn reserve(&self) -> Reservation {
         Reservation { budget: self.clone(), used: 0, taken: 0 }
+    }
+
+    /// Returns a reservation of `bytes`. Fails like [`Reservation::grow`].
+    pub(crate) fn reserve_bytes(&self, bytes: usize) -> Result<Reservation> {
+        let mut memory = self.reserve();
+        memory.grow(bytes).map(|()| memory)
     }
 
     pub(crate) fn used_bytes(&self) -> usize {
@@ -47,16 +84,10 @@ impl MemoryBudget {
     }
 
     fn take(&self, bytes: usize) -> Result<()> {
-        let Account { limit, used, peak, parent } = &*self.0;
+        let Account { owner, limit, used, peak, parent } = &*self.0;
         let add = |used: usize| used.checked_add(bytes).filter(|sum| sum <= limit);
-        let Ok(before) = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) else {
-            return Err(match parent {
-                Some(_) => error!(OUT_OF_MEMORY, "the statement needs more than its {limit} bytes of memory")
-                    .with_hint("Process fewer rows at a time, add an index, or raise the setting statement_memory."),
-                None => error!(OUT_OF_MEMORY, "the statements on this node need more than {limit} bytes of memory")
-                    .with_hint("Retry when fewer large statements are running, or raise --sql-memory."),
-            });
-        };
+        let before =
+            used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| owner.exceeded(*limit))?;
         if let Some(Err(error)) = parent.as_ref().map(|parent| parent.take(bytes)) {
             used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(error);

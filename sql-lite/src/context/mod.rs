@@ -4,6 +4,7 @@ mod environment;
 mod memory;
 mod settings;
 mod transaction;
+mod work;
 
 use std::task::Poll;
 
@@ -11,6 +12,7 @@ pub(crate) use self::environment::{Environment, SessionState, SessionTable};
 pub(crate) use self::memory::{MemoryBudget, Reservation};
 pub(crate) use self::settings::*;
 pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};
+pub(crate) use self::work::WorkMeter;
 
 /// Lets other tasks run, and lets the session notice a cancellation or a timeout. A loop that may not wait for anything
 /// else calls this at least every few milliseconds.

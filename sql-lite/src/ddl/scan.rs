@@ -95,6 +95,7 @@ pub(super) async fn compare_index(
     while let Some(rows) = scan.next_rows().await? {
         let mut expected = Vec::new();
         for row in &rows {
+            env.work.yield_if_due().await;
             expected.extend(index_entry(target, position, row, env)?);
         }
         let (keys, values): (Vec<_>, Vec<_>) = expected.into_iter().unzip();

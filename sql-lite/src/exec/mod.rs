@@ -47,6 +47,7 @@ impl ExecContext {
 
     /// Evaluates an expression without subqueries or parameters, such as a default. `Var(i)` is `row[i]`.
     pub(crate) async fn evaluate_on_row(&self, expr: &Expr, row: &[Datum]) -> Result<Datum> {
+        self.env.work.yield_if_due().await;
         let mut results = Results::default();
         loop {
             let request = match expr.evaluate(Inputs { slots: row, parameters: &[], env: &self.env }, &mut results) {

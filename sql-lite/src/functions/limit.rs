@@ -1,27 +1,37 @@
 //! Limits on a single call of a function, which can neither yield nor be cancelled.
 
+use crate::context::WorkMeter;
 use crate::error::{Result, error};
 use crate::value::{Datum, check_value_size};
 
-/// Counts the steps of an algorithm whose worst case is quadratic.
-pub(super) struct WorkLimit {
+/// Counts the steps of an algorithm whose worst case is quadratic. Dropping it adds them to the statement's work.
+pub(super) struct WorkLimit<'a> {
     operation: &'static str,
-    steps_left: usize,
+    steps: usize,
+    meter: &'a WorkMeter,
 }
 
-impl WorkLimit {
+impl<'a> WorkLimit<'a> {
     /// Enough for a few passes over the largest value, and less than a second of CPU time.
-    const STEPS: usize = 64 << 20;
+    const STEPS_MAX: usize = 64 << 20;
 
-    pub(super) const fn new(operation: &'static str) -> Self {
-        Self { operation, steps_left: Self::STEPS }
+    pub(super) const fn new(operation: &'static str, meter: &'a WorkMeter) -> Self {
+        Self { operation, steps: 0, meter }
     }
 
-    /// Accounts for one step. Fails with SQLSTATE 54000 if there have been too many.
-    pub(super) fn step(&mut self) -> Result<()> {
-        let exceeded = || error!(PROGRAM_LIMIT_EXCEEDED, "{} needs more than {} steps", self.operation, Self::STEPS);
-        self.steps_left = self.steps_left.checked_sub(1).ok_or_else(exceeded)?;
+    /// Accounts for more steps. Fails with SQLSTATE 54000 if there have been too many.
+    pub(super) fn add(&mut self, steps: usize) -> Result<()> {
+        self.steps = self.steps.saturating_add(steps);
+        if self.steps > Self::STEPS_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "{} needs more than {} steps", self.operation, Self::STEPS_MAX));
+        }
         Ok(())
+    }
+}
+
+impl Drop for WorkLimit<'_> {
+    fn drop(&mut self) {
+        self.meter.add(self.steps);
     }
 }
 

@@ -14,12 +14,16 @@ mod limit;
 mod math;
 mod resolve;
 mod session;
+mod signature;
 mod string;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 
 pub(crate) use self::catalog::{definitions, function_by_oid, functions_with_oids, role_name};
 pub(crate) use self::resolve::{CallKind, resolve};
+pub use self::signature::{Signature, SignatureKind, signatures};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::value::{Datum, Type};

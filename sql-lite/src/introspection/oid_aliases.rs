@@ -82,6 +82,11 @@ fn relation_name(id: Oid, env: &Environment) -> Option<String> {
 
 /// Parses the name as the target of a cast, because only the grammar knows names such as `double precision`.
 fn type_oid(text: &str) -> Result<u32> {
+    // The syntax tree is outside the memory budget.
+    const NAME_BYTES_MAX: usize = 256;
+    if text.len() > NAME_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a type name can have at most {NAME_BYTES_MAX} bytes"));
+    }
     let invalid = || error!(SYNTAX_ERROR, "invalid type name \"{text}\"");
     let Ok(NodeEnum::TypeCast(cast)) = parse_expr(&format!("NULL::{text}")) else { return Err(invalid()) };
     let is_single_cast = matches!(cast.arg.and_then(|arg| arg.node), Some(NodeEnum::AConst(_)));

@@ -10,7 +10,7 @@ use super::tokens::{self, Token};
 use super::{Ast, Extension, Parsed, parse_expr, parse_one, parse_postgres};
 use crate::error::{Result, SqlError, error};
 
-/// Maximum number of extension statements in a query string. Each may cost a pass over the string.
+/// Maximum number of extension statements in a query string. Each costs a few calls of the parser.
 const STATEMENTS_MAX: usize = 256;
 const AS_OF: [&str; 4] = ["as", "of", "system", "time"];
 
@@ -20,10 +20,11 @@ pub(super) fn parse(sql: &str) -> Result<Option<Vec<Parsed>>> {
     let (mut rest, mut extensions, mut times) = (sql.to_owned(), Vec::new(), Vec::new());
     for tokens in tokens.split(|token| token.is(";")) {
         let Some((start, end)) = extent(tokens) else { continue };
-        if let Some(extension) = (Parser { sql, tokens }).statement()? {
+        let mut parser = Parser { sql, tokens };
+        if let Some(extension) = parser.statement()? {
             let text = sql[start..end].to_owned();
             extensions.push((end, Parsed { text, ast: Ast::Extension(extension), as_of: None }));
-            overwrite(&mut rest, start, end, "");
+            overwrite(&mut rest, start, parser.tokens.first().map_or(end, |query| query.start), "");
         } else if let Some(time) = cut_as_of(sql, tokens, &mut rest)? {
             times.push((start, time));
         }
@@ -41,9 +42,24 @@ pub(super) fn parse(sql: &str) -> Result<Option<Vec<Parsed>>> {
         let statement = statements.get_mut(position).filter(|(_, statement)| allows_as_of(&statement.ast));
         statement.ok_or_else(misplaced_as_of)?.1.as_of = Some(time);
     }
+    for (end, extension) in &mut extensions {
+        if let Ast::Extension(Extension::Split { rows, .. }) = &mut extension.ast {
+            *rows = take_query(&mut statements, *end)?;
+        }
+    }
     statements.append(&mut extensions);
     statements.sort_by_key(|(end, _)| *end);
     Ok(Some(statements.into_iter().map(|(_, statement)| statement).collect()))
+}
+
+/// Removes the query of the `SPLIT AT` statement that ends at `end`. It is parsed with the rest of the string, because
+/// parsing it alone with its original offsets would cost a pass over the string for each such statement.
+fn take_query(statements: &mut Vec<(usize, Parsed)>, end: usize) -> Result<NodeEnum> {
+    let position = statements.partition_point(|(other, _)| *other < end);
+    match (position < statements.len()).then(|| statements.remove(position).1.ast) {
+        Some(Ast::Postgres(query @ NodeEnum::SelectStmt(_))) => Ok(query),
+        _ => Err(error!(SYNTAX_ERROR, "SPLIT AT must be followed by VALUES or SELECT")),
+    }
 }
 
 /// Returns the offsets at which a run of tokens starts and ends.
@@ -101,8 +117,9 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// Returns the extension that the tokens spell, or `None` if they do not start like one.
-    fn statement(mut self) -> Result<Option<Extension>> {
+    /// Returns the extension that the tokens spell, or `None` if they do not start like one. The query of
+    /// `SPLIT AT` is not consumed, and is empty in the result.
+    fn statement(&mut self) -> Result<Option<Extension>> {
         let extension = if self.accept(&["show", "ranges", "from"]) {
             if !self.accept(&["table"]) && !self.accept(&["index"]) {
                 return Err(self.syntax_error());
@@ -116,7 +133,8 @@ impl<'a> Parser<'a> {
             let Some(extension) = self.alter()? else { return Ok(None) };
             extension
         };
-        if self.tokens.is_empty() { Ok(Some(extension)) } else { Err(self.syntax_error()) }
+        let has_query = matches!(extension, Extension::Split { .. });
+        if self.tokens.is_empty() != has_query { Ok(Some(extension)) } else { Err(self.syntax_error()) }
     }
 
     fn alter(&mut self) -> Result<Option<Extension>> {
@@ -126,7 +144,7 @@ impl<'a> Parser<'a> {
         }
         let name = self.name();
         Ok(Some(if self.accept(&["split", "at"]) {
-            Extension::Split { relation: self.relation(name)?, rows: self.query()? }
+            Extension::Split { relation: self.relation(name)?, rows: NodeEnum::SelectStmt(Box::default()) }
         } else if is_table && self.accept(&["set", "placement", "policy"]) {
             Extension::SetPolicy { table: self.relation(name)?, policy: Some(self.string()?) }
         } else if is_table && self.accept(&["reset", "placement", "policy"]) {
@@ -162,17 +180,6 @@ impl<'a> Parser<'a> {
             return Ok(RangeVar { location: i32::try_from(start).unwrap_or(-1), ..relation });
         }
         Err(self.syntax_error())
-    }
-
-    /// Consumes the rest of the statement, which is a `VALUES` list or a `SELECT`.
-    fn query(&mut self) -> Result<NodeEnum> {
-        let (start, end) = extent(self.tokens).ok_or_else(|| self.syntax_error())?;
-        let query = parse_one(&(" ".repeat(start) + &self.sql[start..end]))?;
-        if !matches!(query, NodeEnum::SelectStmt(_)) {
-            return Err(self.syntax_error());
-        }
-        self.tokens = &[];
-        Ok(query)
     }
 
     fn string(&mut self) -> Result<String> {

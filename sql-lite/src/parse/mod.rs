@@ -4,6 +4,7 @@
 //! the meaning of a PostgreSQL statement, and cost nothing unless they are used.
 
 mod extension;
+mod memory;
 mod script;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ mod tokens;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{RangeVar, RawStmt};
 
+pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
 pub(crate) use self::tokens::normalize;
 use crate::error::{Result, SqlError, error};
@@ -20,10 +22,6 @@ use crate::error::{Result, SqlError, error};
 pub const STACK_BYTES: usize = 256 << 20;
 /// Maximum nesting depth of expressions, subqueries and joins. Deeper statements fail with SQLSTATE 54001.
 pub(crate) const DEPTH_MAX: usize = 1000;
-/// Maximum size of a query string, in bytes.
-const QUERY_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of tokens in a query string. The parse tree takes several hundred bytes for each.
-const TOKENS_MAX: usize = 300_000;
 
 /// One statement of a query string.
 #[derive(Debug, Clone)]
@@ -56,16 +54,9 @@ pub(crate) enum Extension {
     CheckTable(RangeVar),
 }
 
-/// Parses a query string. It has no statements if it consists of spaces, comments and semicolons.
+/// Parses a query string. It has no statements if it consists of spaces, comments and semicolons. The caller
+/// first calls [`reserve_memory`].
 pub(crate) fn parse(sql: &str) -> Result<Vec<Parsed>> {
-    if sql.len() > QUERY_BYTES_MAX {
-        let bytes = sql.len();
-        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
-    }
-    if sql.len() > TOKENS_MAX && pg_query::scan_tokens(sql).is_ok_and(|tokens| tokens.len() > TOKENS_MAX) {
-        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
-            .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));
-    }
     match parse_postgres(sql, sql) {
         Ok(statements) => Ok(statements.into_iter().map(|(_, statement)| statement).collect()),
         Err(error) => extension::parse(sql)?.ok_or(error),
@@ -96,6 +87,8 @@ pub(crate) fn parse_one(sql: &str) -> Result<NodeEnum> {
 /// Returns the statements of `sql`, each with the offset at which it ends. Their texts are taken from `original`, of
 /// which `sql` is a copy with some parts blanked out.
 fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
+    #[cfg(test)]
+    tests::PARSED_BYTES.set(tests::PARSED_BYTES.get() + sql.len());
     let result = pg_query::parse(sql, 0).map_err(|error| convert_error(error, sql))?;
     let convert = |raw: RawStmt| {
         let start = usize::try_from(raw.stmt_location).unwrap_or(0);

@@ -2,6 +2,11 @@ use proptest::prelude::*;
 
 use super::*;
 
+thread_local! {
+    /// The total length of the strings that this thread has passed to the parser.
+    pub(super) static PARSED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 fn failure(sql: &str) -> (&'static str, String, Option<usize>) {
     let error = parse(sql).unwrap_err();
     (error.state.code(), error.message.clone(), error.offset)
@@ -45,6 +50,16 @@ fn extensions_keep_their_order_and_texts() {
     assert_eq!(policy.as_deref(), Some("it's"));
     assert_eq!(failure("DELETE FROM t AS OF SYSTEM TIME '-1s'").0, "42601");
     assert_eq!(failure("CHECK TABLE t u").2, Some(14));
+}
+
+#[test]
+fn the_work_of_parsing_extensions_is_linear() {
+    let sql = " ".repeat(100_000) + &"ALTER TABLE t SPLIT AT VALUES (1); SELECT 2;".repeat(100);
+    let before = PARSED_BYTES.get();
+    assert_eq!(parse(&sql).unwrap().len(), 200);
+    assert!(PARSED_BYTES.get() - before < 3 * sql.len(), "{} bytes", PARSED_BYTES.get() - before);
+    assert_eq!(failure("ALTER TABLE t SPLIT AT DELETE FROM t; SELECT 1").0, "42601");
+    assert_eq!(failure("ALTER TABLE t SPLIT AT; SELECT 1").0, "42601");
 }
 
 #[test]

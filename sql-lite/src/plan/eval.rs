@@ -9,13 +9,15 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::{Call, Expr, ExprKind, QuantifiedOp, Subquery, Var};
-use crate::context::Environment;
+use crate::context::{Environment, WorkMeter};
 use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, Effect, Volatility};
-use crate::value::{self, Datum, Field, VALUE_BYTES_MAX, check_value_size};
+use crate::parse::DEPTH_MAX;
+use crate::value::{self, Datum, Field, ROW_BYTES_MAX, check_value_size};
 
 /// The reason why an evaluation produced no value.
 pub(crate) enum Interrupt<'p> {
@@ -46,15 +48,15 @@ pub(crate) enum Work<'p> {
 /// The nodes that have been computed for one evaluation of one expression, by their address. An expression has no
 /// loops, so each node has at most one result.
 #[derive(Default)]
-pub(crate) struct Results(Vec<(usize, Datum)>);
+pub(crate) struct Results(FxHashMap<usize, Datum>);
 
 impl Results {
     pub(crate) fn insert(&mut self, node: &Expr, value: Datum) {
-        self.0.push((std::ptr::from_ref(node).addr(), value));
+        self.0.insert(std::ptr::from_ref(node).addr(), value);
     }
 
     fn get(&self, node: &Expr) -> Option<Datum> {
-        self.0.iter().find(|(address, _)| *address == std::ptr::from_ref(node).addr()).map(|(_, value)| value.clone())
+        self.0.get(&std::ptr::from_ref(node).addr()).cloned()
     }
 }
 
@@ -69,7 +71,8 @@ pub(crate) struct Inputs<'a> {
 impl Expr {
     /// Evaluates the expression, or continues an interrupted evaluation with more `results`.
     pub(crate) fn evaluate<'p>(&'p self, inputs: Inputs<'_>, results: &mut Results) -> Result<Datum, Interrupt<'p>> {
-        Evaluator { inputs, results, locals: Vec::new(), live_bytes: 0 }.eval(self)
+        let steps_max = inputs.env.work.steps().saturating_add(WorkMeter::STEPS_MAX);
+        Evaluator { inputs, results, locals: Vec::new(), live_bytes: 0, steps_max }.eval(self)
     }
 
     /// Evaluates an expression that has no parameters, subqueries or effects. `Var(i)` is `row[i]`.
@@ -88,10 +91,9 @@ struct Evaluator<'a> {
     locals: Vec<(Var, Datum)>,
     /// The size of the operands that wait for the rest of their node.
     live_bytes: usize,
+    /// The reading of the work meter at which the evaluation fails, because it cannot be cancelled.
+    steps_max: usize,
 }
-
-/// Maximum size of all values that one evaluation holds at a time, in bytes.
-const LIVE_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 type Evaluated<'p, T = Datum> = Result<T, Interrupt<'p>>;
 
@@ -100,13 +102,27 @@ impl Evaluator<'_> {
     fn eval<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
         let before = self.live_bytes;
         let value = self.eval_node(expr)?;
-        // The other kinds only share a value that is already accounted for.
-        let is_new = !matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Var(_));
-        self.live_bytes = before + if is_new { value.size_bytes() } else { 0 };
-        if self.live_bytes > LIVE_BYTES_MAX {
-            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression holds more than {LIVE_BYTES_MAX} bytes").into());
+        self.live_bytes = before + if is_shared(expr) { 0 } else { value.size_bytes() };
+        if self.live_bytes > ROW_BYTES_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression holds more than {ROW_BYTES_MAX} bytes").into());
         }
+        self.add_work(value.work_steps())?;
         Ok(value)
+    }
+
+    /// Evaluates an operand of which only a small part is read.
+    fn eval_container<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
+        if is_shared(expr) { self.eval_node(expr) } else { self.eval(expr) }
+    }
+
+    fn add_work(&self, steps: usize) -> Result<()> {
+        let work = &self.inputs.env.work;
+        work.add(steps);
+        if work.steps() > self.steps_max {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression needs more than {} steps", WorkMeter::STEPS_MAX)
+                .with_hint("Compute its parts as separate columns, or process smaller values."));
+        }
+        Ok(())
     }
 
     fn eval_node<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
@@ -160,10 +176,10 @@ impl Evaluator<'_> {
                 values.reduce(|best, value| if value.cmp(&best) == better { value } else { best }).unwrap_or_default()
             }
             ExprKind::Array(elements) => checked(Datum::array(self.eval_all(elements)?.into_vec()))?,
-            ExprKind::Subscript { array, index } => subscript(&self.eval(array)?, &self.eval(index)?)?,
+            ExprKind::Subscript { array, index } => subscript(&self.eval_container(array)?, &self.eval(index)?)?,
             ExprKind::Slice { array, lower, upper } => self.slice(array, lower.as_deref(), upper.as_deref())?,
             ExprKind::Record(fields) => self.record(fields)?,
-            ExprKind::Field { record, position } => match self.eval(record)? {
+            ExprKind::Field { record, position } => match self.eval_container(record)? {
                 Datum::Null => Datum::Null,
                 record => record.as_record()?.get(*position).map(|field| field.value.clone()).unwrap_or_default(),
             },
@@ -216,6 +232,7 @@ impl Evaluator<'_> {
                 let (Body::Scalar(body), Some(element_type)) = (function.body, array.ty.element()) else {
                     return Err(SqlError::internal("invalid operator or array in ANY").into());
                 };
+                self.add_work(value.work_steps())?;
                 let (values, types) = ([value.clone(), element.clone()], [left.ty, element_type]);
                 Ok(body(Args { values: &values, types: &types, env: self.inputs.env })?)
             }
@@ -239,8 +256,18 @@ impl Evaluator<'_> {
         let field = |(name, expr): &'p (String, Expr)| {
             Ok(Field { name: name.as_str().into(), ty: expr.ty, value: self.eval(expr)? })
         };
-        Ok(checked(Datum::Record(fields.iter().map(field).collect::<Evaluated<'p, Arc<_>>>()?))?)
+        let record = checked(Datum::Record(fields.iter().map(field).collect::<Evaluated<'p, Arc<_>>>()?))?;
+        // A recursive query can add a level in each round, and comparing, writing and dropping a value recurse.
+        if record.depth() > DEPTH_MAX {
+            return Err(error!(STATEMENT_TOO_COMPLEX, "a record is nested more than {DEPTH_MAX} levels deep").into());
+        }
+        Ok(record)
     }
+}
+
+/// Returns whether the value of `expr` exists already, so that its memory is accounted for.
+const fn is_shared(expr: &Expr) -> bool {
+    matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Var(_))
 }
 
 /// Limits a composite value. Its parts are shared, so its size could otherwise double in each round of a recursion.

@@ -18,7 +18,6 @@ use crate::catalog::Sequences;
 use crate::context::lock;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{self, ExecContext, Execution};
-use crate::parse::{Ast, Parsed};
 use crate::plan::{Command, Statement};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
@@ -237,7 +236,7 @@ impl Executor<'_, '_> {
     }
 
     async fn prepare(&mut self, prepare: &PrepareStmt) -> Result<Outcome> {
-        let node = prepare.query.as_ref().and_then(|query| query.node.clone()).filter(has_plan);
+        let node = prepare.query.as_ref().and_then(|query| query.node.as_ref()).filter(|node| has_plan(node));
         let node = node.ok_or_else(|| SqlError::unsupported("PREPARE of this kind of statement"))?;
         let resolve = |name: &pg_query::Node| match &name.node {
             Some(NodeEnum::TypeName(name)) => introspection::resolve_type(name).map(Type::without_modifier),
@@ -245,11 +244,11 @@ impl Executor<'_, '_> {
         };
         let types = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
         let text = self.call.query.parsed.text.clone();
-        let query = Query::new(Parsed { text, ast: Ast::Postgres(node), as_of: None });
+        let query = Query::of_prepare(text, node);
         let context = self.begin_statement().await?;
-        let statement = query.plan(Some(&types), &scope(&context))?;
+        let statement = query.plan_tree(node, Some(&types), &scope(&context))?;
         let registration = Registration {
-            _memory: Some(query.reserve(&self.session.memory)?),
+            _memory: self.session.memory.reserve_bytes(prepare.name.len() + size_of_val(&types[..]))?,
             statement: Arc::new(Prepared::of_plan(query, &statement)),
             time: context.env.statement_time,
             is_from_sql: true,
@@ -328,7 +327,7 @@ fn scope(context: &ExecContext) -> Scope {
 
 /// Names a utility statement by its first keywords, such as `CREATE INDEX`.
 fn command_name(query: &Query) -> String {
-    let mut words = query.normalized().split(' ').map(str::to_ascii_uppercase);
+    let mut words = query.summary().normalized.split(' ').map(str::to_ascii_uppercase);
     let verb = words.next().unwrap_or_default();
     match verb.as_str() {
         "CREATE" | "ALTER" | "DROP" => {

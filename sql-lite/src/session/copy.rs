@@ -168,6 +168,7 @@ async fn copy_in(
             None => at_end = true,
         }
         while let Some(row) = decoder.next_row(at_end, env).map_err(|error| in_line(error, name, decoder.line()))? {
+            env.work.add_values(&row);
             // Rows are written in batches, so an error here may concern an earlier line.
             inserter.add(row).await?;
             count += 1;

@@ -55,7 +55,7 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         rows: Some(Rows::lazy(plan, parameters, context)),
         cursor: Some(Arc::clone(&cursor)),
         number: executor.portals.next_number(),
-        _memory: query.reserve(&session.memory)?,
+        memory: session.memory.reserve_bytes(cursor.text.len())?,
     };
     executor.portals.insert(&cursor.name, portal)?;
     session.cursors.add(&cursor);

@@ -50,7 +50,7 @@ use self::interrupt::catch_panic;
 pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
 use self::portal::Portal;
 use self::prepared::{Prepared, Registration};
-use self::query::{Query, QueryCache};
+use self::query::QueryCache;
 use self::request::Request;
 use self::runner::Runner;
 use self::shared::Shared;
@@ -58,7 +58,7 @@ pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 use crate::context::{Settings, lock};
 use crate::error::{Result, SqlError, error};
 use crate::schema::Snapshot;
-use crate::value::{BaseType, Type};
+use crate::value::{BaseType, Datum, Type};
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
@@ -100,7 +100,8 @@ impl Session {
     ) -> Result<(), SqlError> {
         let (shared, deadline) = self.begin_message();
         let work = async {
-            let created = self.create_portal(statement, parameter_formats, parameters, result_formats).await?;
+            let mut created = self.create_portal(statement, parameter_formats, parameters, result_formats).await?;
+            created.memory.grow(portal.len())?;
             self.runner.portals.insert(portal, created)
         };
         let result = catch_panic(shared.interruptible(deadline, work)).await;
@@ -195,6 +196,12 @@ impl Session {
         })
     }
 
+    /// Returns the memory that all sessions of the node have taken from [`EngineConfig::memory_bytes`], in bytes.
+    #[must_use]
+    pub fn node_memory_bytes(&self) -> usize {
+        self.shared.node.memory.used_bytes()
+    }
+
     /// Returns the handle that interrupts this session.
     #[must_use]
     pub fn cancel_handle(&self) -> CancelHandle {
@@ -228,19 +235,21 @@ impl Session {
             self.close_statement(name);
             self.cache.parse(sql, &self.shared.memory)?
         } else {
-            crate::parse::parse(sql)?.into_iter().map(Query::new).collect()
+            self.cache.parse_anew(sql, &self.shared.memory)?
         };
         if queries.len() > 1 {
             return Err(error!(SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement"));
         }
         let parameters = type_oids.iter().copied().map(parameter_type).collect::<Result<Vec<_>>>()?;
-        let (statement, memory) = match queries.pop() {
+        // There is only one unnamed statement, and it must be able to hold a `ROLLBACK` when no memory is left.
+        let bytes = if name.is_empty() { 0 } else { name.len() + size_of_val(&parameters[..]) };
+        let memory = self.shared.memory.reserve_bytes(bytes)?;
+        let statement = match queries.pop() {
             Some(query) => {
                 self.runner.check_accepts(&query)?;
-                let memory = (!name.is_empty()).then(|| query.reserve(&self.shared.memory)).transpose()?;
-                (describe::prepare(query, parameters, &self.shared, &mut self.runner).await?, memory)
+                describe::prepare(query, parameters, &self.shared, &mut self.runner).await?
             }
-            None => (Prepared { query: None, parameters, columns: None }, None),
+            None => Prepared { query: None, parameters, columns: None },
         };
         let (statement, time) = (Arc::new(statement), self.shared.node.wall_time());
         self.shared.prepared.insert(name, Registration { statement, time, is_from_sql: false, _memory: memory })
@@ -267,8 +276,7 @@ impl Session {
             let message = format!("bind message has {given} result formats but query has {needed} columns");
             return Err(error!(PROTOCOL_VIOLATION, "{message}"));
         }
-        let mut memory = self.shared.memory.reserve();
-        memory.grow(rows::row_bytes(&parameters))?;
+        let memory = self.shared.memory.reserve_bytes(parameters.iter().map(Datum::size_bytes).sum())?;
         Ok(Portal {
             statement,
             parameters,
@@ -278,7 +286,7 @@ impl Session {
             rows: None,
             cursor: None,
             number: self.runner.portals.next_number(),
-            _memory: memory,
+            memory,
         })
     }
 

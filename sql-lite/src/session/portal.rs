@@ -31,7 +31,7 @@ pub(super) struct Portal {
     pub(super) cursor: Option<Arc<Cursor>>,
     /// Orders the portal among the session's portals and savepoints.
     pub(super) number: u64,
-    pub(super) _memory: Reservation,
+    pub(super) memory: Reservation,
 }
 
 impl Portal {

@@ -11,7 +11,7 @@ use super::rows::{Columns, format_at, output_columns};
 use crate::context::{Environment, Reservation, lock};
 use crate::error::{Result, error};
 use crate::plan::Statement;
-use crate::value::{Datum, Type, from_binary, from_text};
+use crate::value::{Datum, Type, collect_row, from_binary, from_text};
 
 /// Maximum number of prepared statements in a session.
 const STATEMENTS_MAX: usize = 10_000;
@@ -73,7 +73,7 @@ impl Prepared {
             };
             value.map_err(|error| error.with(|fields| fields.context = Some(format!("parameter ${}", position + 1))))
         };
-        values.iter().zip(&self.parameters).enumerate().map(decode).collect()
+        collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))
     }
 }
 
@@ -91,7 +91,8 @@ pub(super) struct Registration {
     pub(super) statement: Arc<Prepared>,
     pub(super) time: i64,
     pub(super) is_from_sql: bool,
-    pub(super) _memory: Option<Reservation>,
+    /// The memory of the name and the types. The query accounts for its own.
+    pub(super) _memory: Reservation,
 }
 
 /// The prepared statements of a session. The unnamed statement has the empty name.

@@ -1,4 +1,7 @@
 //! Parsed statements with their cached plans, and the cache that finds them by text.
+//!
+//! Syntax trees and plans are charged to the session's memory budget for as long as they exist. A tree is many times
+//! larger than its plan, so a query drops it once it has a plan, and parses its text again if it needs a new one.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -9,13 +12,13 @@ use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 use crate::context::{Environment, MemoryBudget, Reservation, Settings, lock};
 use crate::error::{Result, SqlError};
 use crate::parse::{self, Ast, Parsed};
-use crate::plan::Statement;
+use crate::plan::{Expr, ExprKind, Node, Plan, Statement};
 use crate::schema::Snapshot;
 use crate::value::Type;
 use crate::{bind, optimize};
 
-/// An estimate of the memory that the syntax tree and the plan need for each byte of text.
-const BYTES_PER_TEXT_BYTE: usize = 64;
+/// Maximum length of a text whose syntax tree is certainly small, in bytes.
+const SHORT_TEXT_BYTES_MAX: usize = 128;
 const CACHE_ENTRIES_MAX: usize = 64;
 const CACHED_TEXT_BYTES_MAX: usize = 4 << 10;
 /// Maximum length of a statement in `pg_stat_activity`, in characters.
@@ -23,9 +26,36 @@ const PUBLIC_TEXT_CHARS_MAX: usize = 1024;
 
 /// One parsed statement.
 pub(super) struct Query {
+    /// If [`has_plan`] holds for the statement, `ast` is an empty statement of its kind, and the real one is in `tree`.
     pub(super) parsed: Parsed,
-    normalized: OnceLock<Arc<str>>,
+    /// The syntax tree of a statement that has not been planned yet.
+    tree: Mutex<Option<Tree>>,
     plan: Mutex<Option<CachedPlan>>,
+    summary: OnceLock<Arc<Summary>>,
+    /// The memory of `parsed`, unless its tree is empty. All statements of a query string share one reservation.
+    _memory: Option<Arc<Reservation>>,
+}
+
+struct Tree {
+    node: NodeEnum,
+    _memory: Arc<Reservation>,
+}
+
+/// What the statistics and `pg_stat_activity` keep of a statement. Its size is bounded.
+pub(super) struct Summary {
+    /// The start of the text without its constants.
+    pub(super) normalized: Arc<str>,
+    /// The label of the statement in metrics.
+    pub(super) kind: &'static str,
+    start: String,
+}
+
+impl Summary {
+    /// Returns the start of the text for other sessions to see. Constants are hidden if one may be a password.
+    pub(super) fn public_text(&self) -> String {
+        let is_secret = self.start.to_ascii_lowercase().contains("password");
+        if is_secret { self.normalized.to_string() } else { self.start.clone() }
+    }
 }
 
 /// The environment in which a statement is planned.
@@ -43,6 +73,8 @@ struct CachedPlan {
     version: Option<u64>,
     roles_version: u64,
     settings: Arc<Settings>,
+    /// The memory of the plan and of the text.
+    _memory: Reservation,
 }
 
 impl CachedPlan {
@@ -59,8 +91,24 @@ impl CachedPlan {
 }
 
 impl Query {
-    pub(super) fn new(parsed: Parsed) -> Arc<Self> {
-        Arc::new(Self { parsed, normalized: OnceLock::new(), plan: Mutex::new(None) })
+    fn new(mut parsed: Parsed, memory: &Arc<Reservation>) -> Arc<Self> {
+        let tree = match &mut parsed.ast {
+            Ast::Postgres(node) if has_plan(node) => {
+                let empty = empty_like(node);
+                Some(Tree { node: std::mem::replace(node, empty), _memory: Arc::clone(memory) })
+            }
+            _ => None,
+        };
+        let _memory = tree.is_none().then(|| Arc::clone(memory));
+        let (tree, plan, summary) = (Mutex::new(tree), Mutex::new(None), OnceLock::new());
+        Arc::new(Self { parsed, tree, plan, summary, _memory })
+    }
+
+    /// Returns the query `node` of the `PREPARE` statement `text`. The caller passes `node` to [`Self::plan_tree`].
+    pub(super) fn of_prepare(text: String, node: &NodeEnum) -> Arc<Self> {
+        let parsed = Parsed { text, ast: Ast::Postgres(empty_like(node)), as_of: None };
+        let (tree, plan, summary) = (Mutex::new(None), Mutex::new(None), OnceLock::new());
+        Arc::new(Self { parsed, tree, plan, summary, _memory: None })
     }
 
     /// Returns the syntax tree, unless the statement is one of Flotilla's extensions.
@@ -98,7 +146,31 @@ impl Query {
             return Ok(Arc::clone(&cached.statement));
         }
         let unsupported = || SqlError::unsupported("this kind of statement as a query");
-        let statement = plan(self.plannable().ok_or_else(unsupported)?, types, &scope.env)?;
+        if !self.node().is_some_and(has_plan) {
+            return self.plan_tree(self.plannable().ok_or_else(unsupported)?, types, scope);
+        }
+        let mut tree = lock(&self.tree);
+        match &*tree {
+            Some(Tree { node, .. }) => self.plan_tree(node, types, scope).inspect(|_| *tree = None),
+            // An offset would point into the statement's own text instead of the query string.
+            None => self.plan_text(types, scope).map_err(|error| error.with(|fields| fields.offset = None)),
+        }
+    }
+
+    fn plan_text(&self, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
+        let _memory = parse::reserve_memory(&self.parsed.text, &scope.env.memory)?;
+        let node = match parse::parse(&self.parsed.text)?.pop().map(|parsed| parsed.ast) {
+            Some(Ast::Postgres(NodeEnum::PrepareStmt(prepare))) => prepare.query.and_then(|query| query.node),
+            Some(Ast::Postgres(node)) => Some(node),
+            _ => None,
+        };
+        self.plan_tree(&node.ok_or_else(|| SqlError::internal("the text of a query has no query"))?, types, scope)
+    }
+
+    /// Plans `node`, which is the statement or its query, and caches the plan.
+    pub(super) fn plan_tree(&self, node: &NodeEnum, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
+        let statement = plan(node, types, &scope.env)?;
+        let memory = scope.env.memory.reserve_bytes(self.parsed.text.len() + plan_bytes(&statement))?;
         *lock(&self.plan) = Some(CachedPlan {
             statement: Arc::clone(&statement),
             declared: types.map(<[Type]>::to_vec),
@@ -106,30 +178,26 @@ impl Query {
             version: scope.version,
             roles_version: scope.env.roles.version(),
             settings: Arc::clone(&scope.env.settings),
+            _memory: memory,
         });
         Ok(statement)
     }
 
-    /// Accounts for keeping the statement and its plan.
-    pub(super) fn reserve(&self, budget: &MemoryBudget) -> Result<Reservation> {
-        let mut memory = budget.reserve();
-        memory.grow(self.parsed.text.len().saturating_mul(BYTES_PER_TEXT_BYTE))?;
-        Ok(memory)
+    pub(super) fn summary(&self) -> &Arc<Summary> {
+        self.summary.get_or_init(|| {
+            let (text, kind) = (&self.parsed.text, self.kind());
+            let start = text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect();
+            Arc::new(Summary { normalized: parse::normalize(text).into(), kind, start })
+        })
     }
 
-    /// Returns the text without its constants.
-    pub(super) fn normalized(&self) -> &Arc<str> {
-        self.normalized.get_or_init(|| parse::normalize(&self.parsed.text).into())
+    /// Returns whether the query holds a syntax tree that may be large.
+    fn has_large_tree(&self) -> bool {
+        self.parsed.text.len() > SHORT_TEXT_BYTES_MAX
+            && (!self.node().is_some_and(has_plan) || lock(&self.tree).is_some())
     }
 
-    /// Returns the start of the text for other sessions to see. Constants are hidden if one may be a password.
-    pub(super) fn public_text(&self) -> String {
-        let text: String = self.parsed.text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect();
-        if text.to_ascii_lowercase().contains("password") { self.normalized().to_string() } else { text }
-    }
-
-    /// Returns the label of the statement in metrics.
-    pub(super) const fn kind(&self) -> &'static str {
+    const fn kind(&self) -> &'static str {
         match self.node() {
             Some(NodeEnum::SelectStmt(_)) => "select",
             Some(NodeEnum::InsertStmt(_)) => "insert",
@@ -150,6 +218,41 @@ pub(super) fn has_plan(node: &NodeEnum) -> bool {
     }
 }
 
+/// Returns an empty statement of the same kind as `node`, for which [`has_plan`] holds.
+fn empty_like(node: &NodeEnum) -> NodeEnum {
+    match node {
+        NodeEnum::InsertStmt(_) => NodeEnum::InsertStmt(Box::default()),
+        NodeEnum::UpdateStmt(_) => NodeEnum::UpdateStmt(Box::default()),
+        NodeEnum::DeleteStmt(_) => NodeEnum::DeleteStmt(Box::default()),
+        _ => NodeEnum::SelectStmt(Box::default()),
+    }
+}
+
+/// Estimates the memory of a plan, in bytes. Views and constants can make it much larger than the text.
+fn plan_bytes(statement: &Statement) -> usize {
+    let bytes = |node| match node {
+        Node::Plan(_) => size_of::<Plan>(),
+        Node::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
+        Node::Expr(_) => size_of::<Expr>(),
+    };
+    // A variable has a name and a type, and is listed by the nodes that produce it.
+    Node::Plan(&statement.plan).descendants().map(bytes).sum::<usize>() + statement.vars.count() * size_of::<Expr>()
+}
+
+/// Parses a string that [`parse::reserve_memory`] has rejected, if it is short and only releases memory. Otherwise a
+/// session could not end its transaction or drop its prepared statements when they have used up the budget.
+fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
+    use NodeEnum::{ClosePortalStmt, DeallocateStmt, DiscardStmt, TransactionStmt};
+    let releases = |parsed: &Parsed| {
+        matches!(
+            parsed.ast,
+            Ast::Postgres(TransactionStmt(_) | DeallocateStmt(_) | ClosePortalStmt(_) | DiscardStmt(_))
+        )
+    };
+    let statements = (sql.len() <= SHORT_TEXT_BYTES_MAX).then(|| parse::parse(sql))?.ok()?;
+    statements.iter().all(releases).then_some(statements)
+}
+
 /// Binds and optimizes a statement.
 pub(super) fn plan(node: &NodeEnum, types: Option<&[Type]>, env: &Environment) -> Result<Arc<Statement>> {
     let statement = bind::bind_statement(node, types, env)?;
@@ -158,7 +261,7 @@ pub(super) fn plan(node: &NodeEnum, types: Option<&[Type]>, env: &Environment) -
 
 /// The short query strings that a session has used recently, with the most recent one last.
 #[derive(Default)]
-pub(super) struct QueryCache(VecDeque<(String, Arc<Query>, Reservation)>);
+pub(super) struct QueryCache(VecDeque<(String, Arc<Query>)>);
 
 impl QueryCache {
     /// Parses a query string, unless it is cached.
@@ -168,18 +271,31 @@ impl QueryCache {
             self.0.push_back(entry);
             return Ok(vec![query]);
         }
-        let queries: Vec<_> = parse::parse(sql)?.into_iter().map(Query::new).collect();
+        let queries = self.parse_anew(sql, budget)?;
         if let [query] = &queries[..]
             && sql.len() <= CACHED_TEXT_BYTES_MAX
             && !may_name_current_time(sql)
-            && let Ok(memory) = query.reserve(budget)
         {
             if self.0.len() == CACHE_ENTRIES_MAX {
                 self.0.pop_front();
             }
-            self.0.push_back((sql.to_owned(), Arc::clone(query), memory));
+            self.0.push_back((sql.to_owned(), Arc::clone(query)));
         }
         Ok(queries)
+    }
+
+    /// Parses a query string without caching it. Empties the cache if its memory is needed.
+    pub(super) fn parse_anew(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
+        self.0.retain(|(_, query)| !query.has_large_tree());
+        let memory = parse::reserve_memory(sql, budget).or_else(|_| {
+            self.0.clear();
+            parse::reserve_memory(sql, budget)
+        });
+        let (statements, memory) = match memory {
+            Ok(memory) => (parse::parse(sql)?, Arc::new(memory)),
+            Err(error) => (parse_releasing(sql).ok_or(error)?, Arc::new(budget.reserve())),
+        };
+        Ok(statements.into_iter().map(|parsed| Query::new(parsed, &memory)).collect())
     }
 }
 

@@ -174,6 +174,9 @@ impl Rows {
             Some(self.buffer.drain(..rows_max.min(self.buffer.len())).collect())
         };
         let count = batch.as_ref().map_or(0, Vec::len);
+        // This stands for the encoding of the rows.
+        batch.iter().flatten().for_each(|row| self.env.work.add_values(row));
+        self.env.work.yield_if_due().await;
         if count == BATCH_ROWS {
             yield_now().await;
         }

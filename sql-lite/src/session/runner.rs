@@ -167,20 +167,21 @@ impl Runner {
         result
     }
 
-    fn show_activity(&self, query: &Arc<Query>) {
+    fn show_activity(&self, query: &Query) {
+        let summary = Arc::clone(query.summary());
         let mut activity = lock(&self.session.activity);
         activity.state = "active";
         activity.statement_time = self.session.node.wall_time();
-        activity.query = Some(Arc::clone(query));
+        activity.query = Some(summary);
     }
 
     /// Adds the current statement to the statistics.
     fn record(&self, request: &mut Request<'_>, failed: bool) {
         let Shared { node, user, database, activity, .. } = &*self.session;
         let Some(query) = lock(activity).query.clone() else { return };
-        let key = StatementKey { text: Arc::clone(query.normalized()), user: Arc::clone(user), database: *database };
+        let key = StatementKey { text: Arc::clone(&query.normalized), user: Arc::clone(user), database: *database };
         let (time, usage) = request.end_statement();
-        node.statistics.record(key, query.kind(), time, usage, failed);
+        node.statistics.record(key, query.kind, time, usage, failed);
         metrics::gauge!("flotilla_sql_memory_bytes").set(node.memory.used_bytes() as f64);
     }
 

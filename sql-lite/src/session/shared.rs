@@ -10,17 +10,17 @@ use rand_chacha::ChaCha12Rng;
 use super::engine::NodeState;
 use super::portal::CursorList;
 use super::prepared::PreparedStatements;
-use super::query::Query;
+use super::query::Summary;
 use super::settings::SessionSettings;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences};
-use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, lock};
+use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter, lock};
 use crate::error::Result;
 use crate::introspection;
 use crate::schema::{Oid, Snapshot};
 use crate::value::{BaseType, Datum};
 
-/// Maximum memory of a session's prepared statements and bound parameters, in bytes.
+/// Maximum memory of a session's syntax trees, plans and bound parameters, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
 
 /// Nothing in here may hold an [`Environment`], which would form a reference cycle.
@@ -42,6 +42,7 @@ pub(super) struct Shared {
     start_time: i64,
     rng: Arc<Mutex<ChaCha12Rng>>,
     side_effects: AtomicU64,
+    work: WorkMeter,
 }
 
 /// What the session is doing. Times are `timestamptz` values.
@@ -51,7 +52,7 @@ pub(super) struct Activity {
     pub(super) transaction_time: Option<i64>,
     pub(super) statement_time: i64,
     /// The running statement, or else the last one.
-    pub(super) query: Option<Arc<Query>>,
+    pub(super) query: Option<Arc<Summary>>,
 }
 
 impl Shared {
@@ -69,7 +70,7 @@ impl Shared {
             user: options.user.into(),
             database,
             cancel: CancelHandle::new(),
-            memory: node.memory.for_statement(SESSION_BYTES_MAX),
+            memory: node.memory.for_session(SESSION_BYTES_MAX),
             settings: Mutex::new(settings),
             activity: Mutex::new(Activity { state: "idle", transaction_time: None, statement_time: now, query: None }),
             prepared: PreparedStatements::default(),
@@ -80,6 +81,7 @@ impl Shared {
             start_time: now,
             rng: Arc::new(Mutex::new(rng)),
             side_effects: AtomicU64::new(0),
+            work: WorkMeter::default(),
             node,
         }
     }
@@ -103,6 +105,8 @@ impl Shared {
             clock: Arc::clone(self.node.router.clock()),
             rng: Arc::clone(&self.rng),
             session: Arc::<Self>::clone(self),
+            memory: self.memory.clone(),
+            work: self.work.clone(),
         }
     }
 

@@ -4,27 +4,27 @@
 use std::sync::Arc;
 
 use super::text::{self, is_space, trim_space, write_quoted};
-use super::{Array, Datum, FormatContext, Type, VALUE_BYTES_MAX, check_value_size};
+use super::{Array, Datum, FormatContext, ROW_BYTES_MAX, Type, check_value_size};
 use crate::error::{Result, SqlError, error};
 
 /// Maximum number of elements. An element takes many times more memory than its text.
 const ELEMENTS_MAX: usize = 1 << 20;
 
-/// Maximum memory of the elements' contents, which allows for their overhead.
-const SHARED_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
+/// Maximum number of object names in an array, each of which is searched for in the catalog.
+const NAMES_MAX: usize = 16 << 10;
 
-/// Collects the elements of an array, and bounds their memory.
+/// Collects the elements of an array, and bounds their memory and the work of building them.
 #[derive(Default)]
 pub(super) struct ArrayBuilder {
     elements: Vec<Datum>,
-    /// The memory of the elements, beyond that of the vector.
-    shared_bytes: usize,
+    /// The work for the contents of the elements, which is at least their size in bytes.
+    steps: usize,
 }
 
 impl ArrayBuilder {
     pub(super) fn push(&mut self, element: Datum) -> Result<()> {
-        self.shared_bytes += element.size_bytes() - size_of::<Datum>();
-        if self.elements.len() == ELEMENTS_MAX || self.shared_bytes > SHARED_BYTES_MAX {
+        self.steps += element.work_steps() - size_of::<Datum>();
+        if self.elements.len() == ELEMENTS_MAX || self.steps > ROW_BYTES_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "array size exceeds the maximum allowed"));
         }
         self.elements.push(element);
@@ -37,6 +37,14 @@ impl ArrayBuilder {
         }
         Ok(Datum::Array(Arc::new(Array { elements: self.elements, lower_bound })))
     }
+}
+
+/// Fails if `count` strings are too many to be converted to the type `element`.
+pub(super) fn check_name_count(count: usize, element: Type) -> Result<()> {
+    if element.base.is_reg() && count > NAMES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an array can have at most {NAMES_MAX} names of objects"));
+    }
+    Ok(())
 }
 
 /// Converts each element, and keeps the subscripts.
@@ -65,6 +73,7 @@ pub(super) fn parse(text: &str, element: Type, context: &dyn FormatContext) -> R
         if builder.elements.is_empty() && parser.accept('{') {
             return Err(multidimensional());
         }
+        check_name_count(builder.elements.len() + 1, element)?;
         let item = parser.element()?;
         is_closed = parser.accept('}');
         if !is_closed && !parser.accept(',') {
@@ -115,7 +124,10 @@ impl Parser<'_> {
         let invalid = self.malformed("\"[\" must introduce explicitly-specified array dimensions.");
         let Some((range, rest)) = self.rest.split_once(']') else { return Err(invalid) };
         let (lower, upper) = range.split_once(':').unwrap_or(("1", range));
-        let (Ok(lower), Ok(upper)) = (lower.parse(), upper.parse()) else { return Err(invalid) };
+        let (Ok(lower), Ok(upper)) = (lower.parse::<i32>(), upper.parse()) else { return Err(invalid) };
+        if upper < lower {
+            return Err(error!(ARRAY_SUBSCRIPT_ERROR, "upper bound cannot be less than lower bound"));
+        }
         self.rest = rest;
         if self.accept('[') {
             return Err(multidimensional());

@@ -125,7 +125,11 @@ fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool) -> Result
     }
     let mut builder = ArrayBuilder::default();
     for _ in 0..length {
-        builder.push(reader.element(element)?)?;
+        let value = reader.element(element)?;
+        if is_vector && (value.is_null() || lower_bound != 0) {
+            return Err(error!(INVALID_BINARY_REPRESENTATION, "invalid {}vector data", element.base.info().name));
+        }
+        builder.push(value)?;
     }
     builder.finish(if length == 0 { i32::from(!is_vector) } else { lower_bound })
 }

@@ -3,7 +3,7 @@
 //! The casts are those of PostgreSQL 15's `pg_cast` among the supported types. In addition, as there, an array is cast
 //! element by element, and any type is cast to and from the string types through its text format.
 
-use super::array::map_elements;
+use super::array::{check_name_count, map_elements};
 use super::text::{self, char_from_byte, char_to_byte, to_text};
 use super::{BaseType, Category, Datum, FormatContext, Json, Numeric, Type, datetime, float, modifier};
 use crate::error::{Result, SqlError, error};
@@ -120,6 +120,9 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
         return Ok(value);
     }
     if let Some((from, to)) = element_types(from, to) {
+        if is_textual(from) {
+            check_name_count(value.as_array()?.elements.len(), to)?;
+        }
         return map_elements(value.as_array()?, |element| convert(element, from, to, context));
     }
     match (&value, to.base) {

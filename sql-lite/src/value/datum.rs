@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use super::{Interval, Json, Numeric, Type};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, error};
 
 /// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its
 /// [`Type`].
@@ -69,6 +69,28 @@ pub(crate) fn check_value_size(bytes: usize) -> Result<()> {
     }
     let message = format!("a value of {bytes} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes");
     Err(SqlError::new(crate::error::SqlState::PROGRAM_LIMIT_EXCEEDED, message))
+}
+
+/// Maximum size of the values that are held together outside a memory budget, such as arguments, in bytes.
+pub(crate) const ROW_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
+
+/// Fails with SQLSTATE 54000 if values of `bytes` in total exceed [`ROW_BYTES_MAX`].
+pub(crate) fn check_row_size(bytes: usize) -> Result<()> {
+    if bytes > ROW_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a list of values exceeds the limit of {ROW_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
+/// Collects values that are being decoded, and fails as soon as they are too large or have taken too much work. A short
+/// input can stand for a large value.
+pub(crate) fn collect_row(values: impl Iterator<Item = Result<Datum>>) -> Result<Vec<Datum>> {
+    let mut steps = 0;
+    let mut check = |value: Datum| {
+        steps += value.work_steps();
+        check_row_size(steps).map(|()| value)
+    };
+    values.map(|value| check(value?)).collect()
 }
 
 /// Defines accessors that fail with an internal error if the value has another variant, which the binder rules out.
@@ -136,6 +158,30 @@ impl Datum {
             _ => return size_of::<Self>(),
         };
         size_of::<Self>() + ARC_HEADER + shared
+    }
+
+    /// Estimates the work of reading or building the value, in the steps of a `WorkMeter`. It is about its size, except
+    /// for long numbers.
+    pub(crate) fn work_steps(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Numeric(value) => value.work_steps(),
+                Self::Text(value) | Self::Bpchar(value) => value.len(),
+                Self::Bytes(value) => value.len(),
+                Self::Jsonb(value) => value.work_steps(),
+                Self::Array(array) => array.elements.iter().map(Self::work_steps).sum(),
+                Self::Record(fields) => fields.iter().map(|field| field.value.work_steps()).sum(),
+                _ => 0,
+            }
+    }
+
+    /// Returns the number of records and arrays around the innermost part of the value.
+    pub(crate) fn depth(&self) -> usize {
+        match self {
+            Self::Array(array) => 1 + array.elements.iter().map(Self::depth).max().unwrap_or(0),
+            Self::Record(fields) => 1 + fields.iter().map(|field| field.value.depth()).max().unwrap_or(0),
+            _ => 0,
+        }
     }
 
     /// Returns the position of the variant. It puts NULL last, and makes the order total across types.

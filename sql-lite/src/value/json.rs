@@ -31,6 +31,7 @@ impl Json {
 
     /// Parses the input of `jsonb`. Of several members with the same key, the last is kept.
     pub(crate) fn parse(text: &str) -> Result<Self> {
+        check_shape(text)?;
         Parser::default().value(deserialize(text)?, 0)
     }
 
@@ -64,6 +65,18 @@ impl Json {
             }
         };
         size_of::<Self>() + contents
+    }
+
+    /// Estimates the work of reading or building the value.
+    pub(crate) fn work_steps(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Null | Self::Bool(_) => 0,
+                Self::String(text) => text.len(),
+                Self::Number(number) => number.work_steps(),
+                Self::Array(elements) => elements.iter().map(Self::work_steps).sum(),
+                Self::Object(members) => members.iter().map(|(key, value)| key.len() + value.work_steps()).sum(),
+            }
     }
 
     const fn rank(&self) -> u8 {
@@ -110,6 +123,34 @@ impl PartialOrd for Json {
     }
 }
 
+/// Fails if parsing `text` would take too much memory or time. A part takes many times more memory than its text, and
+/// the parser passes over each byte once for each array or object around it.
+fn check_shape(text: &str) -> Result<()> {
+    const PARTS_MAX: usize = 1 << 20;
+    const SCANNED_BYTES_MAX: usize = 128 << 20;
+    if text.len() <= PARTS_MAX {
+        return Ok(());
+    }
+    let (mut depth, mut parts, mut scanned, mut is_in_string, mut is_escaped) = (0_usize, 0, 0, false, false);
+    for byte in text.bytes() {
+        match byte {
+            _ if std::mem::take(&mut is_escaped) => {}
+            b'\\' => is_escaped = true,
+            b'"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            b'[' | b'{' => (depth, parts) = (depth + 1, parts + 1),
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            b',' => parts += 1,
+            _ => {}
+        }
+        scanned += depth;
+    }
+    if parts > PARTS_MAX || scanned > SCANNED_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "jsonb value has too many parts, or is too long for its nesting"));
+    }
+    Ok(())
+}
+
 fn deserialize<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     serde_json::from_str(text).map_err(|cause| {
         error!(INVALID_TEXT_REPRESENTATION, "invalid input syntax for type json")
@@ -119,8 +160,8 @@ fn deserialize<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
 
 #[derive(Default)]
 struct Parser {
-    /// The approximate length of the numbers so far when written out. A short input such as `1e100000` is long.
-    number_bytes: usize,
+    /// The work for the numbers so far, which is at least their length when written out. That of `1e100000` is large.
+    number_steps: usize,
 }
 
 impl Parser {
@@ -153,8 +194,8 @@ impl Parser {
 
     fn number(&mut self, text: &str) -> Result<Numeric> {
         let number = Numeric::parse(text)?;
-        self.number_bytes += 2 * (number.size_bytes() - size_of::<Numeric>()) + number.scale().unwrap_or(0) as usize;
-        check_value_size(self.number_bytes)?;
+        self.number_steps += number.work_steps();
+        check_value_size(self.number_steps)?;
         Ok(number)
     }
 }

@@ -6,6 +6,8 @@ mod cast;
 pub(crate) mod datetime;
 mod datum;
 pub(crate) mod float;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod json;
 mod modifier;
 mod numeric;
@@ -17,7 +19,9 @@ mod types;
 pub(crate) use self::binary::{from_binary, write_binary};
 pub(crate) use self::cast::{CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast};
 pub(crate) use self::datetime::{Interval, TimeZone};
-pub(crate) use self::datum::{Array, Datum, Field, VALUE_BYTES_MAX, canonical_float, check_value_size};
+pub(crate) use self::datum::{
+    Array, Datum, Field, ROW_BYTES_MAX, canonical_float, check_row_size, check_value_size, collect_row,
+};
 pub(crate) use self::json::Json;
 pub(crate) use self::modifier::with_modifiers;
 pub(crate) use self::numeric::{Numeric, Rounding};

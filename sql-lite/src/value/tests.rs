@@ -2,26 +2,9 @@
 
 use proptest::prelude::*;
 
+use super::fuzz::{binary, check_round_trip, types};
 use super::*;
 use crate::error::SqlState;
-
-fn all_types() -> Vec<Type> {
-    BaseType::ALL.iter().flat_map(|base| [Type::new(*base), Type::new(*base).array()]).collect()
-}
-
-fn binary(value: &Datum, ty: Type) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    write_binary(value, ty, &mut bytes).unwrap();
-    bytes
-}
-
-/// Checks that both formats restore the value, including what only shows in its text, such as the scale.
-fn assert_round_trip(value: &Datum, ty: Type) {
-    let text = to_text(value, ty, &DefaultFormat).unwrap();
-    for copy in [from_text(&text, ty, &DefaultFormat).unwrap(), from_binary(&binary(value, ty), ty).unwrap()] {
-        assert_eq!((&copy, &to_text(&copy, ty, &DefaultFormat).unwrap()), (value, &text));
-    }
-}
 
 #[test]
 fn binary_formats_are_those_of_postgresql() {
@@ -39,10 +22,10 @@ fn binary_formats_are_those_of_postgresql() {
 
 #[test]
 fn every_allowed_cast_is_implemented() {
-    for from in all_types() {
+    for from in types() {
         let samples = ["1", "{1}", "2020-01-01 10:00", "00000000000000000000000000000000"];
         for value in samples.iter().filter_map(|text| from_text(text, from, &DefaultFormat).ok()) {
-            for to in all_types().into_iter().filter(|to| cast_context(from, *to).is_some()) {
+            for to in types().filter(|to| cast_context(from, *to).is_some()) {
                 match cast(value.clone(), from, to, true, &DefaultFormat) {
                     Ok(result) => assert!(!is_noop_cast(from, to) || result == value, "{from} to {to}"),
                     Err(error) => {
@@ -68,19 +51,24 @@ fn short_inputs_cannot_build_huge_values() {
 proptest! {
     #[test]
     fn numbers_survive_both_formats(float: f64, real: f32, decimal in "-?[0-9]{1,20}\\.[0-9]{0,20}e-?[0-9]{1,2}") {
-        assert_round_trip(&float.into(), Type::FLOAT8);
-        assert_round_trip(&f64::from(real).into(), Type::FLOAT4);
-        assert_round_trip(&Numeric::parse(&decimal).unwrap().into(), Type::NUMERIC);
+        check_round_trip(&float.into(), Type::FLOAT8);
+        check_round_trip(&f64::from(real).into(), Type::FLOAT4);
+        check_round_trip(&Numeric::parse(&decimal).unwrap().into(), Type::NUMERIC);
     }
 
     #[test]
-    fn arrays_survive_both_formats(items in prop::collection::vec(prop::option::of(r#"[{}", \\aé]{0,4}|null"#), 0..4)) {
-        assert_round_trip(&Datum::array(items.into_iter().map(Datum::from).collect()), Type::TEXT.array());
+    fn arrays_survive_both_formats(
+        items in prop::collection::vec(prop::option::of(r#"[{}", \\aé]{0,4}|null"#), 0..4),
+    ) {
+        check_round_trip(&Datum::array(items.into_iter().map(Datum::from).collect()), Type::TEXT.array());
     }
 
     #[test]
-    fn no_input_panics(text in r#"[-+{}\[\]:=", \\xe0-9.é]{0,12}"#, bytes in prop::collection::vec(any::<u8>(), 0..20)) {
-        for ty in all_types() {
+    fn no_input_panics(
+        text in r#"[-+{}\[\]:=", \\xe0-9.é]{0,12}"#,
+        bytes in prop::collection::vec(any::<u8>(), 0..20),
+    ) {
+        for ty in types() {
             let values = [from_text(&text, ty, &DefaultFormat), from_binary(&bytes, ty)];
             for value in values.iter().flatten() {
                 to_text(value, ty, &DefaultFormat).unwrap();

@@ -42,10 +42,16 @@ impl Binder<'_> {
             ExprKind::Constant(Datum::Null) => Ok(Expr::constant(Datum::Null, to)),
             ExprKind::Constant(text) => {
                 let ty = if to.base == BaseType::Interval { to } else { plain };
-                Ok(Expr::constant(from_text(text.as_str()?, ty, self.env)?, ty))
+                self.parse_constant(text.as_str()?, ty)
             }
             kind => Ok(Expr::new(kind, Type::TEXT)),
         }
+    }
+
+    pub(super) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Expr> {
+        let value = from_text(text, ty, self.env)?;
+        self.limits.add_constant(&value)?;
+        Ok(Expr::constant(value, ty))
     }
 
     /// Makes an unknown expression `text`, for a context that accepts any type.

@@ -26,7 +26,7 @@ use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
 use crate::introspection::resolve_type;
 use crate::plan::{self, Expr, ExprKind, Var};
-use crate::value::{CastContext, Category, Datum, Type, from_text};
+use crate::value::{CastContext, Category, Datum, Type};
 
 /// The number of `Let` values that a query remembers for reuse. It keeps the search from being quadratic.
 const LOCALS_MAX: usize = 256;
@@ -117,7 +117,7 @@ impl Binder<'_> {
         self.vars.expr(var)
     }
 
-    fn constant(&self, constant: &AConst) -> Result<Expr> {
+    fn constant(&mut self, constant: &AConst) -> Result<Expr> {
         Ok(match &constant.val {
             None => Expr::constant(Datum::Null, Type::UNKNOWN),
             Some(a_const::Val::Sval(text)) => Expr::constant(Datum::text(text.sval.as_str()), Type::UNKNOWN),
@@ -125,7 +125,7 @@ impl Binder<'_> {
             Some(a_const::Val::Ival(value)) => Expr::constant(value.ival, Type::INT4),
             Some(a_const::Val::Fval(number)) => match number.fval.parse::<i64>() {
                 Ok(value) => Expr::constant(value, if i32::try_from(value).is_ok() { Type::INT4 } else { Type::INT8 }),
-                Err(_) => Expr::constant(from_text(&number.fval, Type::NUMERIC, self.env)?, Type::NUMERIC),
+                Err(_) => self.parse_constant(&number.fval, Type::NUMERIC)?,
             },
             Some(a_const::Val::Bsval(_)) => return Err(SqlError::unsupported("a bit string")),
         })

@@ -15,7 +15,7 @@ use crate::bind::columns::Column;
 use crate::bind::scope::Item;
 use crate::error::{Result, SqlError, error};
 use crate::introspection::{VirtualTable, resolve_relation};
-use crate::parse::{Ast, Parsed, parse};
+use crate::parse::{Ast, Parsed, parse, reserve_memory};
 use crate::plan::{Access, Plan, Scan, Var};
 use crate::schema::{ColumnId, Index, Oid, Privilege, Relation, Table, View, ViewSource};
 use crate::value::Type;
@@ -175,6 +175,7 @@ impl Binder<'_> {
             return Err(error!(INVALID_OBJECT_DEFINITION, "{message}"));
         }
         self.limits.add_view(view.query.len())?;
+        let _memory = reserve_memory(&view.query, &self.env.memory)?;
         let Some(Parsed { ast: Ast::Postgres(node), .. }) = parse(&view.query)?.pop() else {
             return Err(SqlError::internal(format!("view {name} has no query")));
         };

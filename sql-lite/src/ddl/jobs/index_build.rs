@@ -25,7 +25,7 @@ use super::{Checkpoint, begin, create, deadline, garbage};
 use crate::bind::bind_table;
 use crate::catalog::{Catalog, TxnCatalog};
 use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, SessionState, SessionTable, Transaction};
+use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Transaction, WorkMeter};
 use crate::ddl::{DdlServices, scan};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
@@ -326,6 +326,9 @@ impl Build<'_> {
             clock: Arc::clone(self.router.clock()),
             rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
             session: Arc::new(NoSession),
+            // Index expressions have no views or plans.
+            memory: MemoryBudget::for_node(0),
+            work: WorkMeter::default(),
         };
         Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
     }
@@ -369,6 +372,7 @@ impl Build<'_> {
         let rows = scan::decode_rows(table, found.iter().copied())?;
         let mut entries = BTreeMap::new();
         for (row, (row_key, _)) in rows.iter().zip(&found) {
+            env.work.yield_if_due().await;
             if let Some((key, value)) = index_entry(&target, position, row, &env)?
                 && entries.insert(key, (value, row, *row_key)).is_some()
             {

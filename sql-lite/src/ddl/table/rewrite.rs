@@ -29,7 +29,10 @@ pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Re
     let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
     let target = bind_table(table, editor.env())?;
     while let Some(rows) = scan.next_rows().await? {
-        rows.iter().try_for_each(|row| validate_row(&target, row, &editor.context))?;
+        for row in &rows {
+            editor.env().work.yield_if_due().await;
+            validate_row(&target, row, &editor.context)?;
+        }
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::options::{CopyOptions, Format, Header};
 use super::{END_MARKER, ESCAPES, SIGNATURE};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::value::{Datum, Type, cast, from_binary, from_text};
+use crate::value::{Datum, Type, cast, collect_row, from_binary, from_text};
 
 /// Maximum size of one row of the input, in bytes.
 const ROW_BYTES_MAX: usize = 32 << 20;
@@ -187,7 +187,7 @@ impl CopyDecoder {
             };
             if is_null { Ok(Datum::Null) } else { from_text(utf8(&field.text)?, *ty, env) }
         };
-        self.columns.iter().enumerate().map(parse).collect()
+        collect_row(self.columns.iter().enumerate().map(parse))
     }
 
     fn next_binary_row(&mut self, at_end: bool, env: &Environment) -> Result<Option<Vec<Datum>>> {
@@ -217,7 +217,7 @@ impl CopyDecoder {
             Some(bytes) => cast(from_binary(bytes, *ty)?, ty.without_modifier(), *ty, false, env),
             None => Ok(Datum::Null),
         };
-        fields?.into_iter().zip(&self.columns).map(parse).collect::<Result<_>>().map(Some)
+        collect_row(fields?.into_iter().zip(&self.columns).map(parse)).map(Some)
     }
 }
 

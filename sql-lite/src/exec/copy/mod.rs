@@ -4,6 +4,8 @@
 
 mod decode;
 mod encode;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod options;
 #[cfg(test)]
 mod tests;

@@ -1,45 +1,13 @@
 //! Tests of the three formats.
 
-use pg_query::NodeEnum;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::*;
-use crate::context::Environment;
-use crate::error::Result;
+use super::SIGNATURE;
+use super::fuzz::{FORMATS, decode, encode};
 use crate::value::{Datum, Type};
 
-const FORMATS: [&str; 6] = [
-    "",
-    "(DELIMITER ',', HEADER, FREEZE ON)",
-    "CSV HEADER",
-    "(FORMAT csv, ESCAPE '\\', NULL 'N')",
-    "(FORMAT csv, QUOTE 'N', FORCE_QUOTE *)",
-    "BINARY",
-];
-
-fn options(clause: &str) -> Result<CopyOptions> {
-    let parsed =
-        pg_query::parse(&format!("COPY t FROM STDIN {clause}"), pg_query::ParserOptions::default()).unwrap().protobuf;
-    let Some(NodeEnum::CopyStmt(copy)) = &parsed.stmts[0].stmt.as_ref().unwrap().node else { panic!("not a COPY") };
-    CopyOptions::parse(&copy.options)
-}
-
-fn columns(count: usize) -> Vec<(String, Type)> {
-    ["a", "b"].iter().take(count).map(|name| ((*name).to_owned(), Type::TEXT)).collect()
-}
-
-fn decode(clause: &str, width: usize, data: &[u8], piece: usize) -> Result<Vec<Vec<Datum>>> {
-    let (mut decoder, env) = (CopyDecoder::new(options(clause)?, columns(width)), Environment::for_test());
-    let mut rows = Vec::new();
-    for piece in data.chunks(piece).chain([&[][..]]) {
-        decoder.feed(piece)?;
-        while let Some(row) = decoder.next_row(piece.is_empty(), &env)? {
-            rows.push(row);
-        }
-    }
-    Ok(rows)
-}
+const TEXTS: [Type; 2] = [Type::TEXT; 2];
 
 proptest! {
     #[test]
@@ -49,12 +17,9 @@ proptest! {
     ) {
         let rows = rows.into_iter().map(|row| row.into_iter().take(width).map(Datum::from).collect());
         let rows: Vec<Vec<Datum>> = rows.collect();
-        let env = Environment::for_test();
         for clause in FORMATS {
-            let encoder = CopyEncoder::new(options(clause).unwrap(), columns(width));
-            let lines = rows.iter().map(|row| encoder.row(row, &env).unwrap());
-            let data: Vec<u8> = encoder.header().into_iter().chain(lines).chain(encoder.trailer()).flatten().collect();
-            prop_assert_eq!(decode(clause, width, &data, piece), Ok(rows.clone()), "{}", clause);
+            let data = encode(clause, &TEXTS[..width], &rows);
+            prop_assert_eq!(decode(clause, &TEXTS[..width], &data, piece), Ok(rows.clone()), "{}", clause);
         }
     }
 
@@ -62,7 +27,7 @@ proptest! {
     fn arbitrary_input_does_not_panic(data in vec(proptest::sample::select(&b"\\.x7\",\t\r\n\0\x01\xff"[..]), 0..16)) {
         for clause in FORMATS {
             let header = if clause == "BINARY" { [SIGNATURE, &[0; 8]].concat() } else { Vec::new() };
-            let _ = decode(clause, 1, &[header, data.clone()].concat(), 3);
+            let _ = decode(clause, &TEXTS[..1], &[header, data.clone()].concat(), 3);
         }
     }
 }
@@ -75,7 +40,11 @@ fn input_is_read_as_in_postgresql() {
         ("CSV", "a\"b,\"\"\"c,\"\"", [Some("ab,\"c"), Some("")]),
         ("(FORMAT csv, HEADER MATCH, FORCE_NULL (a), FORCE_NOT_NULL (b))", "a,b\n\"\",\n", [None, Some("")]),
     ] {
-        assert_eq!(decode(clause, 2, data.as_bytes(), 1), Ok(vec![expected.map(Datum::from).to_vec()]), "{data:?}");
+        assert_eq!(
+            decode(clause, &TEXTS, data.as_bytes(), 1),
+            Ok(vec![expected.map(Datum::from).to_vec()]),
+            "{data:?}"
+        );
     }
 }
 
@@ -92,6 +61,6 @@ fn invalid_input_and_options_are_rejected() {
         ("(QUOTE 'x')", "", "COPY quote available only in CSV mode"),
         ("(NULL '', NULL '')", "", "conflicting or redundant options"),
     ] {
-        assert_eq!(decode(clause, 2, data.as_bytes(), 1).unwrap_err().message, message);
+        assert_eq!(decode(clause, &TEXTS, data.as_bytes(), 1).unwrap_err().message, message);
     }
 }

@@ -31,6 +31,7 @@ pub(super) fn accumulate(
         return Ok(());
     }
     let before = accumulator.size_bytes();
+    env.work.add_values(values);
     accumulator.add(Args { values, types: &call.types, env })?;
     let after = accumulator.size_bytes();
     memory.shrink(before.saturating_sub(after));

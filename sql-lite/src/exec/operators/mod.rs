@@ -109,13 +109,13 @@ impl<'p> Node<'p> {
     pub(super) fn new(plan: &'p Plan, runtime: &Runtime<'p>) -> Result<Self> {
         let node = |input| Self::new(input, runtime);
         let operator: BoxedOperator<'p> = match plan {
-            Plan::Values { vars, rows } => Box::new(simple::Values::new(vars, rows)),
+            Plan::Values { vars, rows } => Box::new(simple::Values::new(vars, rows, runtime)),
             Plan::Scan(scan) => Box::new(scan::IndexScan::new(plan, scan, runtime)?),
             Plan::VirtualScan { table, columns, .. } => Box::new(scan::VirtualScan::new(*table, columns)),
             Plan::Filter { input, predicate } => Box::new(simple::Filter { input: node(input)?, predicate }),
             Plan::Compute { input, exprs } => Box::new(simple::Compute { input: node(input)?, exprs, memory: None }),
             Plan::ProjectSet { input, calls, ordinality } => {
-                Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality))
+                Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality, runtime))
             }
             Plan::Join(join) => join::build(join, runtime)?,
             Plan::Aggregate { input, group_by, aggregates } => {

@@ -8,16 +8,16 @@ use futures::future::BoxFuture;
 use super::cte::{self, Ctes};
 use super::rows::Rows;
 use super::subquery::{self, Subqueries};
-use crate::context::{Environment, MemoryBudget, yield_now};
+use crate::context::{Environment, MemoryBudget};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
 use crate::plan::{Expr, ExprKind, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
 use crate::schema::{Oid, Table};
-use crate::value::Datum;
+use crate::value::{Datum, check_row_size};
 
-/// The number of rows, summed over all operators, after which other tasks may run.
-const ROWS_PER_YIELD: u32 = 1024;
+/// The work of passing a row through an operator, apart from its values.
+const ROW_STEPS: usize = 2048;
 
 pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
@@ -30,7 +30,6 @@ pub(in crate::exec) struct Runtime<'p> {
     writes: Option<StatementWrites>,
     /// Set for `EXPLAIN ANALYZE`.
     pub(in crate::exec) profile: Option<Profile>,
-    rows_since_yield: u32,
 }
 
 /// The statistics of the plan nodes, by their address.
@@ -67,7 +66,6 @@ impl<'p> Runtime<'p> {
             virtual_tables: BTreeMap::new(),
             writes: None,
             profile: None,
-            rows_since_yield: 0,
         }
     }
 
@@ -97,12 +95,18 @@ impl<'p> Runtime<'p> {
         &self.slots[var.0]
     }
 
+    /// Returns a value that the caller will hash, compare or store, and accounts for that work.
+    fn read(&self, var: Var) -> Datum {
+        self.env().work.add(self.get(var).work_steps());
+        self.get(var).clone()
+    }
+
     pub(super) fn set(&mut self, var: Var, value: Datum) {
         self.slots[var.0] = value;
     }
 
     pub(in crate::exec) fn values(&self, vars: &[Var]) -> impl Iterator<Item = Datum> {
-        vars.iter().map(|var| self.get(*var).clone())
+        vars.iter().map(|var| self.read(*var))
     }
 
     pub(super) fn load(&mut self, vars: &[Var], row: &[Datum]) {
@@ -125,20 +129,18 @@ impl<'p> Runtime<'p> {
 
     /// Counts one row of work, and lets other tasks run if it is time to.
     pub(super) async fn tick(&mut self) {
-        self.rows_since_yield += 1;
-        if self.rows_since_yield >= ROWS_PER_YIELD {
-            self.rows_since_yield = 0;
-            yield_now().await;
-        }
+        self.env().work.add(ROW_STEPS);
+        self.env().work.yield_if_due().await;
     }
 
     /// Evaluates an expression on the current slots.
     pub(super) async fn eval(&mut self, expr: &'p Expr) -> Result<Datum> {
         if let ExprKind::Var(var) = expr.kind {
-            return Ok(self.get(var).clone());
+            return Ok(self.read(var));
         }
         let mut results = Results::default();
         loop {
+            self.env().work.yield_if_due().await;
             let inputs = Inputs { slots: &self.slots, parameters: self.parameters, env: self.env() };
             let request = match expr.evaluate(inputs, &mut results) {
                 Ok(value) => return Ok(value),
@@ -153,8 +155,12 @@ impl<'p> Runtime<'p> {
     /// Evaluates `exprs`, and replaces the contents of `values` with the results.
     pub(super) async fn eval_into(&mut self, exprs: &'p [Expr], values: &mut Vec<Datum>) -> Result<()> {
         values.clear();
+        let mut bytes = 0;
         for expr in exprs {
-            values.push(self.eval(expr).await?);
+            let value = self.eval(expr).await?;
+            bytes += value.size_bytes();
+            check_row_size(bytes)?;
+            values.push(value);
         }
         Ok(())
     }

@@ -11,11 +11,13 @@ pub(super) struct Values<'p> {
     vars: &'p [Var],
     rows: &'p [Vec<Expr>],
     position: usize,
+    /// The memory of the current row's values.
+    memory: Reservation,
 }
 
 impl<'p> Values<'p> {
-    pub(super) const fn new(vars: &'p [Var], rows: &'p [Vec<Expr>]) -> Self {
-        Self { vars, rows, position: 0 }
+    pub(super) fn new(vars: &'p [Var], rows: &'p [Vec<Expr>], runtime: &Runtime<'p>) -> Self {
+        Self { vars, rows, position: 0, memory: runtime.memory().reserve() }
     }
 }
 
@@ -27,8 +29,10 @@ impl<'p> Operator<'p> for Values<'p> {
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         let Some(row) = self.rows.get(self.position) else { return Ok(false) };
         self.position += 1;
+        self.memory.shrink(usize::MAX);
         for (var, expr) in self.vars.iter().zip(row) {
             let value = runtime.eval(expr).await?;
+            self.memory.grow(value.size_bytes())?;
             runtime.set(*var, value);
         }
         Ok(true)
@@ -88,16 +92,24 @@ pub(super) struct ProjectSet<'p> {
     ordinality: Option<Var>,
     /// The remaining rows of each call for the current input row.
     sets: Vec<std::iter::Fuse<RowSet>>,
+    /// The memory of `sets`.
+    memory: Reservation,
     count: i64,
 }
 
 impl<'p> ProjectSet<'p> {
-    pub(super) const fn new(input: Node<'p>, calls: &'p [(Var, Call)], ordinality: Option<Var>) -> Self {
-        Self { input, calls, ordinality, sets: Vec::new(), count: 0 }
+    pub(super) fn new(
+        input: Node<'p>,
+        calls: &'p [(Var, Call)],
+        ordinality: Option<Var>,
+        runtime: &Runtime<'p>,
+    ) -> Self {
+        Self { input, calls, ordinality, sets: Vec::new(), memory: runtime.memory().reserve(), count: 0 }
     }
 
     async fn start_calls(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
         self.sets.clear();
+        self.memory.shrink(usize::MAX);
         self.count = 0;
         let mut values = Vec::new();
         for (_, call) in self.calls {
@@ -116,6 +128,9 @@ impl<'p> ProjectSet<'p> {
                 }
                 _ => return Err(SqlError::internal(format!("{} does not return a set", call.function.name))),
             };
+            // A set keeps its arguments or their parts. One that knows its length has computed its rows in advance.
+            let bytes = values.iter().map(Datum::size_bytes).sum::<usize>() + set.size_hint().0 * size_of::<Datum>();
+            self.memory.grow(bytes)?;
             self.sets.push(set.fuse());
         }
         Ok(())

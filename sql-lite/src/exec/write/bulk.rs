@@ -57,6 +57,7 @@ impl BulkLoader {
             self.flush().await?;
             yield_now().await;
         }
+        self.context.env.work.yield_if_due().await;
         Ok(())
     }
 

@@ -5,6 +5,9 @@
 
 use pg_query::protobuf::{ScanToken, Token};
 
+/// A longer text is left as it is, because its tokens would take many times its size.
+const SQL_BYTES_MAX: usize = 64 << 10;
+
 /// A pair of parentheses, by the positions of its tokens.
 struct Group {
     open: usize,
@@ -15,7 +18,7 @@ struct Group {
 }
 
 pub(super) fn simplify(sql: &str) -> String {
-    let Ok(scan) = pg_query::scan(sql) else { return sql.to_owned() };
+    let Some(Ok(scan)) = (sql.len() <= SQL_BYTES_MAX).then(|| pg_query::scan(sql)) else { return sql.to_owned() };
     let tokens = &scan.tokens;
     let redundant = groups(tokens).into_iter().filter(|group| is_redundant(group, tokens));
     let mut offsets: Vec<_> =

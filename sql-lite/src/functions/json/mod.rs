@@ -52,8 +52,8 @@ macro_rules! readers {
 pub(super) const FUNCTIONS: &[Function] = readers!("json" JSON "jsonb" JSONB);
 
 pub(super) const PREDICATES: &[Function] = &[
-    Function::scalar("@>", &[JSONB, JSONB], BOOL, |args| contains(args[0].as_jsonb()?, args[1].as_jsonb()?)),
-    Function::scalar("<@", &[JSONB, JSONB], BOOL, |args| contains(args[1].as_jsonb()?, args[0].as_jsonb()?)),
+    Function::scalar("@>", &[JSONB, JSONB], BOOL, |args| contains(args, 0, 1)),
+    Function::scalar("<@", &[JSONB, JSONB], BOOL, |args| contains(args, 1, 0)),
     Function::scalar("?", &[JSONB, TEXT], BOOL, has_key),
     Function::scalar("?|", &[JSONB, TEXT_ARRAY], BOOL, has_any_key),
     Function::scalar("?&", &[JSONB, TEXT_ARRAY], BOOL, has_all_keys),
@@ -80,7 +80,10 @@ fn element(args: Args<'_>) -> Result<Option<View<'_>>> {
 fn follow(args: Args<'_>) -> Result<Option<View<'_>>> {
     let path = if let Datum::Array(path) = &args[1] { &path.elements } else { &args.values[1..] };
     let mut view = View::of(&args.values[0])?;
+    let mut limit = WorkLimit::new("the path into a json value", &args.env.work);
     for step in path {
+        // Each step scans the rest of a `json` value again.
+        limit.add(if let View::Text(text) = view { text.len() } else { 1 })?;
         let next = match view.kind() {
             _ if step.is_null() => None,
             Kind::Array => parse_index(step.as_str()?).and_then(|index| view.element(index)),
@@ -168,15 +171,16 @@ const fn is_scalar(json: &Json) -> bool {
 }
 
 /// Tests containment (PostgreSQL manual, section 8.14.3). Only at the top level does an array contain a bare scalar.
-fn contains(outer: &Json, inner: &Json) -> Result<Datum> {
+fn contains(args: Args<'_>, outer: usize, inner: usize) -> Result<Datum> {
+    let (outer, inner) = (args[outer].as_jsonb()?, args[inner].as_jsonb()?);
     Ok(match outer {
         Json::Array(elements) if is_scalar(inner) => elements.contains(inner).into(),
-        _ => contains_nested(outer, inner, &mut WorkLimit::new("the jsonb containment test"))?.into(),
+        _ => contains_nested(outer, inner, &mut WorkLimit::new("the jsonb containment test", &args.env.work))?.into(),
     })
 }
 
-fn contains_nested(outer: &Json, inner: &Json, limit: &mut WorkLimit) -> Result<bool> {
-    limit.step()?;
+fn contains_nested(outer: &Json, inner: &Json, limit: &mut WorkLimit<'_>) -> Result<bool> {
+    limit.add(1)?;
     match (outer, inner) {
         (Json::Object(members), Json::Object(wanted)) => {
             for (key, value) in wanted {
@@ -198,7 +202,8 @@ fn contains_nested(outer: &Json, inner: &Json, limit: &mut WorkLimit) -> Result<
             }
             Ok(true)
         }
-        _ => Ok(outer == inner),
+        _ if is_scalar(inner) => limit.add(inner.work_steps() / 16).map(|()| outer == inner),
+        _ => Ok(false),
     }
 }
 

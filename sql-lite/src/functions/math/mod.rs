@@ -91,10 +91,10 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "div": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::div_trunc);
     "gcd": [INT4, INT4] -> INT4 = integer::gcd::<32>;
     "gcd": [INT8, INT8] -> INT8 = integer::gcd::<64>;
-    "gcd": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::gcd);
+    "gcd": [NUMERIC, NUMERIC] -> NUMERIC = |args| iterated(args, binary(args, Numeric::gcd)?);
     "lcm": [INT4, INT4] -> INT4 = integer::lcm::<32>;
     "lcm": [INT8, INT8] -> INT8 = integer::lcm::<64>;
-    "lcm": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::lcm);
+    "lcm": [NUMERIC, NUMERIC] -> NUMERIC = |args| iterated(args, binary(args, Numeric::lcm)?);
 
     "+": [INT2] -> INT2 = identity;
     "+": [INT4] -> INT4 = identity;
@@ -153,17 +153,17 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "width_bucket": [NUMERIC, NUMERIC, NUMERIC, INT4] -> INT4 = bucket::numeric;
 
     "^" | "pow" | "power": [FLOAT8, FLOAT8] -> FLOAT8 = float::pow;
-    "^" | "pow" | "power": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::pow);
+    "^" | "pow" | "power": [NUMERIC, NUMERIC] -> NUMERIC = |args| iterated(args, binary(args, Numeric::pow)?);
     "|/" | "sqrt": [FLOAT8] -> FLOAT8 = float::sqrt;
     "sqrt": [NUMERIC] -> NUMERIC = |args| args[0].as_numeric()?.sqrt().map(Datum::from);
     "||/" | "cbrt": [FLOAT8] -> FLOAT8 = |args| float::total(args, f64::cbrt);
     "exp": [FLOAT8] -> FLOAT8 = |args| float::checked(args, f64::exp);
-    "exp": [NUMERIC] -> NUMERIC = |args| args[0].as_numeric()?.exp().map(Datum::from);
+    "exp": [NUMERIC] -> NUMERIC = |args| iterated(args, args[0].as_numeric()?.exp()?.into());
     "ln": [FLOAT8] -> FLOAT8 = |args| float::logarithm(args, f64::ln);
-    "ln": [NUMERIC] -> NUMERIC = |args| args[0].as_numeric()?.ln().map(Datum::from);
+    "ln": [NUMERIC] -> NUMERIC = |args| iterated(args, args[0].as_numeric()?.ln()?.into());
     "log" | "log10": [FLOAT8] -> FLOAT8 = |args| float::logarithm(args, f64::log10);
-    "log" | "log10": [NUMERIC] -> NUMERIC = |args| args[0].as_numeric()?.log(&Numeric::from(10)).map(Datum::from);
-    "log": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, |base, value| value.log(base));
+    "log" | "log10": [NUMERIC] -> NUMERIC = |args| iterated(args, args[0].as_numeric()?.log(&10.into())?.into());
+    "log": [NUMERIC, NUMERIC] -> NUMERIC = |args| iterated(args, binary(args, |base, value| value.log(base))?);
 
     "pi": [] -> FLOAT8 = |_| Ok(PI.into());
     "degrees": [FLOAT8] -> FLOAT8 = |args| float::checked(args, |radians| radians / RADIANS_PER_DEGREE);
@@ -192,6 +192,13 @@ fn identity(args: Args<'_>) -> Result<Datum> {
 
 fn binary(args: Args<'_>, operation: fn(&Numeric, &Numeric) -> Result<Numeric>) -> Result<Datum> {
     operation(args[0].as_numeric()?, args[1].as_numeric()?).map(Datum::from)
+}
+
+/// Accounts for the work of a `numeric` function that iterates, and returns its `result`.
+fn iterated(args: Args<'_>, result: Datum) -> Result<Datum> {
+    let numbers = args.values.iter().chain([&result]).flat_map(Datum::as_numeric);
+    args.env.work.add(numbers.map(Numeric::series_steps).max().unwrap_or(0));
+    Ok(result)
 }
 
 /// Rounds a `numeric` to the number of decimals in the optional second argument.

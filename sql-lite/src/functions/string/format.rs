@@ -2,7 +2,7 @@
 
 use crate::error::{Result, error};
 use crate::functions::declared::*;
-use crate::functions::limit::append;
+use crate::functions::limit::{WorkLimit, append};
 use crate::functions::{Args, Function};
 use crate::schema::{quote_identifier, quote_literal};
 use crate::value::{Datum, Type, cast, check_value_size, from_text, to_text};
@@ -58,7 +58,8 @@ fn format(args: Args<'_>) -> Result<Datum> {
     if args[0].is_null() {
         return Ok(Datum::Null);
     }
-    let mut formatter = Formatter { args, rest: args[0].as_str()?, next_argument: 1, out: String::new() };
+    let limit = WorkLimit::new("format", &args.env.work);
+    let mut formatter = Formatter { args, limit, rest: args[0].as_str()?, next_argument: 1, out: String::new() };
     while let Some((plain, rest)) = formatter.rest.split_once('%') {
         formatter.rest = rest;
         append(&mut formatter.out, plain)?;
@@ -71,6 +72,8 @@ fn format(args: Args<'_>) -> Result<Datum> {
 /// Expands specifiers of the form `%[position$][-][width]type` (PostgreSQL manual, section 9.4.1).
 struct Formatter<'a> {
     args: Args<'a>,
+    /// An argument can be read any number of times, and as a width it adds nothing to the result.
+    limit: WorkLimit<'a>,
     /// The part of the format string that has not been read.
     rest: &'a str,
     next_argument: usize,
@@ -139,6 +142,7 @@ impl Formatter<'_> {
             return Err(error!(INVALID_PARAMETER_VALUE, "too few arguments for format()"));
         }
         self.next_argument = position + 1;
+        self.limit.add(self.args[position].work_steps())?;
         output(self.args, position)
     }
 

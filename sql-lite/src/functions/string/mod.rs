@@ -5,6 +5,7 @@
 pub(super) mod binary;
 pub(super) mod format;
 pub(super) mod like;
+mod pattern;
 mod regex_syntax;
 pub(super) mod regexp;
 
@@ -167,7 +168,13 @@ fn overlay(args: Args<'_>) -> Result<Datum> {
     join(&[split_at_char(text, prefix).0, inserted, split_at_char(text, suffix).1])
 }
 
+/// Accounts for a function that looks up each character of its arguments in a hash table.
+fn add_lookup_work(args: Args<'_>) {
+    args.env.work.add(8 * args.values.iter().map(Datum::work_steps).sum::<usize>());
+}
+
 fn trim(args: Args<'_>, sides: &[Side]) -> Result<Datum> {
+    add_lookup_work(args);
     let characters: HashSet<char> = text_or(args, 1, " ")?.chars().collect();
     let trimmed = sides.iter().fold(args[0].as_str()?, |text, side| match side {
         Side::Left => text.trim_start_matches(|c| characters.contains(&c)),
@@ -214,6 +221,7 @@ fn replace(args: Args<'_>) -> Result<Datum> {
 }
 
 fn translate(args: Args<'_>) -> Result<Datum> {
+    add_lookup_work(args);
     let (mut replacements, mut targets) = (HashMap::new(), args[2].as_str()?.chars());
     for source in args[1].as_str()?.chars() {
         replacements.entry(source).or_insert(targets.next());

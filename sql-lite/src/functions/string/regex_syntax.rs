@@ -4,23 +4,11 @@
 //! prefers the first that matches, while PostgreSQL prefers the longest. This can change what is captured or replaced,
 //! but never whether a string matches.
 
-use std::cell::RefCell;
 use std::fmt::Display;
-use std::rc::Rc;
-
-use regex::{Regex, RegexBuilder};
 
 use crate::error::{Result, SqlError, error};
 
 const PATTERN_BYTES_MAX: usize = 32 << 10;
-/// Limits the compiled program, and separately the states that a search caches.
-const COMPILED_BYTES_MAX: usize = 1 << 20;
-const CACHED_PATTERNS_MAX: usize = 8;
-
-thread_local! {
-    /// The compiled patterns with their sources, the most recently used first.
-    static CACHE: RefCell<Vec<(String, Flags, Rc<Regex>)>> = const { RefCell::new(Vec::new()) };
-}
 
 /// The options of a match (PostgreSQL manual, table 9.24).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -56,38 +44,24 @@ impl Flags {
     }
 }
 
-/// Compiles a pattern, or finds it among those that this thread has used recently.
-pub(super) fn compile(pattern: &str, flags: Flags) -> Result<Rc<Regex>> {
-    CACHE.with_borrow_mut(|cache| {
-        if let Some(position) = cache.iter().position(|entry| entry.0 == pattern && entry.1 == flags) {
-            cache[..=position].rotate_right(1);
-        } else {
-            cache.insert(0, (pattern.to_owned(), flags, Rc::new(build(pattern, flags)?)));
-            cache.truncate(CACHED_PATTERNS_MAX);
-        }
-        Ok(cache[0].2.clone())
-    })
-}
-
 fn invalid(reason: impl Display) -> SqlError {
     error!(INVALID_REGULAR_EXPRESSION, "invalid regular expression: {reason}")
 }
 
-fn build(pattern: &str, flags: Flags) -> Result<Regex> {
-    let too_complex = || invalid("regular expression is too complex");
+pub(super) fn too_complex() -> SqlError {
+    invalid("regular expression is too complex")
+}
+
+/// Returns the pattern in the syntax of the `regex` crate.
+pub(super) fn translate(pattern: &str, flags: Flags) -> Result<String> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(too_complex());
     }
     let mut translator = Translator { rest: pattern, flags, out: String::new(), open_groups: 0, can_repeat: false };
     translator.translate()?;
-    RegexBuilder::new(&translator.out)
-        .case_insensitive(translator.flags.ignores_case)
-        .dot_matches_new_line(!translator.flags.stops_at_newline)
-        .multi_line(translator.flags.anchors_at_newline)
-        .size_limit(COMPILED_BYTES_MAX)
-        .dfa_size_limit(COMPILED_BYTES_MAX)
-        .build()
-        .map_err(|_| too_complex())
+    let dot = if translator.flags.stops_at_newline { "" } else { "(?s)" };
+    let anchors = if translator.flags.anchors_at_newline { "(?m)" } else { "" };
+    Ok([dot, anchors, &translator.out].concat())
 }
 
 /// The meaning of an escape, or of an item of a bracket expression.
@@ -185,9 +159,19 @@ impl<'a> Translator<'a> {
     }
 
     fn literal(&mut self, c: char) {
-        // As in the collation "C", only ASCII letters have a case.
-        let syntax = if c.is_ascii() { quote(c) } else { format!("(?-i:{c})") };
-        self.emit(&syntax, true);
+        let has_case = self.flags.ignores_case && c.is_ascii_alphabetic();
+        self.emit(&if has_case { format!("[{}]", self.range(c, c)) } else { quote(c) }, true);
+    }
+
+    /// Returns the items of a bracket expression for a range of characters. As in the collation "C", only ASCII letters
+    /// have a case. The crate's own flag would apply to all letters, and takes milliseconds for a wide range.
+    fn range(&self, first: char, last: char) -> String {
+        let mut items = format!("{}-{}", quote(first), quote(last));
+        if self.flags.ignores_case {
+            let letters = (first..=last.min('z')).filter(char::is_ascii_alphabetic);
+            items.extend(letters.map(|letter| char::from(letter as u8 ^ b'a' ^ b'A')));
+        }
+        items
     }
 
     fn group(&mut self) -> Result<()> {
@@ -235,10 +219,10 @@ impl<'a> Translator<'a> {
             let item = self.bracket_item()?;
             let is_range = !self.rest.starts_with("-]") && self.skip("-");
             match (item, is_range.then(|| self.bracket_item()).transpose()?) {
-                (Item::Character(c), None) => items.push_str(&quote(c)),
+                (Item::Character(c), None) => items.push_str(&self.range(c, c)),
                 (Item::Class(class), None) => items.push_str(&class),
                 (Item::Character(first), Some(Item::Character(last))) if first <= last => {
-                    items.push_str(&format!("{}-{}", quote(first), quote(last)));
+                    items.push_str(&self.range(first, last));
                 }
                 (Item::Anchor(_), _) => return Err(invalid_escape()),
                 _ => return Err(invalid("invalid character range")),
@@ -258,6 +242,7 @@ impl<'a> Translator<'a> {
         let unbalanced = || invalid("brackets [] not balanced");
         match self.next().ok_or_else(unbalanced)? {
             '[' if self.skip(":") => match self.until(":]").ok_or_else(unbalanced)? {
+                "lower" | "upper" if self.flags.ignores_case => Ok(Item::Class("[:alpha:]".to_owned())),
                 name if CLASSES.split(' ').any(|class| class == name) => Ok(Item::Class(format!("[:{name}:]"))),
                 _ => Err(invalid("invalid character class")),
             },
@@ -327,20 +312,4 @@ fn quote(c: char) -> String {
 
 fn invalid_escape() -> SqlError {
     invalid(r"invalid escape \ sequence")
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        /// The translator reports syntax errors itself, so the crate may reject a pattern only for its size.
-        #[test]
-        fn a_translated_pattern_is_valid(pattern in r"[-\[\](){}^$.*+?|\\:,&~aé02dWmYx#]{0,7}") {
-            let error = build(&pattern, Flags::default()).err();
-            prop_assert!(error.is_none_or(|error| !error.message.contains("too complex")));
-        }
-    }
 }

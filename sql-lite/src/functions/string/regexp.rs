@@ -1,11 +1,10 @@
 //! The regular expression operators and functions, and `SIMILAR TO` (PostgreSQL manual, sections 9.7.2 and 9.7.3).
 
-use std::rc::Rc;
-
-use regex::{Captures, Regex};
+use regex::Captures;
 
 use super::like::escape_character;
-use super::regex_syntax::{Flags, compile};
+use super::pattern::Search;
+use super::regex_syntax::Flags;
 use super::{clamp, split_at_char, text_or};
 use crate::error::{Result, SqlError, error};
 use crate::functions::declared::*;
@@ -37,40 +36,34 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("regexp_split_to_array", &[TEXT, TEXT, TEXT], TEXT_ARRAY, split_to_array),
     Function::set("regexp_split_to_table", &[TEXT, TEXT], TEXT, split_to_table),
     Function::set("regexp_split_to_table", &[TEXT, TEXT, TEXT], TEXT, split_to_table),
-    Function::scalar("substring", &[TEXT, TEXT], TEXT, |args| substring(args[0].as_str()?, args[1].as_str()?)),
+    Function::scalar("substring", &[TEXT, TEXT], TEXT, |args| substring(args, args[1].as_str()?)),
     Function::scalar("substring", &[TEXT, TEXT, TEXT], TEXT, similar_substring),
     Function::scalar("similar_to_escape", &[TEXT], TEXT, similar_to_escape),
     Function::scalar("similar_to_escape", &[TEXT, TEXT], TEXT, similar_to_escape),
 ];
 
-fn is_match(args: Args<'_>, letters: &str) -> Result<bool> {
-    Ok(compile(args[1].as_str()?, Flags::default().with(letters)?)?.is_match(args[0].as_str()?))
+/// Prepares to search the first argument for the second.
+fn search(args: Args<'_>, flags: Flags) -> Result<Search<'_>> {
+    Search::new(args.values[0].as_str()?, args[1].as_str()?, flags, &args.env.work)
 }
 
-/// Compiles the second argument with the optional flags at `flags_at`, for a function that rejects the flag `g`.
-fn pattern_of(function: &str, args: Args<'_>, flags_at: usize) -> Result<Rc<Regex>> {
+fn is_match(args: Args<'_>, letters: &str) -> Result<bool> {
+    search(args, Flags::default().with(letters)?)?.has_match()
+}
+
+/// Prepares a search with the optional flags at `flags_at`, for a function that rejects the flag `g`.
+fn search_of<'a>(function: &str, args: Args<'a>, flags_at: usize) -> Result<Search<'a>> {
     let flags = Flags::default().with(text_or(args, flags_at, "")?)?;
     if flags.is_global {
         return Err(error!(INVALID_PARAMETER_VALUE, "{function}() does not support the \"global\" option"));
     }
-    compile(args[1].as_str()?, flags)
+    search(args, flags)
 }
 
-/// Returns the successive matches. Unlike in `Regex::captures_iter`, an empty match may directly follow another match.
-fn all_matches<'a>(regex: &'a Regex, text: &'a str, start: usize) -> impl Iterator<Item = Captures<'a>> {
-    let mut next = Some(start);
-    std::iter::from_fn(move || {
-        let captures = regex.captures_at(text, next?)?;
-        let found = captures.get_match();
-        let step = if found.is_empty() { text[found.end()..].chars().next().map(char::len_utf8) } else { Some(0) };
-        next = step.map(|step| found.end() + step);
-        Some(captures)
-    })
-}
-
-/// Returns the first match, or all of them with the flag `g`.
-fn selected_matches<'a>(regex: &'a Regex, text: &'a str, flags: Flags) -> impl Iterator<Item = Captures<'a>> {
-    all_matches(regex, text, 0).take(if flags.is_global { usize::MAX } else { 1 })
+/// Returns the first match, or all of them if the optional flags at `flags_at` include `g`.
+fn selected_matches(args: Args<'_>, flags_at: usize) -> Result<impl Iterator<Item = Result<Captures<'_>>>> {
+    let flags = Flags::default().with(text_or(args, flags_at, "")?)?;
+    Ok(search(args, flags)?.matches(0).take(if flags.is_global { usize::MAX } else { 1 }))
 }
 
 /// Returns the text of each group, or of the whole match if the pattern has no groups.
@@ -83,7 +76,7 @@ fn group_array(captures: &Captures<'_>) -> Result<Datum> {
 }
 
 fn regexp_like(args: Args<'_>) -> Result<Datum> {
-    Ok(pattern_of("regexp_like", args, 2)?.is_match(args[0].as_str()?).into())
+    Ok(search_of("regexp_like", args, 2)?.has_match()?.into())
 }
 
 fn regexp_count(args: Args<'_>) -> Result<Datum> {
@@ -91,22 +84,21 @@ fn regexp_count(args: Args<'_>) -> Result<Datum> {
     if start < 1 {
         return Err(error!(INVALID_PARAMETER_VALUE, "invalid value for parameter \"start\": {start}"));
     }
-    let regex = pattern_of("regexp_count", args, 3)?;
+    let search = search_of("regexp_count", args, 3)?;
     let (skipped, _) = split_at_char(text, clamp(start - 1));
     let is_beyond_end = skipped.chars().count() < clamp(start - 1);
-    Ok(Datum::Int(if is_beyond_end { 0 } else { all_matches(&regex, text, skipped.len()).count() as i64 }))
+    let mut matches = search.matches(skipped.len()).take(if is_beyond_end { 0 } else { usize::MAX });
+    matches.try_fold(0, |count, found| found.map(|_| count + 1)).map(Datum::Int)
 }
 
 fn regexp_match(args: Args<'_>) -> Result<Datum> {
-    pattern_of("regexp_match", args, 2)?.captures(args[0].as_str()?).as_ref().map_or(Ok(Datum::Null), group_array)
+    search_of("regexp_match", args, 2)?.matches(0).next().map_or(Ok(Datum::Null), |found| group_array(&found?))
 }
 
 fn regexp_matches(args: Args<'_>) -> Result<RowSet> {
-    let flags = Flags::default().with(text_or(args, 2, "")?)?;
-    let regex = compile(args[1].as_str()?, flags)?;
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    for captures in selected_matches(&regex, args[0].as_str()?, flags) {
-        let row = group_array(&captures)?;
+    for captures in selected_matches(args, 2)? {
+        let row = group_array(&captures?)?;
         bytes += row.size_bytes();
         check_value_size(bytes)?;
         rows.push(row);
@@ -115,11 +107,11 @@ fn regexp_matches(args: Args<'_>) -> Result<RowSet> {
 }
 
 fn regexp_replace(args: Args<'_>) -> Result<Datum> {
-    let flags = Flags::default().with(text_or(args, 3, "")?)?;
-    let (text, regex) = (args[0].as_str()?, compile(args[1].as_str()?, flags)?);
+    let text = args[0].as_str()?;
     let (mut out, mut copied) = (String::new(), 0);
-    let mut limit = WorkLimit::new("regexp_replace");
-    for captures in selected_matches(&regex, text, flags) {
+    let mut limit = WorkLimit::new("regexp_replace", &args.env.work);
+    for captures in selected_matches(args, 3)? {
+        let captures = captures?;
         append(&mut out, &text[copied..captures.get_match().start()])?;
         expand(args[2].as_str()?, &captures, &mut out, &mut limit)?;
         copied = captures.get_match().end();
@@ -129,10 +121,10 @@ fn regexp_replace(args: Args<'_>) -> Result<Datum> {
 }
 
 /// Appends `template`, in which `\1` to `\9` stand for the groups and `\&` for the whole match.
-fn expand(mut template: &str, captures: &Captures<'_>, out: &mut String, limit: &mut WorkLimit) -> Result<()> {
+fn expand(mut template: &str, captures: &Captures<'_>, out: &mut String, limit: &mut WorkLimit<'_>) -> Result<()> {
     let group = |number: u8| captures.get(number.into()).map_or("", |group| group.as_str());
     while let Some((plain, rest)) = template.split_once('\\') {
-        limit.step()?;
+        limit.add(1)?;
         let expansion;
         (expansion, template) = match rest.bytes().next() {
             Some(digit @ b'1'..=b'9') => (group(digit - b'0'), &rest[1..]),
@@ -148,11 +140,15 @@ fn expand(mut template: &str, captures: &Captures<'_>, out: &mut String, limit: 
 
 /// Splits at the matches, except for empty ones at either end of the string or directly after another match.
 fn split(function: &str, args: Args<'_>) -> Result<Vec<Datum>> {
-    let (text, regex) = (args[0].as_str()?, pattern_of(function, args, 2)?);
-    let delimiters = regex.find_iter(text).filter(|found| found.end() > 0 && found.start() < text.len());
-    let mut start = 0;
-    let fields = delimiters.map(|found| found.range()).chain(std::iter::once(text.len()..text.len()));
-    collect_values(fields.map(|delimiter| text[std::mem::replace(&mut start, delimiter.end)..delimiter.start].into()))
+    let (text, mut fields, mut start) = (args[0].as_str()?, Vec::new(), 0);
+    for captures in search_of(function, args, 2)?.matches(0) {
+        let found = captures?.get_match();
+        if found.end() > start && found.start() < text.len() {
+            fields.push(&text[std::mem::replace(&mut start, found.end())..found.start()]);
+            check_value_size(fields.len() * size_of::<Datum>())?;
+        }
+    }
+    collect_values(fields.into_iter().chain([&text[start..]]).map(Datum::from))
 }
 
 fn split_to_array(args: Args<'_>) -> Result<Datum> {
@@ -163,13 +159,14 @@ fn split_to_table(args: Args<'_>) -> Result<RowSet> {
     Ok(Box::new(split("regexp_split_to_table", args)?.into_iter().map(Ok)))
 }
 
-fn substring(text: &str, pattern: &str) -> Result<Datum> {
-    Ok(compile(pattern, Flags::default())?.captures(text).and_then(|captures| groups(&captures).next()).into())
+fn substring(args: Args<'_>, pattern: &str) -> Result<Datum> {
+    let found = Search::new(args[0].as_str()?, pattern, Flags::default(), &args.env.work)?.matches(0).next();
+    Ok(found.transpose()?.and_then(|captures| groups(&captures).next()).into())
 }
 
 fn similar_substring(args: Args<'_>) -> Result<Datum> {
     // The part before the first separator must match as little as possible.
-    substring(args[0].as_str()?, &similar_to_regex(args[1].as_str()?, args[2].as_str()?, ".*?")?)
+    substring(args, &similar_to_regex(args[1].as_str()?, args[2].as_str()?, ".*?")?)
 }
 
 fn similar_to_escape(args: Args<'_>) -> Result<Datum> {

@@ -100,6 +100,18 @@ impl Numeric {
         size_of::<Self>() + bits.div_ceil(8) as usize
     }
 
+    /// Estimates the number of digits that the value is written with.
+    fn digits_estimate(&self) -> usize {
+        let Self::Finite(value) = self else { return 0 };
+        (value.as_bigint_and_scale().0.bits() / 3).max(scale(value).unsigned_abs()) as usize
+    }
+
+    /// Estimates the work of arithmetic on the value. Division and conversion to text take quadratic time.
+    pub(super) fn work_steps(&self) -> usize {
+        let digits = self.digits_estimate();
+        digits + digits * digits / 2048
+    }
+
     pub(crate) fn neg(&self) -> Self {
         match self {
             Self::Finite(value) => Self::Finite(-value),
@@ -201,10 +213,12 @@ impl Numeric {
         self.div_trunc(&divisor)?.mul(other)?.abs().round(scale, Rounding::Nearest)
     }
 
-    /// Rounds to `digits` after the decimal point, or before it if `digits` is negative.
+    /// Rounds to `digits` after the decimal point, or before it if `digits` is negative. `Ceiling` and `Floor`
+    /// do not allow the latter.
     pub(crate) fn round(&self, digits: i64, rounding: Rounding) -> Result<Self> {
         let Self::Finite(value) = self else { return Ok(self.clone()) };
-        let digits = digits.clamp(-INTEGER_DIGITS_MAX - 1, SCALE_MAX);
+        // Rounding far above the first digit would compute a huge power of ten, for the same result.
+        let digits = digits.clamp(-(self.digits_estimate() as i64) - 2, SCALE_MAX);
         let coefficient = coefficient_at(value, digits, rounding);
         Self::finite(BigDecimal::new(shift_left(&coefficient, -digits), digits.max(0)))
     }

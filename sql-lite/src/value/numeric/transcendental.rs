@@ -24,6 +24,11 @@ const PRECISION_MAX: i64 = 6000;
 const EXP_ARGUMENT_MAX: f64 = 6000.0;
 
 impl Numeric {
+    /// Estimates the work of a logarithm or a power that has this value as an argument or as its result.
+    pub(crate) fn series_steps(&self) -> usize {
+        (self.digits_estimate().min(PRECISION_MAX as usize) + 64).pow(2) * 2
+    }
+
     pub(crate) fn sqrt(&self) -> Result<Self> {
         if self.sign() == Sign::Minus {
             return Err(SqlError::negative_square_root());

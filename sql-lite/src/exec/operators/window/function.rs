@@ -125,6 +125,7 @@ impl<'p> FunctionState<'p> {
             runtime.tick().await;
         }
         self.result = accumulator.result(runtime.env())?;
+        runtime.env().work.add(self.result.work_steps());
         self.accumulated = Some((accumulator, frame));
         Ok(self.result.clone())
     }
