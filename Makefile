@@ -11,14 +11,15 @@ FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
+.PHONY: help demo test test-scenarios lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql sqllogictest
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
 
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
-  test               Run all tests and a short end-to-end run.
+  test               Run the tests and a short end-to-end run.
+  test-scenarios     Run each benchmark scenario briefly and check its report. `make test` runs only versus-etcd.
   lint               Check formatting, clippy and the dependency rules.
   build              Build bin/flotilla and bin/flotilla-bench.
   dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
@@ -48,8 +49,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, test, sim, fuzz, sqllogictest and the e2e targets end with a line `result key=value ...`, and exit with a nonzero
-status on failure.
+demo, sim, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit with a
+nonzero status on failure.
 endef
 
 help:
@@ -73,13 +74,18 @@ TEST_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) $(call set,overfl
 	$(call set,opt-level=1,$(OPTIMISED_CRATES)) $(call set,codegen-units=1,$(OPTIMISED_CRATES))
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
-test: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
+test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
 # `cargo test` also builds the binaries. Depending on `build` would compile many crates twice, with different features.
 test: packages
 	scripts/run-tests $(TEST_PROFILE) --workspace
 	@$(call link,release)
 	@scripts/e2e/run load --kills 3 --records 6000 --acknowledged 6000
+
+test-scenarios: packages
+	cargo test $(TEST_PROFILE) --workspace --no-run
+	cargo test $(TEST_PROFILE) --workspace --test versus -- --ignored
+	@echo result failed=0
 
 lint: packages
 	cargo fmt --all --check
@@ -157,7 +163,7 @@ KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit con
 packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
-		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
+		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-sql sqllogictest versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \

@@ -1,6 +1,7 @@
 //! Tests of the scenarios, which start real Flotilla and etcd processes.
 //!
 //! They need `etcd` on the PATH and the `flotilla` binary next to `flotilla-bench`. `make test` provides both.
+//! It runs only the comparison with etcd, which covers the code that all scenarios share.
 
 #![allow(clippy::unwrap_used)]
 
@@ -125,6 +126,7 @@ fn field(line: &str, name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn breakdown_reports_write_steps_and_components() {
     // With two clients on one key, each write has to wait for the other client's log entry.
     let quick = ["--clients", "1,2", "--duration", "1s", "--warm-up", "100ms", "--keys", "1", "--ranges", "1"];
@@ -144,6 +146,7 @@ fn breakdown_reports_write_steps_and_components() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn contention_compares_each_case_with_its_baseline() {
     let quick = ["--rounds", "1", "--duration", "100ms", "--warm-up", "0s"];
     let small = ["--keys", "200", "--ranges", "1", "--accounts", "200"];
@@ -162,6 +165,7 @@ fn contention_compares_each_case_with_its_baseline() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn txn_cost_reports_cpu_relative_to_puts() {
     let (lines, _) = run_scenario("txn-cost", &["--clients", "4", "--duration", "200ms", "--warm-up", "100ms"]);
     assert_eq!(lines.len(), 4, "1 and 10 keys, over unary RPCs and streams: {lines:#?}");
@@ -169,6 +173,7 @@ fn txn_cost_reports_cpu_relative_to_puts() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn tls_cost_compares_a_secure_cluster_with_an_insecure_one() {
     let quick = ["--clients", "4", "--keys", "200", "--rounds", "1", "--duration", "1s", "--warm-up", "100ms"];
     let (lines, _) = run_scenario("tls-cost", &quick);
@@ -177,6 +182,7 @@ fn tls_cost_compares_a_secure_cluster_with_an_insecure_one() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn scaling_measures_each_power_of_ten() {
     let quick = ["--ranges-max", "10", "--rounds", "1", "--duration", "500ms", "--warm-up", "100ms", "--keys", "2000"];
     let (lines, _) = run_scenario("scaling", &[&quick[..], &["--clients", "8", "--in-flight", "64"]].concat());
@@ -188,6 +194,7 @@ fn scaling_measures_each_power_of_ten() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn idle_reports_every_state() {
     let (lines, _) = run_scenario("idle", &["--ranges", "10,20", "--duration", "1s", "--settle", "0s"]);
     let states = ["asleep", "awake", "a-node-dies", "a-node-is-dead"];
@@ -196,6 +203,7 @@ fn idle_reports_every_state() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn failover_recovers_from_each_fault() {
     let (lines, _) = run_scenario("failover", &["--runs", "1", "--ranges", "3", "--settings", "short"]);
     let gaps: Vec<f64> = lines.iter().map(|line| field(line, "worst_ms")).collect();
@@ -208,6 +216,7 @@ fn failover_recovers_from_each_fault() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn geo_latency_is_at_least_the_network_minimum() {
     let (lines, _) = run_scenario("geo", &["--duration", "1s", "--warm-up", "200ms"]);
     assert_eq!(lines.len(), 3 * 3 * 2, "3 client regions, 3 leader regions, puts and gets: {lines:#?}");

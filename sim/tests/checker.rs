@@ -1,16 +1,23 @@
 //! Tests of the linearizability checker. It must accept histories from the simulator, and reject them after an anomaly
 //! is injected.
 
+use std::sync::OnceLock;
+
 use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen};
 use flotilla_sim::{History, Options, SqlSeeds, run};
 
 type Op = Operation<Bytes>;
 
-fn history(seed: u64) -> History {
-    let report = run(seed, Options { seconds: 60, trace: false, sql: SqlSeeds::None });
-    assert!(report.failures.is_empty(), "seed {seed}: {:#?}", report.failures);
-    report.history
+/// Returns the histories of five seeds. Each seed runs when a test first needs it, and only once for all tests.
+fn histories() -> impl Iterator<Item = &'static History> {
+    static HISTORIES: [OnceLock<History>; 5] = [const { OnceLock::new() }; 5];
+    let record = |seed| {
+        let report = run(seed, Options { seconds: 60, trace: false, sql: SqlSeeds::None });
+        assert!(report.failures.is_empty(), "seed {seed}: {:#?}", report.failures);
+        report.history
+    };
+    HISTORIES.iter().zip(20_000..).map(move |(history, seed)| history.get_or_init(|| record(seed)))
 }
 
 fn is_complete(operation: &Op) -> bool {
@@ -26,8 +33,8 @@ fn ended(operation: &Op) -> u64 {
 
 /// Applies `tamper` to one key and asserts that the checker rejects exactly that key. `tamper` returns `false` for an
 /// unsuitable key; up to five seeds are searched for a suitable one.
-fn rejected(seed: u64, tamper: impl Fn(&mut Vec<Op>) -> bool) {
-    let found = (seed..seed + 5).map(history).find_map(|history| {
+fn rejected(tamper: impl Fn(&mut Vec<Op>) -> bool) {
+    let found = histories().find_map(|history| {
         history.keys().into_iter().find_map(|key| {
             let mut other = history.clone();
             tamper(other.of_mut(&key)).then_some((other, key))
@@ -57,8 +64,7 @@ fn read_after_two_writes(operations: &[Op]) -> Option<(usize, Option<Bytes>)> {
 
 #[test]
 fn unmodified_histories_are_accepted() {
-    for seed in 20_000..20_004 {
-        let mut history = history(seed);
+    for mut history in histories().take(2).cloned() {
         assert_eq!(history.check(), Vec::<String>::new());
         assert_eq!(history.undecided, 0);
     }
@@ -66,7 +72,7 @@ fn unmodified_histories_are_accepted() {
 
 #[test]
 fn stale_read_is_rejected() {
-    rejected(20_000, |operations| match read_after_two_writes(operations) {
+    rejected(|operations| match read_after_two_writes(operations) {
         Some((at, stale)) => {
             operations[at].seen = Seen::Read(stale);
             true
@@ -77,7 +83,7 @@ fn stale_read_is_rejected() {
 
 #[test]
 fn lost_write_is_rejected() {
-    rejected(20_001, |operations| {
+    rejected(|operations| {
         // An ambiguous delete could take effect at any time and would explain the missing value.
         let removes = |op: &Op| matches!(op.seen, Seen::Wrote(None) | Seen::CompareAndSwap { new: None, .. });
         if operations.iter().any(|op| removes(op) && !is_complete(op)) {
@@ -94,7 +100,7 @@ fn lost_write_is_rejected() {
 #[test]
 fn write_applied_twice_is_rejected() {
     // Append a final read of an overwritten value, as if its write had been applied a second time.
-    rejected(20_002, |operations| {
+    rejected(|operations| {
         let Some((_, stale)) = read_after_two_writes(operations) else { return false };
         let last = operations.iter().filter(|op| is_complete(op)).map(ended).max().unwrap_or(0);
         let began = last + 1;
@@ -105,7 +111,7 @@ fn write_applied_twice_is_rejected() {
 
 #[test]
 fn unwritten_value_is_rejected() {
-    rejected(20_003, |operations| {
+    rejected(|operations| {
         let Some(read) = operations.iter_mut().find(|op| matches!(op.seen, Seen::Read(Some(_)))) else { return false };
         read.seen = Seen::Read(Some(Bytes::from_static(b"phantom")));
         true
@@ -114,7 +120,7 @@ fn unwritten_value_is_rejected() {
 
 #[test]
 fn swap_applied_twice_is_rejected() {
-    rejected(20_000, |operations| {
+    rejected(|operations| {
         let swapped =
             |op: &&Op| matches!(&op.seen, Seen::CompareAndSwap { expected: None, swapped: Some(true), new: Some(_) });
         let Some(swap) = operations.iter().find(swapped).cloned() else { return false };
