@@ -69,13 +69,17 @@ fn trace_is_determined_by_seed() {
     assert_ne!(hash(7), hash(8));
 }
 
+/// Faults can keep a short seed from committing anything, so seeds run until one has done each kind of work.
 #[test]
-fn a_short_seed_with_sql_passes_and_is_deterministic() {
+fn short_seeds_with_sql_pass_and_are_deterministic() {
     let options = Options { seconds: 12, sql: SqlSeeds::All, ..MINUTE };
-    let report = run(3, options);
-    assert!(report.failures.is_empty(), "{:#?}\n{}", report.failures, report.tail.join("\n"));
-    for name in ["SQL transactions committed", "SQL schema changes committed", "SQL indexes checked"] {
-        assert!(report.counts.get(name).is_some_and(|count| *count > 0), "no {name}: {:?}", report.counts);
+    let work = ["SQL transactions committed", "SQL schema changes committed", "SQL indexes checked"];
+    for seed in 1..=10 {
+        let report = run(seed, options);
+        assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
+        if work.iter().all(|name| report.counts.get(name).is_some_and(|count| *count > 0)) {
+            return assert_eq!(run(seed, options).trace_hash, report.trace_hash, "seed {seed}");
+        }
     }
-    assert_eq!(run(3, options).trace_hash, report.trace_hash);
+    panic!("no seed has all of {work:?}");
 }
