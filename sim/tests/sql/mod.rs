@@ -6,6 +6,7 @@ mod distribution;
 mod foreign_keys;
 mod harness;
 mod limits;
+mod plans;
 mod privileges;
 mod races;
 mod random;

@@ -16,6 +16,8 @@ use crate::value::{Datum, Type, is_noop_cast};
 /// The assumed number of rows of every table, and the shares of them that kinds of condition select.
 pub(super) const TABLE_ROWS: f64 = 10_000.0;
 const EQUALITY_SELECTIVITY: f64 = 0.005;
+/// Columns are often correlated, so each equality after the first counts for less. It still outweighs `FETCH_COST`.
+const FURTHER_EQUALITY_SELECTIVITY: f64 = 0.25;
 const BOUND_SELECTIVITY: f64 = 0.2;
 /// The assumed number of values in an array, if it is not a literal.
 const ARRAY_LENGTH: f64 = 10.0;
@@ -220,8 +222,7 @@ impl Matcher<'_> {
             let rows = match range.prefix.len() {
                 _ if is_point(self.index, range) => 1.0,
                 0 => TABLE_ROWS,
-                // Columns are often correlated, so each further one counts for little.
-                keys => TABLE_ROWS * EQUALITY_SELECTIVITY / keys as f64,
+                keys => 1.0 + TABLE_ROWS * EQUALITY_SELECTIVITY * FURTHER_EQUALITY_SELECTIVITY.powi(keys as i32 - 1),
             };
             let rows = bounds.fold(rows, |rows, _| rows * BOUND_SELECTIVITY);
             let values: f64 = range.prefix.iter().map(count).product();
