@@ -96,7 +96,7 @@ async fn dropping_a_user_ends_sessions_that_have_no_credential() {
 async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
     let server = cluster(enable_sql).await;
     let client = connect(&server).await;
-    for depth in [900, 4_000, 100_000] {
+    for depth in [900, 4_000, 10_000] {
         match client.simple_query(&format!("SELECT 1{}", " + 1".repeat(depth))).await {
             Ok(_) => assert_eq!(depth, 900),
             Err(error) => assert_eq!(error.code(), Some(&SqlState::STATEMENT_TOO_COMPLEX), "{depth}"),

@@ -101,7 +101,8 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
 }
 
 fn convert_error(error: pg_query::Error, sql: &str) -> SqlError {
-    const TOO_DEEP: [&str; 3] = ["memory exhausted", "stack depth limit", "could not serialize"];
+    const TOO_DEEP: [&str; 4] =
+        ["memory exhausted", "stack depth limit", "could not serialize", "parse tree is nested"];
     let too_deep = || error!(STATEMENT_TOO_COMPLEX, "stack depth limit exceeded");
     match error {
         pg_query::Error::Conversion(_) => {
