@@ -11,7 +11,8 @@ FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test test-scenarios lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
+.PHONY: help demo test test-scenarios
+.PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql sqllogictest
 
 define HELP

@@ -67,7 +67,7 @@ impl Target {
         Err(Error::Unreachable(failures.join("; ")))
     }
 
-    /// Asks the server to cancel the running query of `connection`.
+    /// Sends a cancel request for the running query of `connection`.
     pub(super) async fn cancel(&self, connection: &Connection) -> io::Result<()> {
         self.within_timeout(async {
             let mut stream = self.secure(TcpStream::connect(connection.peer).await?, &connection.address).await?;

@@ -136,7 +136,7 @@ impl MvccGc {
     /// Returns whether a leader knows of enough garbage that is older than the TTL and not protected.
     fn is_due(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
         let protected = self.protections.min_timestamp(&replica.descriptor().span);
-        // This is asked only of idle ranges, which have no locks.
+        // Only idle ranges are checked, and they have no locks.
         let threshold = max_threshold(ctx.now.min(self.protections.as_of), self.config.ttl, protected, None);
         self.ttl_is_known && replica.is_gc_due(&self.config, threshold)
     }

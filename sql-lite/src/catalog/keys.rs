@@ -32,7 +32,7 @@ pub(super) fn table_lock(id: Oid) -> Key {
     key(b'l', &id.0.to_be_bytes())
 }
 
-/// Returns the key that exists if a schema change has asked the writers of a table to take its lock.
+/// Returns the key that exists while the writers of a table must take its lock.
 pub(super) fn table_lock_request(id: Oid) -> Key {
     key(b'q', &id.0.to_be_bytes())
 }

@@ -16,7 +16,7 @@ use crate::context::Transaction;
 use crate::error::Result;
 use crate::schema::Oid;
 
-/// Asks the writers of a table to take its lock from now on. This is not transactional.
+/// Makes the writers of a table take its lock from now on. This is not transactional.
 pub(super) async fn request(txn: &Transaction, table: Oid) -> Result<()> {
     let put = Write::Put { key: keys::table_lock_request(table), value: Bytes::from_static(b"requested") };
     // After a failure, writers may restart instead of waiting. The next step reports an unavailable range.

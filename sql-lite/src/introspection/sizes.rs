@@ -85,7 +85,7 @@ async fn total_size(spans: Vec<KeySpan>, txn: &Transaction) -> Result<Datum> {
     Ok(total.cast_signed().into())
 }
 
-/// Reads outside the transaction, which must not conflict with the writers of `span` because it has asked for a size.
+/// Reads outside the transaction, so that a size function causes no conflict with the writers of `span`.
 async fn read_size(mut span: KeySpan, txn: &Transaction) -> Result<u64> {
     let (mut bytes, mut at) = (0, None);
     while span.start < span.end {

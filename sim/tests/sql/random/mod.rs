@@ -54,7 +54,7 @@ fn run_seed(seed: u64, statements: u64, outcomes: &mut BTreeMap<&'static str, u6
             Err(_) if state == SqlState::ADMIN_SHUTDOWN => *session = sql.connect(1),
             Err(_) if generator.chance(85) => match sql.try_run(session, "ROLLBACK; SELECT 1") {
                 Err(error) if error.state == SqlState::ADMIN_SHUTDOWN => *session = sql.connect(1),
-                answer => assert_eq!(answer.map(|client| client.rows().concat()), Ok(vec!["1".into()]), "{context}"),
+                result => assert_eq!(result.map(|client| client.rows().concat()), Ok(vec!["1".into()]), "{context}"),
             },
             _ => {}
         }
