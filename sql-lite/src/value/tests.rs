@@ -48,6 +48,16 @@ fn short_inputs_cannot_build_huge_values() {
     assert_eq!(state("{a,a,a,a,a,a,a,a}", long_strings), SqlState::PROGRAM_LIMIT_EXCEEDED);
 }
 
+#[test]
+fn arrays_that_could_not_be_read_back_are_rejected() {
+    let empty = from_text("[0:-1]={}", Type::INT4.array(), &DefaultFormat);
+    assert_eq!(empty.unwrap_err().state, SqlState::ARRAY_SUBSCRIPT_ERROR);
+    for text in ["{1}", "[0:0]={NULL}"] {
+        let bytes = binary(&from_text(text, Type::INT2.array(), &DefaultFormat).unwrap(), Type::INT2.array());
+        assert_eq!(from_binary(&bytes, Type::INT2VECTOR).unwrap_err().state, SqlState::INVALID_BINARY_REPRESENTATION);
+    }
+}
+
 proptest! {
     #[test]
     fn numbers_survive_both_formats(float: f64, real: f32, decimal in "-?[0-9]{1,20}\\.[0-9]{0,20}e-?[0-9]{1,2}") {
