@@ -4,10 +4,12 @@ import contextlib
 import signal
 
 import psycopg
+from psycopg.errors import StatementCompletionUnknown
 from psycopg.pq import TransactionStatus
 
 from sql_cluster import in_background, load, require, rows, say, value
 
+COMMIT_ATTEMPTS_MAX = 3
 INCREMENTS = 30
 
 
@@ -50,23 +52,36 @@ def paused(nodes):
             node.child.send_signal(signal.SIGCONT)
 
 
+def commit_without_quorum(cluster, connection, others):
+    """Inserts two rows, and commits while the nodes `others` are paused. Returns the error of the commit."""
+    connection.execute("BEGIN; INSERT INTO pairs VALUES (1), (2)")
+    with paused(others):
+        commit = in_background(connection.execute, "COMMIT")
+        seconds = cluster.wait("the commit to fail", commit.done)
+    error = commit.exception()
+    require(getattr(error, "sqlstate", None) in ("40003", "58000"), f"the commit ended with {error!r}")
+    say(f"after {seconds:.0f} s: {error.sqlstate} {error.diag.message_primary}")
+    status = connection.info.transaction_status
+    require(status == TransactionStatus.IDLE, f"the session's status is {status.name}")
+    for node in cluster.nodes:
+        cluster.wait_for_sql(node)
+    return error
+
+
 def check_unknown_outcome(cluster, _):
     """Pause two of the three nodes during a commit, which must fail with 40003."""
     session, *others = cluster.nodes
     with cluster.connect(session) as connection:
         connection.execute("CREATE TABLE pairs (id int PRIMARY KEY)")
         connection.execute("ALTER TABLE pairs SPLIT AT VALUES (2)")
-        connection.execute("BEGIN; INSERT INTO pairs VALUES (1), (2)")
-        with paused(others):
-            commit = in_background(connection.execute, "COMMIT")
-            seconds = cluster.wait("the commit to fail", commit.done)
-        error = commit.exception()
-        require(isinstance(error, psycopg.errors.StatementCompletionUnknown), f"the commit ended with {error!r}")
-        say(f"after {seconds:.0f} s: {error.sqlstate} {error.diag.message_primary}")
-        status = connection.info.transaction_status
-        require(status == TransactionStatus.IDLE, f"the session's status is {status.name}")
-        for node in cluster.nodes:
-            cluster.wait_for_sql(node)
+        for _ in range(COMMIT_ATTEMPTS_MAX):
+            if isinstance(commit_without_quorum(cluster, connection, others), StatementCompletionUnknown):
+                break
+            # The commit failed before it was sent, for example while it checked the table's descriptor.
+            found = rows(connection, "SELECT id FROM pairs")
+            require(found == [], f"a transaction that was reported as failed wrote {found}")
+        else:
+            require(False, f"none of {COMMIT_ATTEMPTS_MAX} commits ended with 40003")
         # The same session finds out what happened, as the error's hint says.
         found = rows(connection, "SELECT id FROM pairs ORDER BY id")
         require(found in ([], [(1,), (2,)]), f"a part of the transaction committed: {found}")
