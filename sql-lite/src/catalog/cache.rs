@@ -80,11 +80,11 @@ impl Catalog {
         }
     }
 
-    /// Returns the cached version, however old it is, and starts to renew it if half its lease has passed.
+    /// Returns the cached version, however old it is, and starts to renew it if half its usable time has passed.
     pub(super) fn cached(&self) -> Option<Version> {
         let (cached, router) = (lock(&self.0.cached).clone()?, self.router());
         let remaining = cached.valid_until.since(router.clock().now().ok()?);
-        let is_due = !cached.may_change && remaining < (window::lease(router) + router.clock().max_offset()) / 2;
+        let is_due = !cached.may_change && remaining < (window::lead_time(router) + router.clock().max_offset()) / 2;
         if is_due && !self.0.is_renewing.swap(true, Ordering::AcqRel) {
             let (catalog, deadline) = (self.clone(), router.clock().mono() + RENEWAL_TIMEOUT);
             router.tasks().spawn(Box::pin(async move {
@@ -122,7 +122,7 @@ impl Catalog {
             number: state.version,
             snapshot: self.snapshot(state.version, read.timestamp, deadline).await?,
             valid_from: read.row.as_ref().map(|row| row.timestamp).unwrap_or_default(),
-            valid_until: state.valid_until(read.timestamp, window::lease(self.router())),
+            valid_until: state.valid_until(read.timestamp, window::lead_time(self.router())),
             may_change: read.timestamp <= state.end(),
         })
     }

@@ -1,23 +1,27 @@
 //! The schema change window: the interval of timestamps in which a schema change may commit.
 //!
-//! One record holds the catalog's version and the window. Two rules apply to it:
+//! Nodes cache the descriptors without the descriptor leases of CockroachDB. Instead, a schema change must *announce* a
+//! window in advance, by writing it to the catalog's state record ([`State`]). That record also holds the catalog's
+//! version. Two rules apply to it:
 //!
 //! 1. A schema change increments the version, and commits within the window that it finds in the record.
-//! 2. A new window starts at least [`lease`] after the commit of the write that announces it. An existing window can be
-//!    extended only by a write that commits before its end.
+//! 2. A new window starts at least [`lead_time`] after the commit of the write that announces it. An existing window
+//!    can be extended only by a write that commits before its end.
 //!
 //! A node that reads the record at timestamp `t` and finds that the window has ended therefore knows that the catalog
-//! stays as it is up to `t + lease`. Any announcement commits above `t`, because the node's read did not see it.
+//! stays as it is up to `t + lead_time`. The read did not see the next announcement, which must then commit above `t`.
 //!
 //! ```text
-//!  announced     start                       end
-//!  ────┼───────────┼══════════════════════════┼──────────► timestamps
-//!      └── lease ──┘  schema changes commit;     nodes use their caches
-//!                     transactions validate
+//!  announced         start                        end
+//!  ────┼───────────────┼═══════════════════════════┼──────────► timestamps
+//!      └── lead time ──┘   schema changes commit
 //! ```
 //!
-//! Nodes hold no lease records, so a schema change never waits for a failed node. The first one of a series waits for
-//! about a second. The rules compare only MVCC timestamps, so they hold whatever the clocks show.
+//! Outside the window, transactions use their node's cached descriptors. Within it, each transaction reads the record
+//! again, and checks before it commits that the descriptors it has used are unchanged.
+//!
+//! A schema change waits for no other node, so a failed node cannot delay it. If no window is open, it waits for the
+//! lead time, which is one second by default. The rules compare only MVCC timestamps, so clock skew cannot break them.
 
 use std::time::Duration;
 
@@ -30,20 +34,25 @@ use super::keys;
 use crate::context::{TimeLimits, Transaction};
 use crate::error::{Result, SqlError, SqlState, error};
 
-/// Time for which a window stays open after it was last needed.
+/// Time for which a window stays open after its start, its last extension, or the last schema change in it.
 pub(super) const LENGTH: Duration = Duration::from_secs(5);
 /// A window that ends sooner than this is extended before a schema change tries to commit in it.
 const REMAINING_MIN: Duration = Duration::from_secs(3);
-/// Time within which the first attempt at an announcement must commit. Each further attempt has twice as long.
-const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(50);
+/// Time within which the first attempt at an announcement must commit. Each further attempt has twice as long. The
+/// window's start is chosen before the commit timestamp is known, so this time is added to the wait for the window.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Returns how far ahead a read of the record is valid. A transaction needs the cache to be valid up to its uncertainty
-/// limit, so the lease is a multiple of the maximum clock offset.
-pub(super) fn lease(router: &Router) -> Duration {
+/// Returns the minimum time between an announcement and the start of its window. This is also how long cached
+/// descriptors stay valid after a read of the record that finds no window.
+///
+/// A transaction can use the cache only if it is valid up to the transaction's uncertainty limit, which is the maximum
+/// clock offset ahead. The lead time must therefore be well above that offset. All nodes compute the same value,
+/// because they must have the same `--max-offset`.
+pub(super) fn lead_time(router: &Router) -> Duration {
     router.clock().max_offset().saturating_mul(4).max(Duration::from_secs(1))
 }
 
-/// The stored record. A new cluster has none, and the default applies.
+/// The catalog's state record. A new cluster has none, which means version 0 and a window that has ended.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct State {
     /// The number of committed schema changes.
@@ -76,26 +85,33 @@ impl State {
         Timestamp::from_wall(self.end)
     }
 
-    /// Returns the record with a window that is open for another [`LENGTH`]. It must commit by `self.end()`.
+    /// Returns the record with a window that lasts until at least [`LENGTH`] after `now`. To extend a stored window,
+    /// the transaction that writes the result must commit by the old end, `self.end()`. After that end, nodes may
+    /// already rely on the window being closed.
     pub(super) fn extended(self, now: Timestamp) -> Self {
         Self { end: self.end.max(now.plus(LENGTH).wall), ..self }
     }
 
     /// Returns the timestamp up to which the catalog cannot change, given that the record was read at `read`.
-    pub(super) fn valid_until(self, read: Timestamp, lease: Duration) -> Timestamp {
-        if read > self.end() { read.plus(lease) } else { read.max(self.start().minus(Duration::from_nanos(1))) }
+    ///
+    /// After the window, that is `read` plus the lead time. Before an announced window, it is just below the window's
+    /// start. Within the window, it is only `read` itself.
+    pub(super) fn valid_until(self, read: Timestamp, lead_time: Duration) -> Timestamp {
+        if read > self.end() { read.plus(lead_time) } else { read.max(self.start().minus(Duration::from_nanos(1))) }
     }
 }
 
-/// Reads the catalog's version in a system transaction, which is then serialized with all schema changes.
+/// Reads the catalog's version in a transaction on the cluster's system records, such as that of `DROP ROLE`. Every
+/// schema change writes the version, so the read orders that transaction before or after each of them.
 pub(crate) async fn version_in(txn: &records::Transaction) -> Result<u64, SystemError> {
     Ok(txn.get::<State>(&keys::state()).await?.unwrap_or_default().version)
 }
 
-/// Announces or extends the window if necessary, and waits until this node's clock is within it.
+/// Announces or extends the window if necessary, and waits until this node's clock is within it. At least
+/// [`REMAINING_MIN`] of the window is then left. `deadline` is on the monotonic clock, and limits the KV requests.
 pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
-    let mut announcement_time = ANNOUNCEMENT_TIME;
+    let mut announcement_timeout = ANNOUNCEMENT_TIMEOUT;
     loop {
         let read = router.get(keys::state(), deadline).await?;
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
@@ -112,12 +128,13 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
             (error.is_retryable() || error.state == SqlState::STATEMENT_COMPLETION_UNKNOWN)
                 && router.clock().mono() < deadline
         };
-        match announce(router, announcement_time, deadline).await {
+        match announce(router, announcement_timeout, deadline).await {
             Ok(()) => {}
             Err(error) if may_repeat(&error) => {
-                announcement_time = (announcement_time * 2).min(LENGTH);
+                announcement_timeout = (announcement_timeout * 2).min(LENGTH);
                 router.back_off(&mut backoff).await;
             }
+            // The transaction reports an expired `deadline` as a statement timeout, which the user has not set.
             Err(error) if error.state == SqlState::QUERY_CANCELED => {
                 return Err(error!(SYSTEM_ERROR, "could not announce the schema change: the catalog is unavailable"));
             }
@@ -126,17 +143,18 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
     }
 }
 
-/// Extends the window, or announces a new one that starts a lease after the write, which has `time` to commit.
-async fn announce(router: &Router, time: Duration, deadline: Duration) -> Result<()> {
+/// Extends the window if at least `timeout` of it is left. Otherwise announces a new one that starts `timeout` plus the
+/// lead time from now. Fails with a retryable error if the write commits too late to satisfy rule 2 of this module.
+async fn announce(router: &Router, timeout: Duration, deadline: Duration) -> Result<()> {
     let txn = Transaction::begin(router, TxnOptions { priority: Priority::High, ..TxnOptions::default() })?;
     txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
     let state = State::lock(&txn).await?;
-    let commit_by = now(router)?.plus(time);
+    let commit_by = now(router)?.plus(timeout);
     let (new, commit_deadline) = if commit_by <= state.end() {
         (state.extended(commit_by), state.end())
     } else {
-        // One more nanosecond covers the logical part of the timestamp.
-        let start = commit_by.plus(lease(router) + Duration::from_nanos(1));
+        // The record stores only the wall time. One more nanosecond makes up for dropping the logical part.
+        let start = commit_by.plus(lead_time(router) + Duration::from_nanos(1));
         (State { start: start.wall, ..state }.extended(start), commit_by)
     };
     txn.set_commit_deadline(commit_deadline).await?;
