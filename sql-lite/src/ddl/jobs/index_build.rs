@@ -1,12 +1,17 @@
 //! The job that builds an index while the table is being written.
 //!
-//! `CREATE INDEX` commits the index as write-only. A transaction that has not seen that change cannot commit after it,
-//! so all later writes maintain the index. The job adds the entries of older rows in small transactions that lock the
-//! rows, and then makes the index public. If it fails or is cancelled, it removes the index.
+//! `CREATE INDEX` commits the index as write-only: writers maintain it, but queries do not read it. A transaction that
+//! uses the table's old descriptor cannot commit above that change, so all later writes maintain the index. The job
+//! backfills the entries of older rows in small transactions that lock the rows, and then makes the index public. If
+//! the job fails or is cancelled, it removes the index.
 //!
-//! A unique index needs one more step. While the table has duplicates, deleting one of them removes the entry of the
-//! other. So the job checks at one timestamp that every row has its own entry, and otherwise starts again. From that
-//! timestamp on there are no duplicates, and the writers keep it so.
+//! In a unique index, rows with equal values have the same index key. The backfill fails with a unique violation when
+//! it finds a row's key taken by another row. For this to work, a writer deletes an entry of a write-only unique index
+//! only if the entry belongs to the row that it changes (see `exec/write/batch.rs`).
+//!
+//! Before it makes a unique index public, the job also checks at one timestamp that every row has its own entry, and
+//! otherwise repeats the backfill. A successful check proves that there are no duplicates at that timestamp. Later
+//! writers cannot add one, because they find its key taken.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -41,26 +46,31 @@ const BATCH_ROWS: u64 = 512;
 const BATCHES_PER_CHECKPOINT: u64 = 16;
 /// The progress that is reported while the filled index is checked and made public.
 const FRACTION_BACKFILLED: f64 = 0.99;
-/// Number of times that a step is tried after conflicts before the job runner's backoff takes over.
+/// Maximum number of attempts at a transaction that fails with a retryable error. After that, the job runner waits and
+/// resumes the job from its last checkpoint.
 const ATTEMPTS_MAX: u32 = 8;
+/// Bounds of the interval at which `CREATE INDEX` checks whether its job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
+/// The job's payload: the index to build.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Work {
     table: Oid,
     index: Oid,
+    /// The index's storage id when the job was created. The clean-up needs it after the descriptor has lost the index.
     storage: StorageId,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct Progress {
-    /// The key of the primary index at which the backfill continues.
+    /// The key of the primary index at which the backfill continues. `None` before the first row and after the last.
     resume: Option<Key>,
     /// The number of rows before `resume`.
     #[serde(default)]
     rows: u64,
-    /// Why the build failed. The job's record has room only for a message.
+    /// Why the build failed. The job record's own error is only a string, but the waiting `CREATE INDEX` has to report
+    /// the SQLSTATE and the other fields too.
     failure: Option<Failure>,
     /// Whether the index turned out to be public when the job tried to remove it. A concurrent `TRUNCATE` or table
     /// rewrite completes an index even if its build has failed.
@@ -76,7 +86,7 @@ struct Failure {
     constraint: Option<String>,
 }
 
-/// A build that a statement has created a job for.
+/// The handle with which `CREATE INDEX` waits for its job or cancels it.
 pub(in crate::ddl) struct StartedBuild {
     job: JobId,
     catalog: Catalog,
@@ -93,8 +103,9 @@ impl StartedBuild {
     pub(in crate::ddl) async fn cancel(&self, jobs: &Jobs) -> Result<bool> {
         let (router, job) = (self.catalog.router(), self.job);
         let removed = match jobs.control(job, Control::Cancel, deadline(router)).await {
-            // The job would remove the index too, but only after its node has noticed the request. It still deletes
-            // the entries. A job that has ended rejects the request.
+            // Remove the index here, so that it is gone when the statement returns. The job's clean-up would do so only
+            // after its node has noticed the cancellation. Deleting the entries is still left to the clean-up.
+            // `Rejected` means that the job has already ended, and `remove` then finds out whether the index is public.
             Ok(_) | Err(SystemError::Rejected(_)) => {
                 let build = Build { catalog: &self.catalog, router, work: self.work };
                 retry(|| build.remove()).await
@@ -172,6 +183,7 @@ impl JobKind for BuildIndex {
     fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
         Box::pin(async move {
             let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
+            // The job is created before `CREATE INDEX` commits. If that commit failed, there is no index to build.
             if !checkpoint.committed {
                 return Ok(());
             }
@@ -206,7 +218,11 @@ impl JobKind for BuildIndex {
     }
 }
 
-/// Converts an error for the job runner, which repeats the job if the cause is the state of the cluster.
+/// Converts an error for the job runner, which resumes the job after a transient error and fails it after any other.
+///
+/// The transient SQLSTATE classes are 40 (transaction rollback), 53 (insufficient resources), 55 (such as a lock that
+/// is not available), 58 (system error, such as an unavailable range) and 72 (snapshot too old). `TxnAborted` stands
+/// for all of them, only because the runner treats it as transient.
 fn job_error(error: &SqlError) -> SystemError {
     let message = error.to_string();
     match &error.state.code()[..2] {
@@ -225,23 +241,27 @@ async fn retry<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> Result
     step().await
 }
 
-/// The steps of a build. Each is idempotent, and does nothing once the index is public or has been dropped.
+/// Runs the transactions of a build, which are called steps. Each step is idempotent, and does nothing once the index
+/// is public or has been dropped.
 struct Build<'a> {
     catalog: &'a Catalog,
     router: &'a Router,
     work: Work,
 }
 
-/// A transaction in which the index is still write-only.
+/// The open transaction of one step, in which the index is still write-only.
 struct Step {
+    /// Owns the KV transaction.
     catalog: TxnCatalog,
     env: Environment,
     target: BoundTable,
+    /// The position of the index in the table's `indexes`.
     position: usize,
 }
 
 impl Build<'_> {
-    /// Builds the index. The outer error concerns the job's record, and the inner one the build.
+    /// Builds the index. The outer error is a failure to update the job record. The inner error is a failure of the
+    /// build itself, such as a unique violation.
     async fn run(
         &self,
         context: &JobContext,
@@ -257,9 +277,11 @@ impl Build<'_> {
                 context.update(update.checkpoint(&*checkpoint)?).await?;
                 continue;
             }
-            // A checkpoint without a key would make the next owner start again.
+            // The backfill is done. Store no checkpoint: `resume` is `None`, so a node that adopted the job after a
+            // crash would start again at the first row.
             context.update(update).await?;
             match self.finish().await {
+                // A row has no entry, so repeat the backfill from the first row.
                 Ok(false) => checkpoint.progress.rows = 0,
                 result => return Ok(result.map(drop)),
             }
@@ -267,7 +289,7 @@ impl Build<'_> {
         }
     }
 
-    /// Does the work between two checkpoints, and returns the share of the table that is done. `progress.resume` is
+    /// Does the work between two checkpoints, and returns the fraction of the table that is done. `progress.resume` is
     /// `None` afterwards if the end of the table was reached.
     async fn advance(&self, progress: &mut Progress) -> Result<f64> {
         for _ in 0..BATCHES_PER_CHECKPOINT {
@@ -279,13 +301,14 @@ impl Build<'_> {
             }
         }
         match &progress.resume {
-            Some(resume) => retry(|| self.share_before(resume)).await,
+            Some(resume) => retry(|| self.fraction_before(resume)).await,
             None => Ok(FRACTION_BACKFILLED),
         }
     }
 
-    /// Returns the share of the table's ranges that lie before `key`. The number of rows is not known.
-    async fn share_before(&self, key: &Key) -> Result<f64> {
+    /// Returns the fraction of the table's ranges that lie before `key`. This estimates the progress, because the
+    /// table's total number of rows is not known.
+    async fn fraction_before(&self, key: &Key) -> Result<f64> {
         let Some(step) = self.begin_step(false).await? else { return Ok(0.0) };
         let span = storage_span(self.work.table, step.target.table.primary_index().storage);
         let ranges = self.router.ranges(&span, deadline(self.router)).await?;
@@ -306,6 +329,8 @@ impl Build<'_> {
         catalog.begin_statement().await.map(|()| catalog)
     }
 
+    /// Begins the transaction of a step. `writes` says whether it will write index entries. Returns `None` if the index
+    /// is public or has been dropped, so that there is nothing left to do.
     async fn begin_step(&self, writes: bool) -> Result<Option<Step>> {
         let catalog = self.begin_transaction().await?;
         let snapshot = catalog.snapshot();
@@ -314,7 +339,8 @@ impl Build<'_> {
             table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
         let Some(position) = position else { return Ok(None) };
         catalog.use_relation(self.work.table, writes).await?;
-        // Index expressions are immutable, so only the catalog matters.
+        // Index expressions are immutable, so they depend on no user, setting, time or random number. Those fields have
+        // placeholder values.
         let env = Environment {
             database: snapshot.get(table.header.parent).map_or(Oid::NONE, |schema| schema.header().parent),
             snapshot,
@@ -326,15 +352,15 @@ impl Build<'_> {
             clock: Arc::clone(self.router.clock()),
             rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
             session: Arc::new(NoSession),
-            // Index expressions have no views or plans.
+            // Only cached plans and the expansion of views reserve from this budget, and a build needs neither.
             memory: MemoryBudget::for_node(0),
             work: WorkMeter::default(),
         };
         Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
     }
 
-    /// Returns the keys of the next rows, and where to continue. This is not part of the transaction that writes their
-    /// entries, which would otherwise conflict with every insert between them.
+    /// Returns the primary index keys of the next rows, and where to continue. The scan has a transaction of its own.
+    /// In the transaction that writes the entries, it would conflict with every insert into the scanned span.
     async fn list_rows(&self, resume: Option<Key>) -> Result<(Vec<Key>, Option<Key>)> {
         let Some(step) = self.begin_step(false).await? else { return Ok((Vec::new(), None)) };
         let mut span = storage_span(self.work.table, step.target.table.primary_index().storage);
@@ -343,7 +369,7 @@ impl Build<'_> {
         Ok((chunk.rows.into_iter().map(|row| row.key).collect(), chunk.resume))
     }
 
-    /// Writes the entries of the rows with these keys, as far as they still exist.
+    /// Writes the index entries of the rows with these primary index keys. Skips rows that have been deleted since.
     ///
     /// Waiting for one row while holding the locks of the others would block their writers too, and deadlock with every
     /// transaction that writes two of the rows. So a batch that meets a lock is halved, and only a single row waits.
@@ -384,6 +410,7 @@ impl Build<'_> {
         for ((key, (value, row, row_key)), existing) in entries.into_iter().zip(existing) {
             let codec = IndexCodec::new(table, &table.indexes[position]);
             match existing {
+                // A writer or an earlier attempt has already written the entry.
                 Some(existing) if existing == value => {}
                 Some(existing) if codec.primary_key(&key, &existing)? != *row_key => {
                     return Err(unique_violation(&target, position, row, &env));
@@ -395,6 +422,7 @@ impl Build<'_> {
         catalog.commit().await.map(drop)
     }
 
+    /// Returns whether every row has its own entry. Only a unique index is checked.
     async fn is_complete(&self) -> Result<bool> {
         match self.begin_step(false).await? {
             Some(Step { catalog, env, target, position }) if target.table.indexes[position].unique => {
@@ -412,7 +440,8 @@ impl Build<'_> {
         catalog.commit().await.map(drop)
     }
 
-    /// Removes the index unless it is public. Returns whether its original storage is now unused.
+    /// Removes the index from the table's descriptor, but does not delete its entries. Returns true if the index no
+    /// longer exists, and false if it is public and therefore stays.
     async fn remove(&self) -> Result<bool> {
         let catalog = self.begin_transaction().await?;
         let Some(mut table) = catalog.snapshot().table(self.work.table).map(|table| Table::clone(table)) else {
