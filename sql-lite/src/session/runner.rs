@@ -1,11 +1,15 @@
 //! Runs statements in transactions: transaction control, commits and retries.
 //!
-//! After a conflict, the smallest unit that can be repeated is tried first:
+//! A *message* is one `Query` or `Execute` message of the PostgreSQL protocol. A *block* is a transaction that `BEGIN`
+//! has opened. Any other transaction is *implicit*, and commits at the end of the query string or at `Sync`.
 //!
-//! 1. The statement, if it is under READ COMMITTED or is the first of its transaction to use the KV layer.
-//! 2. The transaction, if it began in the current message.
+//! After a serialization failure or a deadlock, the runner repeats the smallest unit that it can:
 //!
-//! Otherwise the client gets SQLSTATE 40001. An unknown outcome (40003) is never retried.
+//! 1. The statement, if it runs under READ COMMITTED, or if no earlier statement has begun the KV transaction.
+//! 2. The transaction, if it began in the current message, so that the runner still has all of its statements.
+//!
+//! Either retry also requires that the client cannot notice it (see [`Request::may_retry`]). Otherwise the client gets
+//! the error, SQLSTATE 40001 or 40P01. An ambiguous commit (40003) is never retried.
 
 use std::sync::Arc;
 
@@ -27,17 +31,18 @@ use super::{Output, TransactionStatus};
 use crate::context::{lock, yield_now};
 use crate::error::{Result, SqlError, error};
 
-/// The part of a session that begins and ends with transactions.
+/// Runs the statements of a session, and owns its current transaction and its portals.
 pub(super) struct Runner {
     session: Arc<Shared>,
     pub(super) txn: Option<SqlTransaction>,
     pub(super) portals: Portals,
 }
 
-/// The state before an attempt to run a statement.
+/// The state before an attempt to run a statement, which a retry restores.
 struct Attempt {
     checkpoint: Checkpoint,
     settings: SessionSettings,
+    /// Whether the KV transaction had not begun yet. A retry can then replace it with a new one.
     is_first: bool,
 }
 
@@ -63,7 +68,10 @@ impl Runner {
         Ok(())
     }
 
-    /// Runs the statements of one message. `rows` holds the unsent rows of a portal, before and afterwards.
+    /// Runs the statements of one message, and stops at the first error. The caller must then call [`Self::fail`].
+    ///
+    /// If `rows` holds the remaining rows of a suspended portal, the statement continues with them. On return, it holds
+    /// the rows of the last statement that have not been sent.
     pub(super) fn run<'a>(
         &'a mut self,
         mut calls: &'a [Call<'_>],
@@ -76,7 +84,7 @@ impl Runner {
                 match self.run_transaction(calls, rows, request).await {
                     Ok(count) => calls = &calls[count..],
                     Err(error) => {
-                        self.record(request, true);
+                        self.record_statistics(request, true);
                         return Err(error);
                     }
                 }
@@ -85,7 +93,8 @@ impl Runner {
         })
     }
 
-    /// Runs statements until their transaction ends, with retries. Returns their number.
+    /// Runs `calls` until the transaction ends or none is left, and retries the transaction if possible. Returns the
+    /// number of statements that have completed.
     async fn run_transaction(
         &mut self,
         calls: &[Call<'_>],
@@ -114,12 +123,12 @@ impl Runner {
     ) -> Result<usize> {
         for (position, call) in calls.iter().enumerate() {
             let completion = self.run_statement(call, rows, request).await?;
-            // The client takes the completion of the last statement as the acknowledgement of the commit.
+            // Commit before the last `CommandComplete` is sent, because a client takes that as proof of the commit.
             if call.is_last {
                 self.commit_implicit(request).await?;
             }
             request.outbox.push(completion);
-            self.record(request, false);
+            self.record_statistics(request, false);
             if position + 1 < calls.len() {
                 *rows = None;
                 self.session.interruptible(None, request.outbox.flush_if_full()).await?;
@@ -132,7 +141,7 @@ impl Runner {
         Ok(calls.len())
     }
 
-    /// Runs one statement, with retries. Returns the message that completes it.
+    /// Runs one statement, with retries. Returns its `CommandComplete` or `PortalSuspended` message.
     async fn run_statement(
         &mut self,
         call: &Call<'_>,
@@ -143,6 +152,7 @@ impl Runner {
         self.show_activity(call.query);
         self.check_accepts(call.query)?;
         request.update_limits();
+        // `is_only` is set for every `Execute`, so more statements may join this implicit transaction before `Sync`.
         let is_alone = self.txn.is_none() && call.is_only;
         let txn = self.txn.get_or_insert_with(|| SqlTransaction::begin(&session, Block::Implicit));
         if let Some(control) = call.query.as_control() {
@@ -167,6 +177,7 @@ impl Runner {
         result
     }
 
+    /// Shows `query` as the session's running statement in `pg_stat_activity`.
     fn show_activity(&self, query: &Query) {
         let summary = Arc::clone(query.summary());
         let mut activity = lock(&self.session.activity);
@@ -175,8 +186,8 @@ impl Runner {
         activity.query = Some(summary);
     }
 
-    /// Adds the current statement to the statistics.
-    fn record(&self, request: &mut Request<'_>, failed: bool) {
+    /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statement statistics.
+    fn record_statistics(&self, request: &mut Request<'_>, failed: bool) {
         let Shared { node, user, database, activity, .. } = &*self.session;
         let Some(query) = lock(activity).query.clone() else { return };
         let key = StatementKey { text: Arc::clone(&query.normalized), user: Arc::clone(user), database: *database };
@@ -234,7 +245,8 @@ impl Runner {
     async fn end_block(&mut self, commits: bool, chain: bool, request: &mut Request<'_>) -> Result<&'static str> {
         let (modes, as_of) = (self.session.current_settings().modes(), self.txn.as_ref().and_then(|txn| txn.as_of));
         if commits {
-            // The block ends even if the commit fails.
+            // The block ends even if the commit fails. As an implicit transaction, it is then rolled back by `fail`
+            // instead of being marked as failed.
             self.txn.iter_mut().for_each(|txn| txn.block = Block::Implicit);
             self.commit_implicit(request).await?;
         } else {
@@ -247,7 +259,10 @@ impl Runner {
         Ok(if commits { "COMMIT" } else { "ROLLBACK" })
     }
 
-    /// Commits, unless a transaction block is open. After an error, the caller must roll back.
+    /// Commits the implicit transaction, and waits for the index builds that it has started. Does nothing if a block is
+    /// open, so `COMMIT` first makes its block implicit. After an error, the caller must roll back.
+    ///
+    /// The error of an index build is returned although the transaction has committed.
     pub(super) async fn commit_implicit(&mut self, request: &mut Request<'_>) -> Result<()> {
         if self.status() != TransactionStatus::Idle {
             return Ok(());
@@ -256,10 +271,12 @@ impl Runner {
         self.portals.close_unless_holdable();
         let mut committed = None;
         if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
+            // Only `WITH HOLD` cursors are left. Read their remaining rows while the transaction still exists.
             session.interruptible(deadline, self.portals.materialize(&session, request.limits())).await?;
             Box::pin(check_deferred(&session, txn, request)).await?;
             committed = Box::pin(commit_work(&session, txn, request)).await?;
         }
+        // No retry may go back to a point before the commit.
         session.note_side_effect();
         lock(&session.settings).commit();
         self.end_transaction(true).await;
@@ -295,7 +312,7 @@ impl Runner {
             return self.roll_back().await;
         };
         txn.block = Block::Failed;
-        // Without a savepoint the block cannot recover, so others need not wait for the client's `ROLLBACK`.
+        // Without a savepoint the block cannot recover, so release its locks now and not at the client's `ROLLBACK`.
         if !txn.has_savepoints() {
             txn.discard_work().await;
             self.session.advisory_locks.lock().await.end_transaction().await;
@@ -342,7 +359,8 @@ async fn check_deferred(session: &Arc<Shared>, txn: &mut SqlTransaction, request
     Ok(())
 }
 
-/// Commits the KV transaction, and returns it.
+/// Commits the KV transaction. Returns its [`Work`], which the caller needs for the steps after the commit, or `None`
+/// if no statement has begun a KV transaction.
 async fn commit_work(
     session: &Arc<Shared>,
     txn: &mut SqlTransaction,
@@ -353,7 +371,7 @@ async fn commit_work(
     context.txn().set_limits(limits);
     session.interruptible(limits.deadline, work.schema_changes.before_commit(&context)).await?;
     session.check_interrupts().await?;
-    // An interruption from here on would turn a known outcome into an unknown one.
+    // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
     let result = context.catalog.commit().await;
     request.usage.round_trips += work.take_round_trips();
     result.map(|_| txn.work.take())
