@@ -1,13 +1,16 @@
-//! The look-ups in both directions of a foreign key. The *child* table has the key, and the *parent* is referenced.
+//! Finds the rows at either end of a foreign key. The *child* is the referencing table or row, and the *parent* is the
+//! referenced one. `foreign_key.rs` and `cascade.rs` decide when to search, and what to do with the result.
 //!
 //! # Concurrency
 //!
-//! A writer of a child takes a shared lock on the parent's entry in the referenced index. A writer that removes that
-//! entry therefore either comes first, and the child's check fails, or waits for the child's transaction, and commits
-//! above it. In the second case its search for children must not miss the new child, which is newer than its snapshot:
+//! A transaction that writes a child takes a shared lock on the parent's entry in the referenced unique index. A
+//! transaction that deletes the parent, or changes its referenced columns, removes that entry. If the removal comes
+//! first, the child's check fails. Otherwise the removal waits for the child's transaction, and commits at a later
+//! timestamp. Its search for children must then not miss the new child, although that is newer than its snapshot:
 //!
-//! - SERIALIZABLE refreshes the search before it commits.
-//! - SNAPSHOT guards the spans of the search, with the same effect.
+//! - SERIALIZABLE refreshes all reads before it commits. The refresh finds the new child and forces a retry.
+//! - SNAPSHOT does not refresh its reads, so the search *guards* its spans: the commit fails with a retryable error if
+//!   another transaction has written to one of them since the snapshot (see `Transaction::guard`).
 //! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
 
 use std::collections::BTreeSet;
@@ -25,7 +28,8 @@ use crate::exec::ExecContext;
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
 use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
 
-/// Maximum number of spans that one search guards. Each costs a request at commit, so any more are merged.
+/// Maximum number of spans that one search guards. Each can cost a request at commit. If there are more, neighbouring
+/// spans are merged with the gaps between them, so unrelated writes can then cause a retry.
 const GUARDS_MAX: usize = 64;
 
 /// The values of a foreign key's columns, none of them NULL, in the types of the parent.
@@ -75,7 +79,8 @@ impl Reference {
         values.collect::<Result<_>>().map(Some)
     }
 
-    /// Returns for each of `values` whether a parent has them.
+    /// Returns for each element of `values` whether a parent row with those values exists. With `lock`, also locks the
+    /// parents' entries in the referenced index.
     pub(super) async fn find_parents(
         &self,
         values: &[&Values],
@@ -94,7 +99,7 @@ impl Reference {
         Ok(context.txn().get_many(keys, lock, Wait::Block).await?.iter().map(Option::is_some).collect())
     }
 
-    /// Reads the child rows that exist among `keys` of the primary index.
+    /// Reads, and optionally locks, the child rows with these primary index keys. Skips the keys that have no row.
     pub(super) async fn read_children(
         &self,
         keys: Vec<Key>,
@@ -107,7 +112,9 @@ impl Reference {
     }
 
     /// Returns the primary index keys of up to `limit` children that refer to any of `wanted`, each with its values.
-    /// The transaction must have written or locked the parents' entries.
+    ///
+    /// The transaction must have removed or locked the parents' entries in the referenced index. Otherwise another
+    /// transaction could add a child after the search. Under READ COMMITTED, this takes a new snapshot.
     pub(super) async fn find_children(
         &self,
         wanted: &BTreeSet<&Values>,
@@ -149,6 +156,8 @@ impl Reference {
     }
 
     /// Returns the position of the child's index that narrows the search most, and the sorted spans to search in it.
+    /// If no index starts with a usable column of the foreign key, the span is the whole primary index. The spans may
+    /// contain other rows too, so the caller must compare the values.
     fn child_spans(&self, wanted: &BTreeSet<&Values>, env: &Environment) -> Result<(usize, Vec<KeySpan>)> {
         let table = &*self.child;
         let is_usable = |index: &Index| {
@@ -159,7 +168,7 @@ impl Reference {
             let leading = leading_columns(index, &self.key.columns).into_iter();
             leading.take_while(|at| self.columns[*at].is_searchable()).collect()
         };
-        // The last maximum wins, so the reversal prefers the primary index.
+        // `max_by_key` returns the last of equally good indexes. Reverse them to prefer the primary index.
         let candidates = table.indexes.iter().enumerate().rev().filter(|(_, index)| is_usable(index));
         let best = candidates.map(|(position, index)| (position, prefix(index))).max_by_key(|(_, prefix)| prefix.len());
         let Some((position, prefix)) = best.filter(|(_, prefix)| !prefix.is_empty()) else {
@@ -170,7 +179,7 @@ impl Reference {
             let to_child = |at: &usize| {
                 convert(&values[*at], self.columns[*at].parent_type, self.columns[*at].child_type, env).ok()
             };
-            // No child refers to a value that its type cannot hold.
+            // Skip a parent value that cannot be cast to the child column's type, because no child can refer to it.
             if let Some(prefix) = prefix.iter().map(to_child).collect::<Option<Vec<_>>>() {
                 spans.extend(index_codec(table, position).span(&prefix, Unbounded, Unbounded)?);
             }
@@ -210,7 +219,8 @@ impl Reference {
         with_table(error, &self.child, env).with(|fields| fields.constraint = Some(self.key.name.clone()))
     }
 
-    /// Returns `(a, b)=(1, 2)` and a space, with the column names of `table`, or nothing if the user may not read it.
+    /// Formats a key for an error's detail as `(a, b)=(1, 2)` and a trailing space, with the column names of `table`.
+    /// Returns an empty string if the user may not read `table`, so that the error does not reveal its data.
     fn describe(
         &self,
         table: &Table,
@@ -229,29 +239,31 @@ impl Reference {
 }
 
 impl ColumnPair {
-    /// Returns whether all child values that match a parent value are equal, so that one span of an index has them.
+    /// Returns whether an index on the child column can be searched for a parent value. That requires that at most one
+    /// child value matches it. For example, several `bigint` values are cast to the same `double precision` value.
     fn is_searchable(&self) -> bool {
         let is_integer = matches!(self.child_type.base, BaseType::Int2 | BaseType::Int4 | BaseType::Int8);
-        let is_exact_number = is_integer && self.parent_type.base == BaseType::Numeric;
-        is_exact_number || share_values(self.child_type, self.parent_type)
+        let is_integer_to_numeric = is_integer && self.parent_type.base == BaseType::Numeric;
+        is_integer_to_numeric || have_same_representation(self.child_type, self.parent_type)
     }
 }
 
-/// Returns whether values of the two types can be compared without a cast, like `integer` and `bigint`.
-fn share_values(left: Type, right: Type) -> bool {
+/// Returns whether the two types represent a value by the same `Datum`, as `integer` and `bigint` do.
+fn have_same_representation(left: Type, right: Type) -> bool {
     let (left, right) = (left.without_modifier(), right.without_modifier());
     left == right || is_noop_cast(left, right) || is_noop_cast(right, left)
 }
 
 fn convert(value: &Datum, from: Type, to: Type, env: &Environment) -> Result<Datum> {
-    if share_values(from, to) {
+    if have_same_representation(from, to) {
         Ok(value.clone())
     } else {
         cast(value.clone(), from, to.without_modifier(), false, env)
     }
 }
 
-/// Returns the place in `columns` of each key of `index`, up to the first key that is not among them.
+/// Returns the position in `columns` of each key column of `index`, up to the first that is not among them. For an
+/// index on `(b, a, c)` and the columns `[a, b]`, the result is `[1, 0]`.
 fn leading_columns(index: &Index, columns: &[ColumnId]) -> Vec<usize> {
     let place = |part: &KeyPart| columns.iter().position(|column| *part == KeyPart::Column(*column));
     index.keys.iter().map_while(|key| place(&key.part)).collect()
@@ -262,6 +274,7 @@ async fn protect_search(spans: &[KeySpan], context: &ExecContext) -> Result<()> 
     let txn = context.txn();
     match txn.isolation() {
         Isolation::Serializable => {}
+        // For the KV transaction, beginning a statement means taking a new snapshot.
         Isolation::ReadCommitted => txn.begin_statement().await?,
         Isolation::Snapshot => {
             let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
