@@ -1,7 +1,12 @@
 //! The message loop of an authenticated connection.
 //!
-//! The socket is read while a statement runs, so that a disconnect cancels the statement. Output is sent only at
-//! `Sync`, at `Flush`, and when the buffer is full, so a pipeline of requests is answered with few writes.
+//! Two futures run in the connection's task. [`read_frames`] reads the socket and splits its bytes into *frames*, which
+//! are messages that have not been decoded yet. [`Connection::serve`] handles them in order. The socket is thus read
+//! while a statement runs, so that a disconnect cancels the statement. Reading stops after `Terminate`, and pauses
+//! while the frames of two earlier reads are waiting. A disconnect is not noticed during that time.
+//!
+//! Output is buffered, so that a pipeline of requests is answered with few writes. The buffer is sent with
+//! `ReadyForQuery`, at `Flush`, after an error, before a wait for `COPY` data, and when it is full.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -26,7 +31,8 @@ use crate::listener::Stream;
 const READ_BYTES: usize = 16 << 10;
 
 /// Serves a session until the connection closes. `input` holds the bytes that were read ahead during the startup.
-/// Once `closing` is cancelled, the session ends when it is idle, or at the latest after the drain timeout.
+/// `closing` is cancelled when the node drains or shuts down. The session then ends as soon as it is outside a
+/// transaction, or at the latest after the drain timeout.
 pub(super) async fn run(
     server: &Server,
     session: Session,
@@ -43,7 +49,9 @@ pub(super) async fn run(
         closing.cancelled().await;
         tokio::time::sleep(server.config.drain_timeout).await;
     };
-    let watch = async {
+    // Reads the socket, and terminates the session on a disconnect, an invalid credential or the drain timeout. This
+    // future never completes, because `select!` would then drop `serve`, possibly in the middle of a commit.
+    let read_and_terminate = async {
         let reason = tokio::select! {
             error = read_frames(reader, input, &sender) => error,
             denial = principal.credential_ended() => {
@@ -53,16 +61,16 @@ pub(super) async fn run(
             () = drain_expired => shutting_down(),
         };
         cancel.terminate(reason);
-        // Ends a `COPY` that waits for data.
+        // Closing the channel wakes a `COPY FROM STDIN` that waits for data.
         drop(sender);
         std::future::pending().await
     };
     let result = tokio::select! {
         biased;
-        result = watch => result,
+        result = read_and_terminate => result,
         result = connection.serve(closing) => result,
     };
-    // Release the session's locks before waiting for a client that may not read.
+    // Drop the session first to release its locks. Sending the error can block if the client is not reading.
     let Connection { session, transport, .. } = connection;
     drop(session);
     if let Err(error) = result {
@@ -74,7 +82,8 @@ fn shutting_down() -> SqlError {
     SqlError::new(SqlState::ADMIN_SHUTDOWN, "terminating connection because the node is draining or shutting down")
 }
 
-/// Passes on the complete messages of each read, and returns why the connection has failed.
+/// Reads the socket, and sends the complete frames of each read to `batches`. Returns only on end of file, an I/O error
+/// or an invalid message length.
 async fn read_frames(
     mut reader: ReadHalf<Stream>,
     mut input: BytesMut,
@@ -86,9 +95,10 @@ async fn read_frames(
             Ok(frames) => frames,
             Err(error) => return error,
         };
-        let is_last = frames.iter().any(|frame| frame.tag == tag::TERMINATE);
-        if !frames.is_empty() && (batches.send(frames).await.is_err() || is_last) {
-            // The requests before `Terminate` still run.
+        let has_terminate = frames.iter().any(|frame| frame.tag == tag::TERMINATE);
+        if !frames.is_empty() && (batches.send(frames).await.is_err() || has_terminate) {
+            // Stop reading, but do not return. The end of file that follows `Terminate` would terminate the session,
+            // and the requests before `Terminate` must still run.
             return std::future::pending().await;
         }
         input.reserve(READ_BYTES);
@@ -100,15 +110,18 @@ async fn read_frames(
     }
 }
 
-/// Both directions of the connection, which a running statement also uses.
+/// The input and output of the connection. A running statement borrows it as its [`Client`], to send rows and to
+/// receive `COPY` data.
 struct Transport {
     writer: Writer,
+    /// The frames from [`read_frames`], in one batch for each read of the socket.
     batches: mpsc::Receiver<Vec<Frame>>,
+    /// The frames of the current batch that have not been handled yet.
     frames: VecDeque<Frame>,
 }
 
 impl Transport {
-    /// Returns the next message. Dropping the future loses nothing.
+    /// Returns the next message. This is cancel safe: no message is lost if the future is dropped.
     async fn next(&mut self) -> Result<Frame, SqlError> {
         loop {
             if let Some(frame) = self.frames.pop_front() {
@@ -156,14 +169,15 @@ struct Connection<'a> {
     server: &'a Server,
     session: Session,
     transport: Transport,
-    /// Set after an error in the extended protocol.
+    /// Set after an error in the extended protocol, which requires that requests are discarded until the next `Sync`.
     skips_to_sync: bool,
-    /// Whether `ReadyForQuery` was the last message sent.
+    /// False from an extended-protocol message until the next `ReadyForQuery`. An implicit transaction may be open
+    /// during that time although the session's status is `Idle`, so a drain must not close the connection yet.
     is_ready: bool,
 }
 
 impl Connection<'_> {
-    /// Handles messages until the client ends the connection. An error is fatal.
+    /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
     async fn serve(&mut self, closing: &CancellationToken) -> Result<(), SqlError> {
         let cancel = self.session.cancel_handle();
         let mut terminated = pin!(cancel.terminated());
@@ -191,7 +205,7 @@ impl Connection<'_> {
                     self.send_ready().await?;
                 }
                 tag::FLUSH => self.transport.writer.flush().await?,
-                // The rest of a COPY that has failed.
+                // After a `COPY` has failed, the client may still send its remaining data. PostgreSQL ignores it too.
                 tag::COPY_DATA | tag::COPY_DONE | tag::COPY_FAIL => {}
                 _ if self.skips_to_sync => {}
                 tag::QUERY | tag::FUNCTION_CALL => {
@@ -218,7 +232,8 @@ impl Connection<'_> {
         writer.flush().await
     }
 
-    /// Runs a request and reports its error, if any. Returns whether it has succeeded.
+    /// Runs a request, and returns whether it has succeeded. If not, the client has been sent the error. Returns `Err`
+    /// only if the connection must close.
     async fn handle(&mut self, frame: Frame) -> Result<bool, SqlError> {
         let request = frame.into_request();
         let result = match &request {
@@ -227,7 +242,8 @@ impl Connection<'_> {
         };
         let Err(error) = result else { return Ok(true) };
         self.session.fail().await;
-        // A terminated session reports only why it ends, unless the client must learn that a commit was ambiguous.
+        // If the session was terminated, send only the reason for that, as a fatal error. The exception is an ambiguous
+        // commit (40003), which is sent first, because the client would otherwise assume a rollback.
         if error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN
             && let Some(reason) = self.session.cancel_handle().terminated().now_or_never()
         {
@@ -244,7 +260,8 @@ impl Connection<'_> {
 
     async fn execute(&mut self, request: &Request) -> Result<(), SqlError> {
         let Self { server, session, transport, .. } = self;
-        // A transaction may take its timestamp as early as `Parse`.
+        // HAZARD: with a wrong clock, a read could miss acknowledged writes. `Parse` and `Bind` need the check too,
+        // because they read the catalog as of the current time.
         if !matches!(request, Request::Close(_)) {
             server.check_clock().await?;
         }
@@ -267,6 +284,8 @@ impl Connection<'_> {
                 transport.writer.push_columns(session.describe_portal(name).await?)
             }
             Request::Execute { portal, rows_max } => {
+                // If `Sync` is next, the session commits an implicit transaction within `Execute`, where it can retry a
+                // failed commit. Only a `Sync` from the same read of the socket is seen here.
                 let sync_follows = transport.frames.front().is_some_and(|frame| frame.tag == tag::SYNC);
                 session.execute(portal, *rows_max, sync_follows, transport).await
             }
