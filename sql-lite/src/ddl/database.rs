@@ -11,7 +11,7 @@ use crate::error::{Result, SqlError, error};
 use crate::schema::{Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) -> Result<()> {
-    editor.check_alone("CREATE DATABASE")?;
+    editor.require_own_transaction("CREATE DATABASE")?;
     editor.check_admin("create database")?;
     let mut owner = editor.env().user.to_string();
     for option in
@@ -47,7 +47,7 @@ pub(super) fn check_database_name(editor: &Editor<'_>, name: &str) -> Result<()>
 
 /// Drops a database even if other sessions use it, as `WITH (FORCE)` does. Their next statements fail.
 pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Result<()> {
-    editor.check_alone("DROP DATABASE")?;
+    editor.require_own_transaction("DROP DATABASE")?;
     let id = match editor.database(&statement.dbname) {
         Ok(id) => id,
         Err(error) => return editor.skip_or_fail(statement.missing_ok, error),

@@ -91,7 +91,7 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &DropStmt) -> Re
     let tag = format!("DROP {}", tree::object_keyword(kind));
     tree::reject(&[(![ObjectTable, ObjectView, ObjectSequence, ObjectIndex, ObjectSchema].contains(&kind), &tag)])?;
     if statement.concurrent {
-        editor.check_alone("DROP INDEX CONCURRENTLY")?;
+        editor.require_own_transaction("DROP INDEX CONCURRENTLY")?;
     }
     let mut roots = Vec::new();
     for name in &statement.objects {

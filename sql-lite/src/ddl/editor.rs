@@ -7,7 +7,7 @@ use flotilla_system::auth::ADMIN;
 use pg_query::protobuf::{ObjectType, RangeVar};
 
 use super::jobs::{Allocations, garbage};
-use super::{DdlResult, DdlServices, names, tree};
+use super::{DdlResult, DdlServices, TxnPosition, names, tree};
 use crate::context::{Environment, Transaction};
 use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
 use crate::exec::ExecContext;
@@ -21,8 +21,7 @@ pub(super) struct Editor<'a> {
     pub(super) context: ExecContext,
     pub(super) services: &'a DdlServices,
     allocations: &'a mut Allocations,
-    /// Whether the statement is the only one of an implicit transaction.
-    pub(super) is_alone: bool,
+    pub(super) position: TxnPosition,
     /// The table that the statement is creating. It has no rows, so nothing needs to scan it.
     pub(super) new_table: Option<Oid>,
     pub(super) result: DdlResult,
@@ -33,11 +32,11 @@ impl<'a> Editor<'a> {
         context: &ExecContext,
         services: &'a DdlServices,
         allocations: &'a mut Allocations,
-        is_alone: bool,
+        position: TxnPosition,
     ) -> Self {
         let mut context = context.clone();
         context.env.snapshot = context.catalog.snapshot();
-        Self { context, services, allocations, is_alone, new_table: None, result: DdlResult::default() }
+        Self { context, services, allocations, position, new_table: None, result: DdlResult::default() }
     }
 
     pub(super) const fn env(&self) -> &Environment {
@@ -67,13 +66,14 @@ impl<'a> Editor<'a> {
         Ok(())
     }
 
-    /// Fails in a transaction block. `statement` has effects that a rollback would not undo, or that PostgreSQL's would
-    /// not.
-    pub(super) fn check_alone(&self, statement: &str) -> Result<()> {
-        if self.is_alone {
-            return Ok(());
+    /// Fails unless the statement begins an implicit transaction, and makes that commit right after it, even in a
+    /// pipeline. `statement` has effects that a rollback would not undo, or that PostgreSQL's would not.
+    pub(super) fn require_own_transaction(&mut self, statement: &str) -> Result<()> {
+        if self.position == TxnPosition::InBlock {
+            return Err(error!(ACTIVE_SQL_TRANSACTION, "{statement} cannot run inside a transaction block"));
         }
-        Err(error!(ACTIVE_SQL_TRANSACTION, "{statement} cannot run inside a transaction block"))
+        (self.position, self.result.commits_at_once) = (TxnPosition::Only, true);
+        Ok(())
     }
 
     pub(super) async fn allocate_oid(&self) -> Result<Oid> {

@@ -132,7 +132,7 @@ async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum) -> Result
 
 /// Sets the fields of the table's policy that the JSON object `text` has, or removes the policy.
 async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>) -> Result<()> {
-    editor.check_alone("a change of the placement policy")?;
+    editor.require_own_transaction("a change of the placement policy")?;
     editor.check_admin("change a placement policy")?;
     let span = relation_span(editor.named_table(name)?.header.id);
     let (router, deadline) = (editor.txn().router(), editor.txn().limited_deadline());

@@ -63,6 +63,17 @@ pub(crate) struct SchemaChanges {
     events: Vec<(Arc<str>, Event)>,
 }
 
+/// The position of a statement in its transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TxnPosition {
+    /// The only statement of an implicit transaction.
+    Only,
+    /// The first statement of an implicit transaction, which more statements may join before the client sends `Sync`.
+    FirstInPipeline,
+    /// In a transaction block, in a query string with several statements, or later in a pipeline.
+    InBlock,
+}
+
 /// The result of a utility statement.
 #[derive(Default)]
 pub(crate) struct DdlResult {
@@ -73,6 +84,8 @@ pub(crate) struct DdlResult {
     pub(crate) rows: Vec<Vec<Datum>>,
     /// Whether the statement changed users or roles, so that the node should read them again.
     pub(crate) changed_roles: bool,
+    /// Whether the implicit transaction must commit before the next statement.
+    pub(crate) commits_at_once: bool,
 }
 
 /// Returns whether a read-only transaction may run the statement.
@@ -88,10 +101,14 @@ impl SchemaChanges {
         Self { services, allocations: Allocations::new(), builds: Vec::new(), events: Vec::new() }
     }
 
-    /// Runs a statement, or fails with 0A000. `is_alone` is set if it is the only statement of an implicit transaction.
-    /// `context.env.snapshot` is outdated afterwards.
-    pub(crate) async fn execute(&mut self, ast: &Ast, is_alone: bool, context: &ExecContext) -> Result<DdlResult> {
-        let mut editor = Editor::new(context, &self.services, &mut self.allocations, is_alone);
+    /// Runs a statement, or fails with 0A000. `context.env.snapshot` is outdated afterwards.
+    pub(crate) async fn execute(
+        &mut self,
+        ast: &Ast,
+        position: TxnPosition,
+        context: &ExecContext,
+    ) -> Result<DdlResult> {
+        let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {
             Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await?,
@@ -111,7 +128,7 @@ impl SchemaChanges {
         if !is_new || !scan::is_empty(context.txn(), table).await? {
             return Ok(None);
         }
-        let mut editor = Editor::new(context, &self.services, &mut self.allocations, false);
+        let mut editor = Editor::new(context, &self.services, &mut self.allocations, TxnPosition::InBlock);
         let table = table::replace_storage(&mut editor, Table::clone(table)).await?;
         editor.reserve_storage(&table, &table.indexes).await?;
         Ok(Some(table))

@@ -49,7 +49,7 @@ pub(super) async fn new_owner(editor: &mut Editor<'_>, role: &RoleSpec) -> Resul
 }
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) -> Result<()> {
-    editor.check_alone("CREATE ROLE")?;
+    editor.require_own_transaction("CREATE ROLE")?;
     editor.check_admin("create role")?;
     let name = statement.role.clone();
     let mut login = statement.stmt_type() == RoleStmtType::RolestmtUser;
@@ -75,7 +75,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) 
 }
 
 pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) -> Result<()> {
-    editor.check_alone("ALTER ROLE")?;
+    editor.require_own_transaction("ALTER ROLE")?;
     let name = resolve(editor, required(&statement.role)?).await?;
     let (options, mut changes) = (tree::options(&statement.options)?, Vec::new());
     // This comes first, because hashing a password is expensive.
@@ -95,7 +95,7 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
 }
 
 pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> Result<()> {
-    editor.check_alone("DROP ROLE")?;
+    editor.require_own_transaction("DROP ROLE")?;
     editor.check_admin("drop role")?;
     let mut names = BTreeSet::new();
     for role in nodes!(statement.roles, RoleSpec)? {
@@ -134,7 +134,7 @@ fn check_unused(editor: &Editor<'_>, name: String) -> Result<String> {
 /// Runs `GRANT role TO member` or the corresponding `REVOKE`.
 pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantRoleStmt) -> Result<String> {
     let tag = if statement.is_grant { "GRANT ROLE" } else { "REVOKE ROLE" };
-    editor.check_alone(tag)?;
+    editor.require_own_transaction(tag)?;
     editor.check_admin("change the members of a role")?;
     tree::reject(&[(!statement.opt.is_empty(), "a membership option"), (statement.grantor.is_some(), "GRANTED BY")])?;
     let mut changes = Vec::new();

@@ -16,6 +16,7 @@ use super::transaction::{Block, SqlTransaction, Work, check_writable, needs_bloc
 use super::{Format, Output, copy, cursor, utility};
 use crate::catalog::Sequences;
 use crate::context::lock;
+use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{self, ExecContext, Execution};
 use crate::plan::{Command, Statement};
@@ -65,8 +66,7 @@ pub(super) struct Executor<'a, 'c> {
     pub(super) portals: &'a mut Portals,
     pub(super) request: &'a mut Request<'c>,
     pub(super) call: &'a Call<'a>,
-    /// Whether this is the only statement of an implicit transaction.
-    pub(super) is_alone: bool,
+    pub(super) position: TxnPosition,
 }
 
 impl Executor<'_, '_> {
@@ -271,7 +271,7 @@ impl Executor<'_, '_> {
     }
 
     async fn set_constraints(&mut self, set: &ConstraintsSetStmt) -> Result<Outcome> {
-        if self.is_alone {
+        if self.position != TxnPosition::InBlock {
             self.request.warn(needs_block("SET CONSTRAINTS"));
         }
         let context = self.begin_statement().await?;
@@ -283,9 +283,10 @@ impl Executor<'_, '_> {
     async fn discard(&mut self, mode: DiscardMode) -> Result<Outcome> {
         let session = self.session;
         if mode == DiscardMode::DiscardAll {
-            if !self.is_alone {
+            if self.position == TxnPosition::InBlock {
                 return Err(error!(ACTIVE_SQL_TRANSACTION, "DISCARD ALL cannot run inside a transaction block"));
             }
+            self.txn.commits_at_once = true;
             self.portals.close_all();
             session.prepared.remove_named();
             lock(&session.settings).reset_all();
@@ -305,14 +306,15 @@ impl Executor<'_, '_> {
 
     /// Passes the statement to the `ddl` module.
     async fn change_schema(&mut self) -> Result<Outcome> {
-        let (query, is_alone) = (self.call.query, self.is_alone);
+        let (query, position) = (self.call.query, self.position);
         let context = self.begin_statement().await?;
         if !ddl::is_read_only(&query.parsed.ast) {
             self.begin_writing(&command_name(query), &context).await?;
         }
         let work = self.work()?;
-        let result = work.schema_changes.execute(&query.parsed.ast, is_alone, &context).await?;
+        let result = work.schema_changes.execute(&query.parsed.ast, position, &context).await?;
         work.changed_roles |= result.changed_roles;
+        self.txn.commits_at_once = result.commits_at_once;
         result.notices.into_iter().for_each(|notice| self.request.notify(notice));
         match ddl::result_columns(&query.parsed.ast) {
             Some(columns) => self.result(named_columns(columns), Tag::Plain(result.tag), result.rows),

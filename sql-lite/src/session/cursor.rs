@@ -11,6 +11,7 @@ use super::prepared::Prepared;
 use super::rows::{Rows, Tag, describe};
 use super::transaction::needs_block;
 use super::{Format, Output};
+use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 
 // The bits of `DeclareCursorStmt::options`.
@@ -25,7 +26,7 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
     if has(SCROLL) {
         return Err(SqlError::unsupported("DECLARE SCROLL CURSOR"));
     }
-    if executor.is_alone && !has(HOLD) {
+    if executor.position != TxnPosition::InBlock && !has(HOLD) {
         return Err(needs_block("DECLARE CURSOR"));
     }
     if query.plannable().is_some_and(modifies_in_with) {

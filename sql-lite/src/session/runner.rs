@@ -29,6 +29,7 @@ use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus};
 use crate::context::{lock, yield_now};
+use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 
 /// Runs the statements of a session, and owns its current transaction and its portals.
@@ -124,7 +125,7 @@ impl Runner {
         for (position, call) in calls.iter().enumerate() {
             let completion = self.run_statement(call, rows, request).await?;
             // Commit before the last `CommandComplete` is sent, because a client takes that as proof of the commit.
-            if call.is_last {
+            if call.is_last || self.txn.as_ref().is_some_and(|txn| txn.commits_at_once) {
                 self.commit_implicit(request).await?;
             }
             request.outbox.push(completion);
@@ -152,8 +153,11 @@ impl Runner {
         self.show_activity(call.query);
         self.check_accepts(call.query)?;
         request.update_limits();
-        // `is_only` is set for every `Execute`, so more statements may join this implicit transaction before `Sync`.
-        let is_alone = self.txn.is_none() && call.is_only;
+        let position = match (self.txn.is_none() && call.is_only, call.is_last) {
+            (true, true) => TxnPosition::Only,
+            (true, false) => TxnPosition::FirstInPipeline,
+            (false, _) => TxnPosition::InBlock,
+        };
         let txn = self.txn.get_or_insert_with(|| SqlTransaction::begin(&session, Block::Implicit));
         if let Some(control) = call.query.as_control() {
             let tag = self.control(control, call.query, request).await?;
@@ -162,7 +166,7 @@ impl Runner {
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
             let deadline = request.limits().deadline;
-            let executor = Executor { session: &session, txn, portals: &mut self.portals, request, call, is_alone };
+            let executor = Executor { session: &session, txn, portals: &mut self.portals, request, call, position };
             match session.interruptible(deadline, Box::pin(executor.run(rows))).await {
                 Ok(completion) => break Ok(completion),
                 Err(error) => match attempt.prepare_retry(error, &session, txn, request).await {

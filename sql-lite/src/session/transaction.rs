@@ -127,6 +127,8 @@ pub(super) struct SqlTransaction {
     /// The settings that a rollback restores.
     pub(super) settings_before: SessionSettings,
     pub(super) work: Option<Work>,
+    /// Set by a statement that cannot run in a block, so that the rest of a pipeline does not join its transaction.
+    pub(super) commits_at_once: bool,
     savepoints: Vec<NamedSavepoint>,
     /// The start of the running statement, under READ COMMITTED.
     statement_start: Option<Mark>,
@@ -137,7 +139,15 @@ impl SqlTransaction {
         let settings_before = lock(&session.settings).clone();
         let mut activity = lock(&session.activity);
         activity.transaction_time = Some(activity.statement_time);
-        Self { block, as_of: None, settings_before, work: None, savepoints: Vec::new(), statement_start: None }
+        Self {
+            block,
+            as_of: None,
+            settings_before,
+            work: None,
+            commits_at_once: false,
+            savepoints: Vec::new(),
+            statement_start: None,
+        }
     }
 
     /// Returns whether it is too late to choose the isolation level.

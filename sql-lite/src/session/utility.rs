@@ -11,6 +11,7 @@ use super::settings::{constant_text, value_text};
 use super::shared::Shared;
 use super::transaction::{SqlTransaction, needs_block, resolve_as_of};
 use crate::context::{Environment, Settings, lock, unknown_setting};
+use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Deferral, Oid};
 use crate::value::Type;
@@ -26,7 +27,7 @@ pub(super) fn definitions(options: &[Node]) -> impl Iterator<Item = &DefElem> {
 /// Implements `SET` and `RESET`.
 pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) -> Result<Outcome> {
     let (session, name, kind) = (executor.session, statement.name.as_str(), statement.kind());
-    if executor.is_alone && (statement.is_local || name == "TRANSACTION") {
+    if executor.position != TxnPosition::InBlock && (statement.is_local || name == "TRANSACTION") {
         executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
     }
     let is_started = executor.txn.is_started();

@@ -10,7 +10,7 @@ use crate::codec::check_key_type;
 use crate::context::{Environment, Transaction};
 use crate::ddl::editor::{Editor, index_expressions};
 use crate::ddl::tree::{self, nodes, required};
-use crate::ddl::{names, scan};
+use crate::ddl::{TxnPosition, names, scan};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
 use crate::plan::{Expr, ExprKind, to_stored};
@@ -73,7 +73,7 @@ pub(super) fn check_keys(table: &Table, index: &Index) -> Result<()> {
 
 pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &IndexStmt) -> Result<()> {
     if statement.concurrent {
-        editor.check_alone("CREATE INDEX CONCURRENTLY")?;
+        editor.require_own_transaction("CREATE INDEX CONCURRENTLY")?;
     }
     tree::reject(&[
         (statement.access_method != "btree", &format!("index access method \"{}\"", statement.access_method)),
@@ -88,7 +88,7 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
     }
     let (id, storage) = (editor.allocate_oid().await?, editor.allocate_storage(table.header.id).await?);
     let index = define(statement, &table, new_index(id, storage, Vec::new()), editor.env())?;
-    if editor.is_alone && has_committed_rows(editor, &table).await? {
+    if editor.position == TxnPosition::Only && has_committed_rows(editor, &table).await? {
         // The commit creates the job that builds the index.
         let index = Index { state: IndexState::WriteOnly, ..index };
         return editor.edit_table(table.header.id, |table| table.indexes.push(index)).map(drop);

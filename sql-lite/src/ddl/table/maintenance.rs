@@ -59,9 +59,9 @@ fn truncated_tables(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result
 }
 
 /// Only checks the names. Old versions are removed in the background, and the optimizer uses no statistics.
-pub(in crate::ddl) fn vacuum(editor: &Editor<'_>, statement: &VacuumStmt) -> Result<String> {
+pub(in crate::ddl) fn vacuum(editor: &mut Editor<'_>, statement: &VacuumStmt) -> Result<String> {
     if statement.is_vacuumcmd {
-        editor.check_alone("VACUUM")?;
+        editor.require_own_transaction("VACUUM")?;
     }
     for target in nodes!(statement.rels, VacuumRelation)? {
         if let Some(table) = editor.snapshot().table(resolve_relation(required(&target.relation)?, editor.env())?) {
