@@ -121,6 +121,53 @@ async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
     assert!(output.contains("still usable") && !output.contains("XX000"));
 }
 
+/// Sends `messages` and `Terminate` on a new connection, and returns all output.
+async fn converse(server: &TestNode, messages: &[u8]) -> String {
+    let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
+    stream.write_all(&[STARTUP, messages, b"X\0\0\0\x04"].concat()).await.unwrap();
+    let mut output = Vec::new();
+    soon("the end of the connection", stream.read_to_end(&mut output)).await.unwrap();
+    String::from_utf8_lossy(&output).into_owned()
+}
+
+/// Returns the messages that execute `statements` with a single `Sync` at the end.
+fn pipeline(statements: &[&str]) -> Vec<u8> {
+    let mut input = Vec::new();
+    for sql in statements {
+        push_message(&mut input, b'P', format!("\0{sql}\0\0\0").as_bytes());
+        push_message(&mut input, b'B', &[0; 8]);
+        push_message(&mut input, b'E', &[0; 5]);
+    }
+    push_message(&mut input, b'S', b"");
+    input
+}
+
+#[tokio::test]
+async fn schema_changes_in_a_pipeline_commit_as_in_postgresql() {
+    let server = cluster(enable_sql).await;
+    let client = connect(&server).await;
+    client.batch_execute("CREATE TABLE t (v int); INSERT INTO t VALUES (1), (1)").await.unwrap();
+    for create in ["CREATE UNIQUE INDEX ON t (v)", "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)"] {
+        let output = converse(&server, &pipeline(&[create, "INSERT INTO t VALUES (2)"])).await;
+        assert!(output.contains("23505") && !output.contains("INSERT 0 1"), "{create}: {output:?}");
+    }
+    assert_eq!(client.query("SELECT FROM t", &[]).await.unwrap().len(), 2);
+
+    assert!(converse(&server, &pipeline(&["CREATE DATABASE d", "SELECT 1 / 0"])).await.contains("22012"));
+    assert_eq!(client.query("SELECT FROM pg_database WHERE datname = 'd'", &[]).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn terminate_during_copy_ends_the_session() {
+    let server = cluster(enable_sql).await;
+    let mut input = Vec::new();
+    push_message(&mut input, b'Q', b"CREATE TABLE t (k int)\0");
+    push_message(&mut input, b'Q', b"COPY t FROM STDIN\0");
+    push_message(&mut input, b'd', b"1\n");
+    converse(&server, &input).await;
+    assert!(connect(&server).await.query("SELECT FROM t", &[]).await.unwrap().is_empty());
+}
+
 /// Valid messages, which refer to each other's statements and portals.
 const MESSAGES: [(u8, &[u8]); 20] = [
     (b'Q', b"BEGIN; SELECT 1\0"),

@@ -158,6 +158,11 @@ impl Client for Transport {
                     }
                     // Drivers send these before they know that the statement is a COPY.
                     tag::FLUSH | tag::SYNC => {}
+                    tag::TERMINATE => {
+                        // The socket is not read after this message, so only the message loop can end the session.
+                        self.frames.push_front(Frame { tag, body });
+                        return Err(connection_lost("the client closed the connection during COPY from stdin"));
+                    }
                     _ => return Err(violation(format!("unexpected message type {tag:#04x} during COPY from stdin"))),
                 }
             }
@@ -247,7 +252,8 @@ impl Connection<'_> {
         if error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN
             && let Some(reason) = self.session.cancel_handle().terminated().now_or_never()
         {
-            return Err(reason);
+            // A statement that the termination has interrupted may have added a detail to the reason.
+            return Err(if error.state == reason.state { error } else { reason });
         }
         let sql = match &request {
             Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
