@@ -170,7 +170,7 @@ impl SqlError {
 }
 
 /// Formats an error with its cause. The error's own text names only a category, such as "db error".
-fn describe(error: &tokio_postgres::Error) -> String {
+pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), std::error::Error::source(error)) {
         (Some(error), _) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
         (None, Some(cause)) => format!("{error}: {cause}"),

@@ -9,7 +9,7 @@ pub(crate) mod postgres;
 mod program;
 mod proxy;
 mod servers;
-mod sql;
+pub(crate) mod sql;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +36,6 @@ use proxy::process_at;
 pub(crate) use proxy::{Link, Mesh, Proxies};
 use servers::free_ports_with_sql;
 pub(crate) use servers::{Ports, Servers, free_ports};
-pub(crate) use sql::{SqlSession, connection_url};
 
 /// Default value size in bytes.
 pub(crate) const VALUE_SIZE: u32 = 256;
@@ -100,7 +99,7 @@ impl LocalArgs {
         let peers = ports.iter().map(|node| node.peer.clone()).collect();
         let mut servers = self.start_at(name, dir, &[], ports, peers, None).await?;
         for address in servers.sql_addresses() {
-            let accepts = || async { SqlSession::connect(name, &address).await.is_ok() };
+            let accepts = || async { sql::connect(name, &address, sql::DATABASE).await.is_ok() };
             servers.wait_until("every node accepts SQL connections", accepts).await?;
         }
         Ok(servers)

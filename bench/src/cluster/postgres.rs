@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::program::{Program, StopSignal};
 use super::servers::{NODES, Ports, Servers, free_ports};
-use super::sql::{DATABASE, SqlSession, USER};
+use super::sql::{self, DATABASE, USER};
 use crate::error::ServerError;
 
 /// The cluster's name in logs and error messages.
@@ -70,8 +70,9 @@ impl Installation {
         let postgres = Program { path: self.path("postgres"), user, stop: StopSignal::Quit };
         let mut servers = Servers::start(NAME, postgres, nodes, dir)?;
         wait_for_quorum(&mut servers).await?;
-        let session = SqlSession::connect_to(NAME, &primary, "postgres").await?;
-        session.query(&format!("CREATE DATABASE {DATABASE}")).await?;
+        let session = sql::connect(NAME, &primary, "postgres").await?;
+        let create = format!("CREATE DATABASE {DATABASE}");
+        sql::run(NAME, &create, session.script(&create)).await?;
         Ok(servers)
     }
 
@@ -119,7 +120,10 @@ pub(crate) async fn wait_for_quorum(servers: &mut Servers) -> Result<(), ServerE
     const STANDBYS: &str =
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'";
     let primary = &servers.sql_addresses()[0];
-    let standbys = || async { SqlSession::connect_to(NAME, primary, "postgres").await?.integer(STANDBYS).await };
+    let standbys = || async {
+        let session = sql::connect(NAME, primary, "postgres").await?;
+        sql::run(NAME, STANDBYS, session.integer(STANDBYS)).await
+    };
     let both = || async { standbys().await.is_ok_and(|count| count == 2) };
     servers.wait_until("pg_stat_replication reports `quorum` for both standbys", both).await
 }

@@ -1,19 +1,16 @@
-//! A SQL connection for setting up and checking a local cluster. Flotilla and PostgreSQL accept the same user and
+//! SQL connections for setting up and checking a local cluster. Flotilla and PostgreSQL accept the same user and
 //! database, without a password.
 
-use std::error::Error;
-use std::pin::pin;
+use std::fmt::Display;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::SinkExt;
-use tokio::task::JoinSet;
-use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+use tokio_postgres::Config;
 
-use crate::error::ServerError;
+use crate::error::{ServerError, TargetError, describe};
+use crate::target::Session;
 
 pub(super) const USER: &str = "root";
-pub(super) const DATABASE: &str = "flotilla";
+pub(crate) const DATABASE: &str = "flotilla";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one statement, generous enough to load millions of rows on a slow machine.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -27,68 +24,34 @@ fn url(address: &str, database: &str) -> String {
     format!("postgresql://{USER}@{address}/{database}?sslmode=disable")
 }
 
-/// One connection. Its errors name the cluster and the statement.
-pub(crate) struct SqlSession {
+/// Opens a session on `database` of the server at `address`.
+pub(crate) async fn connect(cluster: &'static str, address: &str, database: &str) -> Result<Session, ServerError> {
+    let url = url(address, database);
+    let open = async {
+        let config = url.parse::<Config>().map_err(|error| describe(&error))?;
+        Session::open(&config, None).await.map_err(|error| describe(&error))
+    };
+    complete(cluster, &url, CONNECT_TIMEOUT, open).await
+}
+
+/// Awaits `work`, which runs `statement`, with a timeout. An error names the cluster and the statement.
+pub(crate) async fn run<T>(
     cluster: &'static str,
-    client: Client,
-    /// Owns the task that does the connection's I/O.
-    _connection: JoinSet<Result<(), tokio_postgres::Error>>,
+    statement: &str,
+    work: impl Future<Output = Result<T, TargetError>>,
+) -> Result<T, ServerError> {
+    complete(cluster, statement, STATEMENT_TIMEOUT, work).await
 }
 
-impl SqlSession {
-    pub(crate) async fn connect(cluster: &'static str, address: &str) -> Result<Self, ServerError> {
-        Self::connect_to(cluster, address, DATABASE).await
-    }
-
-    pub(super) async fn connect_to(cluster: &'static str, address: &str, database: &str) -> Result<Self, ServerError> {
-        let url = url(address, database);
-        let (client, connection) =
-            complete(cluster, &url, CONNECT_TIMEOUT, tokio_postgres::connect(&url, NoTls)).await?;
-        let mut task = JoinSet::new();
-        task.spawn(connection);
-        Ok(Self { cluster, client, _connection: task })
-    }
-
-    /// Runs `statements` as one simple query and returns all their rows in text format. NULL becomes `NULL`.
-    pub(crate) async fn query(&self, statements: &str) -> Result<Vec<Vec<String>>, ServerError> {
-        let messages =
-            complete(self.cluster, statements, STATEMENT_TIMEOUT, self.client.simple_query(statements)).await?;
-        let rows = messages.iter().filter_map(|message| {
-            let SimpleQueryMessage::Row(row) = message else { return None };
-            Some((0..row.len()).map(|column| row.get(column).unwrap_or("NULL").to_owned()).collect())
-        });
-        Ok(rows.collect())
-    }
-
-    /// Runs a query that returns one `bigint`.
-    pub(crate) async fn integer(&self, query: &str) -> Result<i64, ServerError> {
-        let value = async { self.client.query_one(query, &[]).await?.try_get(0) };
-        complete(self.cluster, query, STATEMENT_TIMEOUT, value).await
-    }
-
-    /// Runs a `COPY ... FROM STDIN` statement with `lines` as its input. Each line must end with a newline.
-    pub(crate) async fn copy(&self, statement: &str, lines: impl Iterator<Item = String>) -> Result<(), ServerError> {
-        let copy = async {
-            let mut sink = pin!(self.client.copy_in(statement).await?);
-            for line in lines {
-                sink.feed(Bytes::from(line)).await?;
-            }
-            sink.finish().await.map(drop)
-        };
-        complete(self.cluster, statement, STATEMENT_TIMEOUT, copy).await
-    }
-}
-
-async fn complete<T>(
+async fn complete<T, E: Display>(
     cluster: &'static str,
     statement: &str,
     timeout: Duration,
-    work: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, ServerError> {
     let reason = match tokio::time::timeout(timeout, work).await {
         Ok(Ok(value)) => return Ok(value),
-        // The error itself names only a category. Its source has the server's message.
-        Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
+        Ok(Err(error)) => error.to_string(),
         Err(_) => format!("timed out after {timeout:?}"),
     };
     Err(ServerError::Sql { cluster, statement: statement.to_owned(), reason })

@@ -12,7 +12,7 @@ use futures::SinkExt;
 use tokio::task::JoinSet;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Config, NoTls, Row, Statement};
+use tokio_postgres::{Client, Config, NoTls, Row, SimpleQueryMessage, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::error::{SqlError, TargetError};
@@ -58,21 +58,9 @@ impl Endpoint {
 
     /// Opens a session whose transactions, including single statements, have the isolation level `level`.
     pub(super) async fn connect(&self, level: &str) -> Result<Session, tokio_postgres::Error> {
-        let mut task = JoinSet::new();
-        let client = match self.tls.clone() {
-            Some(tls) => {
-                let (client, connection) = self.config.connect(tls).await?;
-                task.spawn(connection);
-                client
-            }
-            None => {
-                let (client, connection) = self.config.connect(NoTls).await?;
-                task.spawn(connection);
-                client
-            }
-        };
-        client.batch_execute(&format!("SET default_transaction_isolation = '{level}'")).await?;
-        Ok(Session(Arc::new(Connection { client, statements: Mutex::default(), _task: task })))
+        let session = Session::open(&self.config, self.tls.clone()).await?;
+        session.0.client.batch_execute(&format!("SET default_transaction_isolation = '{level}'")).await?;
+        Ok(session)
     }
 }
 
@@ -90,6 +78,24 @@ struct Connection {
 }
 
 impl Session {
+    /// Opens a session with the server's default settings, and without TLS if `tls` is `None`.
+    pub(crate) async fn open(config: &Config, tls: Option<MakeRustlsConnect>) -> Result<Self, tokio_postgres::Error> {
+        let mut task = JoinSet::new();
+        let client = match tls {
+            Some(tls) => {
+                let (client, connection) = config.connect(tls).await?;
+                task.spawn(connection);
+                client
+            }
+            None => {
+                let (client, connection) = config.connect(NoTls).await?;
+                task.spawn(connection);
+                client
+            }
+        };
+        Ok(Self(Arc::new(Connection { client, statements: Mutex::default(), _task: task })))
+    }
+
     /// Runs a prepared statement and returns its rows.
     pub(crate) async fn query(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, TargetError> {
         Ok(self.0.client.query(&self.prepare(sql).await?, parameters).await?)
@@ -111,10 +117,27 @@ impl Session {
         Ok(self.0.client.batch_execute(sql).await?)
     }
 
-    /// Runs `COPY ... FROM STDIN` with the input `data`, and returns the number of rows.
-    pub(crate) async fn copy(&self, sql: &str, data: Bytes) -> Result<u64, TargetError> {
+    /// Runs statements like [`Session::script`], and returns all their rows in text format. NULL becomes `NULL`.
+    pub(crate) async fn text_rows(&self, sql: &str) -> Result<Vec<Vec<String>>, TargetError> {
+        let messages = self.0.client.simple_query(sql).await?;
+        let rows = messages.iter().filter_map(|message| {
+            let SimpleQueryMessage::Row(row) = message else { return None };
+            Some((0..row.len()).map(|column| row.get(column).unwrap_or("NULL").to_owned()).collect())
+        });
+        Ok(rows.collect())
+    }
+
+    /// Runs a prepared query that returns one `bigint`.
+    pub(crate) async fn integer(&self, sql: &str) -> Result<i64, TargetError> {
+        Ok(self.row(sql, &[]).await?.try_get(0)?)
+    }
+
+    /// Runs `COPY ... FROM STDIN` with the concatenation of `chunks` as its input, and returns the number of rows.
+    pub(crate) async fn copy(&self, sql: &str, chunks: impl IntoIterator<Item = Bytes>) -> Result<u64, TargetError> {
         let mut sink = pin!(self.0.client.copy_in(&self.prepare(sql).await?).await?);
-        sink.send(data).await?;
+        for chunk in chunks {
+            sink.feed(chunk).await?;
+        }
         Ok(sink.finish().await?)
     }
 

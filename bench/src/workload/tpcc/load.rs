@@ -79,7 +79,7 @@ async fn copy(client: &Postgres, tables: Vec<(&str, Bytes)>) -> Result<u64, Targ
     let copied = client.transaction(Access::ReadWrite, |session| async move {
         let mut rows = 0;
         for (table, data) in tables {
-            rows += session.copy(&format!("COPY tpcc.{table} FROM STDIN"), data.clone()).await?;
+            rows += session.copy(&format!("COPY tpcc.{table} FROM STDIN"), [data.clone()]).await?;
         }
         Ok(rows)
     });

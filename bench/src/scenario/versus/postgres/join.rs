@@ -37,13 +37,13 @@ pub(super) async fn load(database: &Database, rows: u64, ranges: u64) -> Result<
     let products = (0..PRODUCTS).map(|id| format!("{id}\tcategory {}\t{}\n", id % CATEGORIES, 100 + id * 37 % 900));
     // The multiplier is coprime to the number of products, so all are sold equally often, but not in key order.
     let sales = (1..=rows).map(|id| format!("{id}\t{}\t{}\n", id * 7_919 % PRODUCTS, 1 + id % 7));
-    let (session, began) = (&database.session, Instant::now());
+    let began = Instant::now();
     // Flotilla's limit on the size of a transaction does not apply to a COPY into a table that the transaction created.
-    session.query(&format!("BEGIN; {TABLES}")).await?;
-    session.copy("COPY products FROM STDIN", products).await?;
-    session.copy("COPY sales FROM STDIN", sales).await?;
-    session.query("COMMIT").await?;
-    session.query("VACUUM ANALYZE products, sales").await?;
+    database.query(&format!("BEGIN; {TABLES}")).await?;
+    database.copy("COPY products FROM STDIN", products).await?;
+    database.copy("COPY sales FROM STDIN", sales).await?;
+    database.query("COMMIT").await?;
+    database.query("VACUUM ANALYZE products, sales").await?;
     note!("  loaded {rows} rows for the join in {:.1?}", began.elapsed());
     database.split("sales", rows, ranges).await
 }
@@ -53,7 +53,7 @@ pub(super) async fn measure(database: &mut Database) -> Result<Measurement, Benc
     let (cpu_before, mut times, mut results) = (database.cpu_seconds()?, Vec::new(), Vec::new());
     for _ in 0..EXECUTIONS {
         let began = Instant::now();
-        results.push(database.session.query(QUERY).await?);
+        results.push(database.query(QUERY).await?);
         times.push(began.elapsed().as_secs_f64());
     }
     let server_cpu_seconds = (database.cpu_seconds()? - cpu_before) / f64::from(EXECUTIONS);

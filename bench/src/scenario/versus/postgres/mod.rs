@@ -17,16 +17,18 @@ mod pgbench;
 
 use std::path::Path;
 
+use bytes::Bytes;
 use clap::ValueEnum as _;
 use serde::Serialize;
 
 use super::{round_order, version};
 use crate::args::{SqlWorkload, VersusPostgres as Args};
 use crate::cluster::postgres::{self, Installation};
-use crate::cluster::{self, Servers, SqlSession};
-use crate::error::BenchError;
+use crate::cluster::{self, Servers, sql};
+use crate::error::{BenchError, ServerError};
 use crate::runner::machine::Environment;
 use crate::runner::scrape::total_cpu_with_children;
+use crate::target::Session;
 use pgbench::Pgbench;
 
 /// A system under comparison.
@@ -134,7 +136,7 @@ fn scripts(args: &Args) -> Vec<SqlWorkload> {
 /// A running system, with a connection to its first server. Its methods contain all that differs between the systems.
 struct Database {
     system: System,
-    session: SqlSession,
+    session: Session,
     servers: Servers,
 }
 
@@ -144,15 +146,30 @@ impl Database {
             System::Postgres => installation.start(dir, args.clients).await?,
             System::Flotilla => args.local.start_sql(system.name(), dir).await?,
         };
-        let session = SqlSession::connect(system.name(), &servers.sql_addresses()[0]).await?;
+        let session = sql::connect(system.name(), &servers.sql_addresses()[0], sql::DATABASE).await?;
         Ok(Self { system, session, servers })
+    }
+
+    /// Runs `statements` as one simple query, and returns all their rows in text format.
+    async fn query(&self, statements: &str) -> Result<Vec<Vec<String>>, ServerError> {
+        sql::run(self.system.name(), statements, self.session.text_rows(statements)).await
+    }
+
+    /// Runs a query that returns one `bigint`.
+    async fn integer(&self, query: &str) -> Result<i64, ServerError> {
+        sql::run(self.system.name(), query, self.session.integer(query)).await
+    }
+
+    /// Runs a `COPY ... FROM STDIN` statement with `lines` as its input. Each line must end with a newline.
+    async fn copy(&self, statement: &str, lines: impl Iterator<Item = String>) -> Result<(), ServerError> {
+        sql::run(self.system.name(), statement, self.session.copy(statement, lines.map(Bytes::from))).await.map(drop)
     }
 
     /// Splits a Flotilla table with the primary keys `1..=rows` evenly into `ranges` ranges.
     async fn split(&self, table: &str, rows: u64, ranges: u64) -> Result<(), BenchError> {
         if self.system == System::Flotilla && ranges > 1 {
             let keys: Vec<String> = (1..ranges).map(|range| format!("({})", 1 + rows * range / ranges)).collect();
-            self.session.query(&format!("ALTER TABLE {table} SPLIT AT VALUES {}", keys.join(", "))).await?;
+            self.query(&format!("ALTER TABLE {table} SPLIT AT VALUES {}", keys.join(", "))).await?;
         }
         Ok(())
     }
@@ -162,7 +179,7 @@ impl Database {
         match self.system {
             System::Postgres => {
                 postgres::wait_for_quorum(&mut self.servers).await?;
-                self.session.query("CHECKPOINT").await?;
+                self.query("CHECKPOINT").await?;
             }
             System::Flotilla => cluster::wait_until_settled(&mut self.servers).await?,
         }

@@ -13,8 +13,9 @@ use serde::Serialize;
 
 use super::Database;
 use crate::args::{SqlWorkload, VersusPostgres as Args};
+use crate::cluster::Program;
 use crate::cluster::postgres::Installation;
-use crate::cluster::{Program, SqlSession, connection_url};
+use crate::cluster::sql::connection_url;
 use crate::error::BenchError;
 use crate::table::or_dash;
 
@@ -105,12 +106,12 @@ struct Totals {
 
 impl Totals {
     /// Reads the totals. No client may be running, because each table is read in its own transaction.
-    async fn read(session: &SqlSession) -> Result<Self, BenchError> {
+    async fn read(database: &Database) -> Result<Self, BenchError> {
         let sum = async |column: &str, table: &str| {
-            session.integer(&format!("SELECT coalesce(sum({column}), 0) FROM pgbench_{table}")).await
+            database.integer(&format!("SELECT coalesce(sum({column}), 0) FROM pgbench_{table}")).await
         };
         Ok(Self {
-            history_rows: session.integer("SELECT count(*) FROM pgbench_history").await?,
+            history_rows: database.integer("SELECT count(*) FROM pgbench_history").await?,
             deltas: sum("delta", "history").await?,
             accounts: sum("abalance", "accounts").await?,
             tellers: sum("tbalance", "tellers").await?,
@@ -160,7 +161,7 @@ impl<'a> Pgbench<'a> {
         database: &mut Database,
         script: SqlWorkload,
     ) -> Result<Measurement, BenchError> {
-        let before = Totals::read(&database.session).await?;
+        let before = Totals::read(database).await?;
         database.settle().await?;
         // A repeated seed would select the accounts that the previous run left in caches.
         let seed = 2 * (3 * self.round + script as u32);
@@ -169,7 +170,7 @@ impl<'a> Pgbench<'a> {
         let summary = self.run(database, script, self.args.duration, seed + 1).await?;
         let cpu_us = (database.cpu_seconds()? - cpu_before) * 1e6;
 
-        let actual = Totals::read(&database.session).await?;
+        let actual = Totals::read(database).await?;
         let expected = before.after(script, warm_up.transactions + summary.transactions, actual.deltas - before.deltas);
         if actual != expected {
             note!("error: after {}, {} has {actual:?} instead of {expected:?}", script.name(), database.system.name());
