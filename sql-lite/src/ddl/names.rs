@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::error::{Result, error};
 use crate::schema::{Oid, Snapshot, Table};
-
-/// Maximum length of an identifier, in bytes.
-const NAME_BYTES_MAX: usize = 63;
+use crate::value::{NAME_BYTES_MAX, truncate};
 
 /// Returns an unused name for an index or a sequence of `table`, such as `orders_customer_idx`.
 pub(super) fn for_relation(snapshot: &Snapshot, table: &Table, columns: &[&str], label: &str) -> String {
@@ -58,14 +56,10 @@ fn first_unused(table: &Table, columns: &[&str], label: &str, is_taken: impl Fn(
 
 /// Joins the parts with underscores. If the result is too long, the longer of the first two parts is shortened first.
 fn compose(table: &str, columns: &str, label: &str) -> String {
-    let room = NAME_BYTES_MAX - label.len() - 1 - usize::from(!columns.is_empty());
-    let columns_bytes = columns.len().min((room / 2).max(room.saturating_sub(table.len())));
-    let parts = [prefix(table, room - columns_bytes), prefix(columns, columns_bytes), label];
+    let available = NAME_BYTES_MAX - label.len() - 1 - usize::from(!columns.is_empty());
+    let columns_bytes = columns.len().min((available / 2).max(available.saturating_sub(table.len())));
+    let parts = [truncate(table, available - columns_bytes), truncate(columns, columns_bytes), label];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("_")
-}
-
-fn prefix(text: &str, bytes_max: usize) -> &str {
-    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 #[cfg(test)]

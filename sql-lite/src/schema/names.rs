@@ -6,9 +6,7 @@ use md5::{Digest, Md5};
 use pg_query::protobuf::KeywordKind;
 
 use crate::error::{Result, error};
-
-/// Longer identifiers are truncated.
-const IDENTIFIER_BYTES_MAX: usize = 63;
+use crate::value::{NAME_BYTES_MAX, truncate};
 
 /// Puts `name` in double quotes if it would otherwise not be parsed as that identifier.
 pub(crate) fn quote_identifier(name: &str) -> Cow<'_, str> {
@@ -39,11 +37,8 @@ pub(crate) fn split_qualified_name(text: &str) -> Result<Vec<String>> {
     let invalid = || error!(INVALID_NAME, "invalid name syntax");
     let (mut parts, mut rest) = (Vec::new(), text);
     loop {
-        let (mut part, after) = take_identifier(rest.trim_ascii_start()).ok_or_else(invalid)?;
-        while part.len() > IDENTIFIER_BYTES_MAX {
-            part.pop();
-        }
-        parts.push(part);
+        let (part, after) = take_identifier(rest.trim_ascii_start()).ok_or_else(invalid)?;
+        parts.push(truncate(&part, NAME_BYTES_MAX).to_owned());
         match after.trim_ascii_start() {
             "" => return Ok(parts),
             _ if parts.len() == 3 && after.trim_ascii_start().starts_with('.') => {

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::error::{Result, SqlError, error};
 
-/// Maximum length of a `name`, in bytes. Longer input is truncated.
-pub(super) const NAME_BYTES_MAX: usize = 63;
+/// Maximum length of an identifier or a `name`, in bytes. Longer input is truncated.
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 
 /// Parses PostgreSQL's text format, and applies the type's modifier as an assignment does.
 pub(crate) fn from_text(text: &str, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
@@ -29,7 +29,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Numeric => Numeric::parse(text)?.into(),
         B::Text | B::Varchar | B::Unknown => text.into(),
         B::Bpchar => Datum::Bpchar(text.into()),
-        B::Name => truncate_name(text).into(),
+        B::Name => truncate(text, NAME_BYTES_MAX).into(),
         B::Char => char_from_byte(char_to_byte(text)),
         B::Bytea => Datum::Bytes(parse_bytea(text)?.into()),
         B::Date | B::Time | B::Timestamp | B::Timestamptz | B::Interval => datetime::from_text(text, ty, context)?,
@@ -104,9 +104,9 @@ pub(super) fn trim_space(text: &str) -> &str {
     text.trim_matches(is_space)
 }
 
-fn truncate_name(text: &str) -> &str {
-    let end = (0..=NAME_BYTES_MAX).rfind(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
+/// Returns the longest prefix of `text` that has at most `bytes_max` bytes and ends between two characters.
+pub(crate) fn truncate(text: &str, bytes_max: usize) -> &str {
+    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 /// Accepts any unambiguous prefix of the words for true and false.
