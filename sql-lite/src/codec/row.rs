@@ -15,7 +15,6 @@
 //! the ids of dropped columns, and takes an absent id as the column's `missing_value` or NULL, so neither adding nor
 //! dropping a column rewrites rows.
 
-use std::fmt::Write;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -27,7 +26,7 @@ use super::key::{self, KeyReader, Order, is_lossy};
 use super::value::{self, ValueReader};
 use crate::error::{Result, SqlError};
 use crate::schema::{Column, Index, IndexKey, KeyPart, Oid, StorageId, Table};
-use crate::value::{Datum, DefaultFormat, Type, from_text, to_text};
+use crate::value::{Datum, DefaultFormat, Type, from_text, hex_digits, to_text};
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -306,8 +305,9 @@ pub(crate) fn display_key(table: &Table, index: &Index, key: &Key) -> String {
         text.extend(["/", &shown]);
         rest = reader.rest();
     }
-    for (position, byte) in rest.iter().enumerate() {
-        let _ = write!(text, "{}{byte:02x}", if position == 0 { "/0x" } else { "" });
+    if !rest.is_empty() {
+        text.push_str("/0x");
+        text.extend(hex_digits(rest));
     }
     text
 }

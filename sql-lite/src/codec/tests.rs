@@ -11,7 +11,7 @@ use super::key::KeyReader;
 use super::*;
 use crate::error::SqlState;
 use crate::schema::{Column, ColumnId, Header, Index, IndexKey, IndexState, KeyPart, Oid, StorageId, Table};
-use crate::value::{Datum, Interval, Json, Numeric, Type};
+use crate::value::{Datum, Interval, Json, Numeric, Type, hex_digits};
 
 /// Generates integers of every encoded length, biased towards powers of two and small values.
 fn integers() -> BoxedStrategy<i64> {
@@ -209,7 +209,7 @@ fn golden_values() -> Vec<Datum> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex_digits(bytes).collect()
 }
 
 /// Compares `lines` with a golden file, which must never change. Run with `GOLDEN=write` to create a missing file.

@@ -29,15 +29,6 @@ impl<'a> Reader<'a> {
         std::mem::take(&mut self.0)
     }
 
-    /// Reads the rest as UTF-8, in which PostgreSQL does not allow the character zero.
-    fn text(&mut self) -> Result<&'a str> {
-        let invalid =
-            |byte: u8| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
-        let bytes = self.rest();
-        let text = str::from_utf8(bytes).map_err(|error| invalid(bytes[error.valid_up_to()]))?;
-        if text.contains('\0') { Err(invalid(0)) } else { Ok(text) }
-    }
-
     /// Reads a length and a value of that length.
     fn element(&mut self, ty: Type) -> Result<Datum> {
         let length = self.int()?;
@@ -82,7 +73,7 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         B::Numeric => Numeric::read_binary(reader)?.into(),
         B::Name if reader.0.len() > NAME_BYTES_MAX => return Err(error!(NAME_TOO_LONG, "identifier too long")),
         B::Text | B::Varchar | B::Bpchar | B::Name | B::Unknown | B::Json => {
-            text::parse(reader.text()?, ty, &DefaultFormat)?
+            text::parse(text::decode_utf8(reader.rest())?, ty, &DefaultFormat)?
         }
         B::Char => char_from_byte(u8::from_be_bytes(reader.array()?)),
         B::Bytea => Datum::Bytes(reader.rest().into()),
@@ -91,7 +82,7 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         }
         B::Uuid => Datum::Uuid(reader.array()?),
         B::Jsonb => match reader.array()? {
-            [JSONB_VERSION] => text::parse(reader.text()?, ty, &DefaultFormat)?,
+            [JSONB_VERSION] => text::parse(text::decode_utf8(reader.rest())?, ty, &DefaultFormat)?,
             [version] => {
                 return Err(error!(INVALID_BINARY_REPRESENTATION, "unsupported jsonb version number {version}"));
             }

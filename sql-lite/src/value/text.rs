@@ -104,6 +104,14 @@ pub(super) fn trim_space(text: &str) -> &str {
     text.trim_matches(is_space)
 }
 
+/// Validates UTF-8, in which PostgreSQL does not allow the character zero. Fails with SQLSTATE 22021.
+pub(crate) fn decode_utf8(bytes: &[u8]) -> Result<&str> {
+    let invalid =
+        |byte: u8| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
+    let text = str::from_utf8(bytes).map_err(|error| invalid(bytes[error.valid_up_to()]))?;
+    if text.contains('\0') { Err(invalid(0)) } else { Ok(text) }
+}
+
 /// Returns the longest prefix of `text` that has at most `bytes_max` bytes and ends between two characters.
 pub(crate) fn truncate(text: &str, bytes_max: usize) -> &str {
     (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
@@ -195,9 +203,14 @@ fn parse_hex(text: &str) -> Result<Vec<u8>> {
 }
 
 fn write_bytea(bytes: &[u8], out: &mut String) {
-    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
     out.push_str("\\x");
-    out.extend(bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]));
+    out.extend(hex_digits(bytes));
+}
+
+/// Returns two lowercase hexadecimal digits for each byte.
+pub(crate) fn hex_digits(bytes: &[u8]) -> impl Iterator<Item = char> {
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    bytes.iter().flat_map(move |byte| [digit(byte >> 4), digit(byte & 15)])
 }
 
 /// Accepts 32 hex digits, optionally in braces, with an optional hyphen between any two groups of four.

@@ -11,7 +11,7 @@ use crate::functions::aggregate::content;
 use crate::functions::declared::*;
 use crate::functions::limit::WorkLimit;
 use crate::functions::{Args, Function};
-use crate::value::{Datum, Type, check_value_size, from_text};
+use crate::value::{Datum, Type, check_value_size, decode_utf8, from_text, hex_digits};
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("||", &[BYTEA, BYTEA], BYTEA, |args| join(&[args[0].as_bytes()?, args[1].as_bytes()?])),
@@ -99,25 +99,17 @@ fn set_byte(args: Args<'_>) -> Result<Datum> {
 }
 
 fn md5(args: Args<'_>) -> Result<Datum> {
-    Ok(hex(&Md5::digest(content(&args[0])?)).into())
+    Ok(hex_digits(&Md5::digest(content(&args[0])?)).collect::<String>().into())
 }
 
 fn sha(args: Args<'_>, algorithm: &'static Algorithm) -> Result<Datum> {
     Ok(Datum::Bytes(digest(algorithm, args[0].as_bytes()?).as_ref().into()))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
-}
-
 fn encode(args: Args<'_>) -> Result<Datum> {
     let (bytes, format) = (args[0].as_bytes()?, args[1].as_str()?);
     let text = match format.to_ascii_lowercase().as_str() {
-        "hex" => hex(bytes),
+        "hex" => hex_digits(bytes).collect::<String>(),
         "base64" => base64_lines(bytes),
         "escape" => escape(bytes),
         _ => return Err(unrecognized_encoding(format)),
@@ -195,12 +187,5 @@ fn convert_to(args: Args<'_>) -> Result<Datum> {
 
 fn convert_from(args: Args<'_>) -> Result<Datum> {
     require_utf8(args[1].as_str()?)?;
-    let bytes = args[0].as_bytes()?;
-    let invalid =
-        |byte| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
-    match str::from_utf8(bytes) {
-        Ok(text) if text.contains('\0') => Err(invalid(0)),
-        Ok(text) => Ok(text.into()),
-        Err(error) => Err(invalid(bytes[error.valid_up_to()])),
-    }
+    Ok(decode_utf8(args[0].as_bytes()?)?.into())
 }
