@@ -127,7 +127,7 @@ fn resolve(editor: &Editor<'_>, kind: ObjectType, name: &NodeEnum) -> Result<Obj
     let (kind, whole) = match relation {
         Relation::Index(table, index) if index.constraint.is_none() => return Ok(Object::part_of(table, index.id)),
         Relation::Index(table, index) => ("index", Object::part_of(table, index.id)),
-        Relation::Sequence(owned) if sequence::is_identity(editor.snapshot(), owned) => {
+        Relation::Sequence(owned) if editor.snapshot().is_identity(owned) => {
             let owner = required(&owned.owned_by)?;
             ("sequence", Object::Column(owner.table, owner.column))
         }

@@ -15,7 +15,7 @@ use super::{names, table};
 use crate::catalog::sequence_state;
 use crate::error::{Result, SqlError, error};
 use crate::introspection::resolve_type;
-use crate::schema::{ColumnDefault, ColumnId, Descriptor, Header, Oid, Sequence, SequenceOwner, Snapshot, Table};
+use crate::schema::{ColumnId, Descriptor, Header, Oid, Sequence, SequenceOwner, Snapshot, Table};
 use crate::value::{DefaultFormat, Type, from_text};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateSeqStmt) -> Result<()> {
@@ -93,7 +93,7 @@ pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, o
     let old = get(editor, id)?;
     let mut new = Sequence::clone(&old);
     let mut first = apply_options(editor, &mut new, false, ty, options)?;
-    if new.owned_by != old.owned_by && is_identity(editor.snapshot(), &old) {
+    if new.owned_by != old.owned_by && editor.snapshot().is_identity(&old) {
         return Err(error!(FEATURE_NOT_SUPPORTED, "cannot change ownership of identity sequence"));
     }
     let progression = |sequence: &Sequence| (sequence.increment, sequence.min, sequence.max, sequence.cycle);
@@ -140,12 +140,6 @@ pub(super) fn owned_by(snapshot: &Snapshot, table: Oid, column: Option<ColumnId>
         _ => None,
     });
     owned.collect()
-}
-
-pub(super) fn is_identity(snapshot: &Snapshot, sequence: &Sequence) -> bool {
-    let column = sequence.owned_by.and_then(|owner| snapshot.table(owner.table)?.column(owner.column).ok());
-    let default = column.and_then(|column| column.default.as_ref());
-    matches!(default, Some(ColumnDefault::Identity { sequence: id, .. }) if *id == sequence.header.id)
 }
 
 /// Changes `sequence`, and returns the value at which it restarts, if it does.

@@ -2,7 +2,7 @@
 
 use super::Row;
 use super::built_in::type_name;
-use super::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, classes, is_identity, user_tables};
+use super::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, classes, user_tables};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions::{self, Constraint};
@@ -147,7 +147,7 @@ pub(super) fn views(env: &Environment) -> Result<Vec<Row>> {
 }
 
 pub(super) fn sequences(env: &Environment) -> Result<Vec<Row>> {
-    let is_listed = |sequence: &&Sequence| is_accessible(&sequence.header, env) && !is_identity(sequence, env);
+    let is_listed = |sequence: &&Sequence| is_accessible(&sequence.header, env) && !env.snapshot.is_identity(sequence);
     let rows = objects::sequences(env).filter(is_listed).map(|sequence| {
         let properties = row! {
             sequence_catalog: env.database_name(), sequence_schema: env.schema_name(sequence.header.parent),

@@ -156,13 +156,6 @@ pub(super) fn sequences(env: &Environment) -> impl Iterator<Item = &Sequence> {
     relations(env).filter_map(|relation| if let Relation::Sequence(found) = relation { Some(&**found) } else { None })
 }
 
-/// Returns whether a sequence generates the values of an identity column.
-pub(super) fn is_identity(sequence: &Sequence, env: &Environment) -> bool {
-    let column = sequence.owned_by.and_then(|owner| env.snapshot.table(owner.table)?.column(owner.column).ok());
-    let default = column.and_then(|column| column.default.as_ref());
-    matches!(default, Some(ColumnDefault::Identity { sequence: id, .. }) if *id == sequence.header.id)
-}
-
 /// Returns an `int2vector` or an `oidvector`.
 pub(super) fn vector(elements: impl IntoIterator<Item = impl Into<Datum>>) -> Datum {
     Datum::Array(Arc::new(Array { elements: elements.into_iter().map(Into::into).collect(), lower_bound: 0 }))

@@ -5,7 +5,7 @@ use futures::future::try_join_all;
 use super::Row;
 use super::built_in::{BTREE, HEAP, alignment, collation, is_by_value, operator_class, storage};
 use super::objects::{
-    Attribute, Class, access_list, classes, indexes, is_identity, relations, sequences, user_tables, vector, views,
+    Attribute, Class, access_list, classes, indexes, relations, sequences, user_tables, vector, views,
 };
 use crate::catalog::sequence_state;
 use crate::context::{Environment, Transaction};
@@ -183,7 +183,7 @@ pub(super) fn pg_depend(env: &Environment) -> Result<Vec<Row>> {
         let owner = sequence.owned_by?;
         Some(row! {
             classid: PG_CLASS, objid: sequence.header.id, refclassid: PG_CLASS, refobjid: owner.table,
-            refobjsubid: number(owner.column), deptype: if is_identity(sequence, env) { "i" } else { "a" },
+            refobjsubid: number(owner.column), deptype: if env.snapshot.is_identity(sequence) { "i" } else { "a" },
         })
     });
     Ok(rows.collect())

@@ -6,7 +6,8 @@ use flotilla_system::auth::ADMIN;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::{
-    Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, Table, View,
+    ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence,
+    Table, View,
 };
 
 /// The database that a new cluster has.
@@ -151,6 +152,13 @@ impl Snapshot {
                 Some(Relation::Index(table, table.index(id)?))
             }
         }
+    }
+
+    /// Returns whether `sequence` generates the values of an identity column.
+    pub(crate) fn is_identity(&self, sequence: &Sequence) -> bool {
+        let column = sequence.owned_by.and_then(|owner| self.table(owner.table)?.column(owner.column).ok());
+        let default = column.and_then(|column| column.default.as_ref());
+        matches!(default, Some(ColumnDefault::Identity { sequence: id, .. }) if *id == sequence.header.id)
     }
 
     /// Returns the foreign keys that refer to `table`, each with the table that has it.
