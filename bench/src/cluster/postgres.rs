@@ -24,7 +24,7 @@ pub(crate) const SETTINGS: [&str; 5] = [
     // With the default of 1 GB, the load could cause a checkpoint during a measurement.
     "max_wal_size=8GB",
 ];
-/// The user and group id of `nobody`. PostgreSQL refuses to run as root.
+/// The user and group id of `nobody`. PostgreSQL does not run as root.
 const NOBODY: u32 = 65_534;
 /// Debian installs each major version in `<version>/bin` below this directory, which is not in `PATH`.
 const DEBIAN_VERSIONS: &str = "/usr/lib/postgresql";

@@ -1,4 +1,4 @@
-//! The negotiation with which a PostgreSQL client asks for TLS (PostgreSQL manual, section 55.2.10).
+//! The negotiation with which a PostgreSQL client requests TLS (PostgreSQL manual, section 55.2.10).
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const PARTIAL_REQUEST_PAUSE: Duration = Duration::from_millis(10);
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(10)).with_retries(3);
 
-/// Answers the client's requests for encryption, and returns whether a TLS handshake follows.
+/// Responds to the client's requests for encryption, and returns whether a TLS handshake follows.
 ///
 /// Nothing beyond a request is read, so plaintext that an attacker appends is never taken for part of the session.
 pub(super) async fn negotiate(socket: &mut TcpStream, offers_tls: bool) -> io::Result<bool> {

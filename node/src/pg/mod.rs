@@ -57,7 +57,7 @@ const RETRY_HINT: &str = "Connect to another node, or retry shortly.";
 pub(crate) struct SqlConfig {
     /// The memory of all statements, in bytes.
     pub(crate) memory_bytes: usize,
-    /// How long open transactions may continue once the sessions have been told to close.
+    /// How long open transactions may continue once the sessions have been signalled to close.
     pub(crate) drain_timeout: Duration,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Server {
     cancel_limiter: CancelLimiter,
     /// Cancelled at shutdown.
     stop: CancellationToken,
-    /// A child of `stop` that tells the sessions to close. A drain cancels it too, and the end of a drain replaces it.
+    /// A child of `stop` that closes the sessions. A drain cancels it too, and the end of a drain replaces it.
     closing: Mutex<CancellationToken>,
 }
 

@@ -98,7 +98,7 @@ fn excerpt(sql: &str, position: usize) -> String {
     let label = format!("LINE {}: ", before.split('\n').count());
     let (before, after) = (before.rsplit('\n').next().unwrap_or(""), after.lines().next().unwrap_or(""));
     let skipped = before.chars().count().saturating_sub(EXCERPT_CHARS);
-    let ellipsis = |is_cut| if is_cut { "..." } else { "" };
+    let ellipsis = |is_truncated| if is_truncated { "..." } else { "" };
     let left: String = label.chars().chain(ellipsis(skipped > 0).chars()).chain(before.chars().skip(skipped)).collect();
     let right: String = after.chars().take(EXCERPT_CHARS).collect();
     let line = format!("{left}{right}{}", ellipsis(right.len() < after.len())).replace('\t', " ");

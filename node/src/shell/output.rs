@@ -172,7 +172,7 @@ pub(super) fn escape(text: &str, keep: &[char]) -> String {
     escaped
 }
 
-/// Formats a value for people. The string `NULL` gets quotes, to tell it from the null value.
+/// Formats a value for people. The string `NULL` gets quotes, to distinguish it from the null value.
 fn display(value: Option<&str>) -> String {
     match value {
         None => "NULL".to_owned(),

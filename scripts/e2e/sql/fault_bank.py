@@ -225,7 +225,7 @@ def write_transfer(connection, transfer, level):
 
 
 def verify(bank, connection):
-    """Compares the tables with what the clients were told. Returns the number of lost and of ambiguous commits."""
+    """Compares the tables with the responses to the clients. Returns the number of lost and ambiguous commits."""
     ledger = [Transfer(*row) for row in rows(connection, "SELECT id, number, source, target, amount FROM ledger")]
     found = collections.Counter(bank.outcomes.get(transfer) for transfer in ledger)
     lost = {transfer for transfer, outcome in bank.outcomes.items() if outcome == COMMITTED} - set(ledger)

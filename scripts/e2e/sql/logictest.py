@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a folder of SQLite's sqllogictest files against Flotilla and PostgreSQL, each file in a fresh database.
 
-The files record SQLite's answers, which PostgreSQL does not always share. The pass rate is therefore relative to the
+The files record SQLite's results, which PostgreSQL does not always share. The pass rate is therefore relative to the
 queries that PostgreSQL passes, and a result is wrong only if it matches neither the file nor PostgreSQL. Wrong results
 and lost connections fail the run. Other errors are only counted.
 """
@@ -27,7 +27,7 @@ COUNTERS = ["queries", "postgres_passed", "passed", "errors", "statement_errors"
 
 
 @dataclasses.dataclass
-class Answer:
+class Response:
     """The rows of a statement in text format, or its SQLSTATE and error message."""
 
     rows: list | None = None
@@ -48,9 +48,9 @@ class Session:
         except psycopg.Error as error:
             if self.connection.closed:
                 raise Failed(f"lost the connection in {sql}: {error}") from error
-            return Answer(error=f"{error.sqlstate} {error.diag.message_primary}")
+            return Response(error=f"{error.sqlstate} {error.diag.message_primary}")
         columns = range(result.nfields)
-        return Answer(rows=[[result.get_value(row, column) for column in columns] for row in range(result.ntuples)])
+        return Response(rows=[[result.get_value(row, column) for column in columns] for row in range(result.ntuples)])
 
 
 class Tally:
@@ -63,29 +63,29 @@ class Tally:
         self.wrong_results = []
         self.failures = []
 
-    def add_statement(self, statement, answer, reference):
-        succeeded = answer.error is None
+    def add_statement(self, statement, response, reference):
+        succeeded = response.error is None
         if succeeded == (reference.error is None):
             return
         if succeeded and not statement.succeeds:
             self._add_wrong(statement, f"succeeded, but PostgreSQL reports {reference.error}")
         elif not succeeded and statement.succeeds:
-            self._add_error("statement_errors", statement, answer.error)
+            self._add_error("statement_errors", statement, response.error)
 
-    def add_query(self, query, answer, reference):
+    def add_query(self, query, response, reference):
         postgres_passed = reference.error is None and query.is_expected(reference.rows)
         self.counts["queries"] += 1
         self.counts["postgres_passed"] += postgres_passed
-        if answer.error:
+        if response.error:
             if postgres_passed:
-                self._add_error("errors", query, answer.error)
-        elif query.is_expected(answer.rows) or (
-            reference.error is None and query.are_equivalent(answer.rows, reference.rows)
+                self._add_error("errors", query, response.error)
+        elif query.is_expected(response.rows) or (
+            reference.error is None and query.are_equivalent(response.rows, reference.rows)
         ):
             self.counts["passed"] += postgres_passed
         else:
             theirs = reference.error or query.as_recorded(reference.rows)[:20]
-            ours = query.as_recorded(answer.rows)[:20]
+            ours = query.as_recorded(response.rows)[:20]
             self._add_wrong(query, f"got {ours}, the file has {query.expected[:20]}, PostgreSQL has {theirs}")
 
     def _add_error(self, counter, record, error):

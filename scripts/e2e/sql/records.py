@@ -53,7 +53,7 @@ class Query:
         return self.as_recorded(rows) == self.expected
 
     def are_equivalent(self, rows, others):
-        """Compares two results. The order of rows counts only if the query asks for one."""
+        """Compares two results. The order of rows counts only if the query specifies one."""
         unordered = self.sort == "nosort" and not re.search(r"\border\s+by\b", self.sql, re.IGNORECASE)
         sort = "rowsort" if unordered else self.sort
         return self.values(rows, sort) == self.values(others, sort)

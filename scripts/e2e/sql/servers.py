@@ -64,7 +64,7 @@ def postgres(dsn):
         return
     with tempfile.TemporaryDirectory(prefix="flotilla-postgres-") as directory:
         options = {"cwd": directory}
-        # PostgreSQL refuses to run as root.
+        # PostgreSQL does not run as root.
         if os.geteuid() == 0:
             nobody = pwd.getpwnam("nobody")
             os.chown(directory, nobody.pw_uid, nobody.pw_gid)

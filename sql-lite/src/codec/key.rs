@@ -21,7 +21,7 @@
 //! bytes, which the engine's key encoding escapes as two bytes each.
 //!
 //! Equal values have the same encoding, and decoding rejects any other. So the encoding of some types is *lossy*: it
-//! does not tell 1.0 from 1.00, −0 from 0, or `1 day` from `24 hours`.
+//! does not distinguish 1.0 from 1.00, −0 from 0, or `1 day` from `24 hours`.
 
 use std::sync::Arc;
 

@@ -235,7 +235,7 @@ fn split_value(value: &[u8]) -> Result<(&[u8], ValueReader<'_>)> {
     Ok((reader.field()?, reader))
 }
 
-/// The indexes into the requested positions that ask for one column.
+/// The indexes into the requested positions that refer to one column.
 type Outputs = SmallVec<[usize; 1]>;
 
 /// Decodes chosen columns from the entries of one index. It reads no further than the last of them.

@@ -269,7 +269,7 @@ pub(super) fn index_expressions(index: &Index) -> impl Iterator<Item = &StoredEx
     keys.chain(&index.predicate)
 }
 
-/// Returns the descriptors that `descriptor` refers to, each with a number that tells several references apart.
+/// Returns the descriptors that `descriptor` refers to, each with a number that distinguishes the references.
 /// The parent is not among them, because the commit checks it without making its children conflict with each other.
 fn references(descriptor: &Descriptor) -> BTreeSet<(Oid, u32)> {
     let mut found = BTreeSet::new();

@@ -2,7 +2,7 @@
 //!
 //! Schema changes are transactional. A statement edits descriptors in the transaction's catalog, which writes them at
 //! the commit. It never changes stored rows in place: a rewrite, an index build or `TRUNCATE` switches to new storage
-//! ids, so a rollback only has to forget the new descriptor. A job deletes the storage that is no longer needed once
+//! ids, so a rollback only has to discard the new descriptor. A job deletes the storage that is no longer needed once
 //! the outcome of the transaction is known (see [`jobs`]).
 //!
 //! A statement that scans a table first locks it against writers. The exception is a `CREATE INDEX` that is a

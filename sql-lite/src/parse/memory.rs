@@ -1,6 +1,6 @@
 //! Estimates the memory of a syntax tree from the tokens, before the parser builds it.
 //!
-//! A node has the size of the largest kind of node, about 600 bytes, and a list has room for at least four. So a tree
+//! A node has the size of the largest kind of node, about 600 bytes, and a list has capacity for at least four. A tree
 //! can be two thousand times as large as its text.
 
 use pg_query::Node;

@@ -2,7 +2,7 @@
 
 use pg_query::protobuf::{ScanToken, Token as Kind};
 
-/// Size after which a normalized text is cut off, in bytes.
+/// Size after which a normalized text is truncated, in bytes.
 const NORMALIZED_BYTES_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! The functions that ask whether a role has a privilege (PostgreSQL manual, section 9.26).
+//! The functions that check whether a role has a privilege (PostgreSQL manual, section 9.26).
 
 use flotilla_system::auth::ADMIN;
 
