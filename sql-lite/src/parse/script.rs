@@ -50,8 +50,8 @@ impl Splitter {
         statements
     }
 
-    /// Skips a line with a malformed token, such as `1a`. The server will reject the statement, so it is enough to search
-    /// for a semicolon at the end of the line.
+    /// Skips a line with a malformed token, such as `1a`. The server will reject the statement, so it is enough to
+    /// search for a semicolon at the end of the line.
     fn skip_malformed(&mut self) -> Option<String> {
         if self.text.trim_end().ends_with(';') {
             return std::mem::take(self).finish();
