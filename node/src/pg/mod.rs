@@ -118,7 +118,9 @@ impl Server {
     /// # Errors
     /// Fails if the threads cannot be started.
     pub(crate) fn serve(self: &Arc<Self>, listener: Listener) -> io::Result<OpenPort> {
-        let threads = SqlThreads::start("sql", std::thread::available_parallelism().map_or(1, NonZeroUsize::get))?;
+        // A statement keeps its thread while it is planned, so its cancel request needs a second one.
+        let count = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).max(2);
+        let threads = SqlThreads::start("sql", count)?;
         let (server, stop) = (Arc::clone(self), self.stop.clone().cancelled_owned());
         let serving = threads.handle().spawn(listener.serve(move |connection| startup::run(server, connection), stop));
         Ok(OpenPort { server: Arc::clone(self), serving, _threads: threads })

@@ -67,9 +67,11 @@ impl<'a> Binder<'a> {
     /// Runs `bind` one level of nesting deeper. Every recursion over the parse tree passes through here.
     fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.limits.descend()?;
-        let result = bind(self);
+        self.env.check_canceled()?;
+        let bound = bind(self)?;
         self.limits.ascend();
-        result
+        // Each enclosing level may now make a pass over the result.
+        self.env.check_canceled().map(|()| bound)
     }
 }
 

@@ -1,11 +1,15 @@
 //! Tests of what the case files cannot show: parameter types, column names, error positions and limits.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::bind_statement;
-use crate::context::Environment;
+use crate::context::{Environment, SessionState, SessionTable, statement_timeout};
 use crate::error::{Result, SqlState};
+use crate::optimize::optimize;
 use crate::parse::{Ast, DEPTH_MAX, parse};
 use crate::plan::{Node, Statement};
-use crate::value::Type;
+use crate::value::{BaseType, Datum, Type};
 
 /// Binds a statement, and checks that its plan produces every variable that it uses.
 fn bind(sql: &str) -> Result<Statement> {
@@ -53,4 +57,70 @@ fn a_flat_list_cannot_make_a_plan_arbitrarily_deep() {
     let items: Vec<_> = (0..=DEPTH_MAX).map(|number| format!("(SELECT) t{number}")).collect();
     let error = bind(&format!("SELECT FROM {}", items.join(", "))).unwrap_err();
     assert_eq!(error.state, SqlState::STATEMENT_TOO_COMPLEX);
+}
+
+/// A session that counts the checks for cancellation, and fails only the one with the number `failing`.
+struct CountingSession {
+    checks: AtomicUsize,
+    failing: Option<usize>,
+}
+
+impl SessionState for CountingSession {
+    fn process_id(&self) -> i32 {
+        1
+    }
+
+    fn check_canceled(&self) -> Result<()> {
+        let number = self.checks.fetch_add(1, Ordering::Relaxed);
+        if self.failing == Some(number) { Err(statement_timeout()) } else { Ok(()) }
+    }
+
+    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
+        Vec::new()
+    }
+
+    fn object_oid(&self, _: BaseType, _: &str, _: &Environment) -> Result<u32> {
+        Ok(0)
+    }
+
+    fn object_name(&self, _: BaseType, _: u32, _: &Environment) -> Option<String> {
+        None
+    }
+}
+
+/// Binds and optimizes a statement, and returns the outcome and the number of checks for cancellation.
+fn plan_counting(sql: &str, failing: Option<usize>) -> (Result<()>, usize) {
+    let Ast::Postgres(ast) = parse(sql).unwrap().remove(0).ast else { panic!("{sql} is an extension") };
+    let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing });
+    let env = Environment { session: Arc::<CountingSession>::clone(&session), ..Environment::for_test() };
+    let result = bind_statement(&ast, None, &env).and_then(|statement| optimize(statement, &env));
+    (result.map(drop), session.checks.load(Ordering::Relaxed))
+}
+
+#[test]
+fn checks_for_cancellation_grow_with_the_work_of_planning() {
+    let items: Vec<_> = (0..40).map(|number| format!("(SELECT) t{number}")).collect();
+    for (sql, checks_min) in [
+        (format!("SELECT 1 IN (1{})", ", 1".repeat(500)), 500),
+        (format!("VALUES (1){}", ", (1)".repeat(500)), 500),
+        (format!("SELECT g FROM generate_series(1, 2) g GROUP BY 1{}", ", 1".repeat(500)), 500),
+        // Each step of the join order considers all remaining inputs.
+        (format!("SELECT FROM {}", items.join(", ")), 40 * 40 / 2),
+    ] {
+        let (result, checks) = plan_counting(&sql, None);
+        assert!(result.is_ok() && checks >= checks_min, "{sql}: {result:?} after {checks} checks");
+    }
+}
+
+#[test]
+fn planning_stops_at_whichever_check_finds_a_cancellation() {
+    let sql = "WITH c (a) AS (VALUES (1), (2)) \
+               SELECT a, (SELECT 1), (SELECT 2), rank() OVER (ORDER BY a) \
+               FROM c JOIN c d USING (a), generate_series(1, 2) g \
+               WHERE a IN (1, 2) AND EXISTS (SELECT FROM c e WHERE e.a = g) GROUP BY a";
+    let (result, checks) = plan_counting(sql, None);
+    assert!(result.is_ok() && checks > 0, "{result:?} after {checks} checks");
+    for failing in 0..checks {
+        assert_eq!(plan_counting(sql, Some(failing)), (Err(statement_timeout()), failing + 1));
+    }
 }

@@ -55,6 +55,10 @@ pub(crate) enum SessionTable {
 pub(crate) trait SessionState: Send + Sync {
     /// Returns the number that identifies the session in `pg_stat_activity` and in cancel requests.
     fn process_id(&self) -> i32;
+    /// Fails if the running statement was canceled or terminated, or has timed out.
+    fn check_canceled(&self) -> Result<()> {
+        Ok(())
+    }
     /// Returns the rows of `table` that the session's user may see. Columns have PostgreSQL's types.
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
     /// Resolves the input of a `reg` type. This is here because it also finds functions and virtual tables.
@@ -64,6 +68,12 @@ pub(crate) trait SessionState: Send + Sync {
 }
 
 impl Environment {
+    /// Fails if the statement was canceled or terminated, or has timed out. The binder and the optimizer cannot yield,
+    /// so they call this about once for each pass over the plan. The error is reported only once: do not discard it.
+    pub(crate) fn check_canceled(&self) -> Result<()> {
+        self.session.check_canceled()
+    }
+
     pub(crate) fn database_name(&self) -> &str {
         self.snapshot.get(self.database).map_or("", |database| &database.header().name)
     }

@@ -51,6 +51,7 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
     let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
     let mut best = Access { scan: scan.clone(), rows: TABLE_ROWS, is_ordered: false, cost: f64::INFINITY };
     for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
+        env.check_canceled()?;
         let keys: Vec<_> = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
         // A partial index is used only if the query repeats each part of its predicate.
         let is_implied = |part| in_scan(part, scan).is_some_and(|part| conditions.contains(&part));
@@ -58,7 +59,7 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
             continue;
         }
         let matcher = Matcher { index, keys: &keys, own: &own };
-        let ranges = matcher.ranges(conditions);
+        let ranges = matcher.ranges(conditions, env)?;
         let rows = matcher.estimate(&ranges) * if index.predicate.is_some() { BOUND_SELECTIVITY } else { 1.0 };
         let reverse = matcher.direction(&ranges, order.keys);
         let covers = scan.columns.iter().all(|(column, _)| scan.table.covers(index, scan.table.columns[*column].id));
@@ -120,7 +121,7 @@ struct Matcher<'a> {
 }
 
 impl Matcher<'_> {
-    fn ranges(&self, conditions: &[Expr]) -> Vec<KeyRange> {
+    fn ranges(&self, conditions: &[Expr], env: &Environment) -> Result<Vec<KeyRange>> {
         let conditions: Vec<_> = conditions.iter().collect();
         let mut best = vec![self.range(&conditions)];
         for condition in &conditions {
@@ -133,13 +134,14 @@ impl Matcher<'_> {
                     }
                     _ => self.range(&[&[branch], &conditions[..]].concat()),
                 };
-                let ranges: Vec<_> = branches.iter().map(range).collect();
+                let ranges = branches.iter().map(|branch| env.check_canceled().map(|()| range(branch)));
+                let ranges = ranges.collect::<Result<Vec<_>>>()?;
                 if self.estimate(&ranges) < self.estimate(&best) {
                     best = ranges;
                 }
             }
         }
-        best
+        Ok(best)
     }
 
     /// Returns the range for a conjunction.

@@ -6,6 +6,7 @@
 use super::access::{self, Order, TABLE_ROWS};
 use super::physical::{Planner, as_scan};
 use super::{VarSet, conjuncts, has_subquery, is_volatile, outputs, uses_any};
+use crate::context::Environment;
 use crate::error::{Result, SqlError};
 use crate::functions::Volatility;
 use crate::plan::{Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan};
@@ -42,7 +43,7 @@ impl Planner<'_> {
             }
             plan => {
                 let (mut inputs, mut conditions) = (Vec::new(), Vec::new());
-                flatten(plan, &mut inputs, &mut conditions);
+                flatten(plan, &mut inputs, &mut conditions, self.env)?;
                 self.order(inputs, conditions)
             }
         }
@@ -63,8 +64,12 @@ impl Planner<'_> {
             let is_connected =
                 |input: &Input| !input.needs.is_empty() || conditions.iter().any(|(used, _)| applies(used, input));
             let candidates = inputs.iter().enumerate().filter(|(_, input)| input.needs.is_subset(&vars));
-            let ranked = candidates.map(|(position, input)| (position, !is_connected(input), input.rows));
-            let best = ranked.min_by(|a, b| a.1.cmp(&b.1).then(a.2.total_cmp(&b.2)));
+            let mut ranked = Vec::new();
+            for (position, input) in candidates {
+                self.env.check_canceled()?;
+                ranked.push((position, !is_connected(input), input.rows));
+            }
+            let best = ranked.into_iter().min_by(|a, b| a.1.cmp(&b.1).then(a.2.total_cmp(&b.2)));
             let (position, is_cross, _) = best.ok_or_else(|| SqlError::internal("lateral references form a cycle"))?;
             let input = inputs.remove(position);
             let on = conditions.extract_if(.., |(used, _)| applies(used, &input)).map(|(_, expr)| expr).collect();
@@ -123,6 +128,7 @@ impl Planner<'_> {
 
     /// Estimates the number of rows of a plan that has not been planned yet.
     fn estimate(&self, plan: &Plan) -> Result<f64> {
+        self.env.check_canceled()?;
         if let Some((scan, conditions)) = as_scan(plan) {
             let rows = access::choose(scan, &conditions, Order::default(), self.env)?.rows;
             return Ok(if rows < TABLE_ROWS || conditions.is_empty() { rows } else { rows * FILTER_SELECTIVITY });
@@ -150,18 +156,20 @@ fn is_reorderable(join: &Join) -> bool {
 }
 
 /// Collects the inputs and conditions of a group of inner joins.
-fn flatten(plan: Plan, inputs: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
+fn flatten(plan: Plan, inputs: &mut Vec<Plan>, conditions: &mut Vec<Expr>, env: &Environment) -> Result<()> {
+    env.check_canceled()?;
     let is_group = |plan: &Plan| matches!(plan, Plan::Join(join) if is_reorderable(join));
     match plan {
         Plan::Filter { input, predicate } if is_group(&input) && !is_volatile(&predicate) => {
             conditions.extend(conjuncts([predicate]));
-            flatten(*input, inputs, conditions);
+            flatten(*input, inputs, conditions, env)?;
         }
         Plan::Join(join) if is_reorderable(&join) => {
             conditions.extend(conjuncts(join.condition));
-            flatten(join.left, inputs, conditions);
-            flatten(join.right, inputs, conditions);
+            flatten(join.left, inputs, conditions, env)?;
+            flatten(join.right, inputs, conditions, env)?;
         }
         plan => inputs.push(plan),
     }
+    Ok(())
 }

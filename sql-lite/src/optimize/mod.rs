@@ -7,6 +7,9 @@
 //! 3. `physical` orders the joins and chooses their methods (`joins`), and chooses an index for each scan (`access`).
 //!
 //! Every pass keeps the results, so `SET enable_optimizer = off` gives a reference to compare with.
+//!
+//! The passes cannot yield, and many of their loops are quadratic or worse. Each such loop calls
+//! [`Environment::check_canceled`].
 
 mod access;
 mod joins;
@@ -24,8 +27,8 @@ use crate::plan::{Expr, ExprKind, Node, Plan, Statement, Var};
 /// Rewrites the plan so that it runs faster. The result does not depend on the values of parameters or of stable
 /// functions, so it can be cached.
 pub(crate) fn optimize(mut statement: Statement, env: &Environment) -> Result<Statement> {
-    let mut plan = pushdown::push_down(statement.plan, Vec::new());
-    prune::prune(&mut plan, statement.output.iter().flatten().map(|column| column.var));
+    let mut plan = pushdown::push_down(statement.plan, Vec::new(), env)?;
+    prune::prune(&mut plan, statement.output.iter().flatten().map(|column| column.var), env)?;
     statement.plan = physical::Planner { env }.plan(plan)?;
     Ok(statement)
 }
@@ -70,13 +73,13 @@ fn filter(input: Plan, mut conditions: Vec<Expr>) -> Plan {
     }
 }
 
-/// Calls `change` for the plan of each subquery in the expressions of `plan` itself.
-fn for_each_subquery(plan: &mut Plan, change: &mut impl FnMut(&mut Plan)) {
-    fn visit(expr: &mut Expr, change: &mut impl FnMut(&mut Plan)) {
+/// Calls `change` for the plan of each subquery in the expressions of `plan` itself, up to the first error.
+fn for_each_subquery(plan: &mut Plan, change: &mut impl FnMut(&mut Plan) -> Result<()>) -> Result<()> {
+    fn visit(expr: &mut Expr, change: &mut impl FnMut(&mut Plan) -> Result<()>) -> Result<()> {
         if let ExprKind::Subquery(subquery) = &mut expr.kind {
-            change(&mut subquery.plan);
+            change(&mut subquery.plan)?;
         }
-        expr.operands_mut().into_iter().for_each(|operand| visit(operand, change));
+        expr.operands_mut().into_iter().try_for_each(|operand| visit(operand, change))
     }
-    plan.exprs_mut().into_iter().for_each(|expr| visit(expr, change));
+    plan.exprs_mut().into_iter().try_for_each(|expr| visit(expr, change))
 }

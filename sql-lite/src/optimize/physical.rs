@@ -31,6 +31,7 @@ impl Planner<'_> {
 
     /// `is_limited` is set if a `LIMIT` may stop reading early.
     fn plan_limited(&self, mut plan: Plan, is_limited: bool) -> Result<Plan> {
+        self.env.check_canceled()?;
         if as_scan(&plan).is_some() {
             return self.plan_ordered(plan, Order::default()).map(|(plan, _)| plan);
         }
@@ -56,12 +57,11 @@ impl Planner<'_> {
 
     /// Plans the subqueries in the expressions of `plan` itself.
     pub(super) fn plan_subqueries(&self, mut plan: Plan) -> Result<Plan> {
-        let mut failure = None;
-        for_each_subquery(&mut plan, &mut |subquery| match self.plan(take(subquery)) {
-            Ok(planned) => *subquery = planned,
-            Err(error) => failure = Some(error),
-        });
-        failure.map_or(Ok(plan), Err)
+        for_each_subquery(&mut plan, &mut |subquery| {
+            *subquery = self.plan(take(subquery))?;
+            Ok(())
+        })?;
+        Ok(plan)
     }
 
     /// Adds a filter to a finished plan.
@@ -71,6 +71,7 @@ impl Planner<'_> {
 
     /// Plans `plan`, and returns whether its rows then have `order` without a sort.
     fn plan_ordered(&self, plan: Plan, order: Order<'_>) -> Result<(Plan, bool)> {
+        self.env.check_canceled()?;
         if let Some((scan, conditions)) = as_scan(&plan) {
             let access = access::choose(scan, &conditions, order, self.env)?;
             return Ok((self.filtered(Plan::Scan(Box::new(access.scan)), conditions)?, access.is_ordered));

@@ -2,20 +2,24 @@
 //! variables is enough.
 
 use super::{VarSet, for_each_subquery, is_volatile, take};
+use crate::context::Environment;
+use crate::error::Result;
 use crate::plan::{ExprKind, Node, Plan, SubqueryKind, Var};
 
 /// Maximum number of rounds. Removing an expression can make its inputs unused, which the next round finds.
 const ROUNDS_MAX: usize = 4;
 
-pub(super) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone) {
+pub(super) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone, env: &Environment) -> Result<()> {
     let mut previous = None;
     for _ in 0..ROUNDS_MAX {
+        env.check_canceled()?;
         let used: VarSet = used_vars(plan).chain(output.clone()).collect();
         if previous.replace(used.len()) == Some(used.len()) {
-            return;
+            break;
         }
-        remove_unused(plan, &used);
+        remove_unused(plan, &used)?;
     }
+    Ok(())
 }
 
 fn used_vars(plan: &Plan) -> impl Iterator<Item = Var> {
@@ -32,7 +36,7 @@ fn used_vars(plan: &Plan) -> impl Iterator<Item = Var> {
     })
 }
 
-fn remove_unused(plan: &mut Plan, used: &VarSet) {
+fn remove_unused(plan: &mut Plan, used: &VarSet) -> Result<()> {
     match plan {
         Plan::Scan(scan) => scan.columns.retain(|(_, var)| used.contains(var)),
         Plan::VirtualScan { columns, .. } => columns.retain(|(_, var)| used.contains(var)),
@@ -45,6 +49,6 @@ fn remove_unused(plan: &mut Plan, used: &VarSet) {
         }
         _ => {}
     }
-    for_each_subquery(plan, &mut |subquery| remove_unused(subquery, used));
-    plan.inputs_mut().into_iter().for_each(|input| remove_unused(input, used));
+    for_each_subquery(plan, &mut |subquery| remove_unused(subquery, used))?;
+    plan.inputs_mut().into_iter().try_for_each(|input| remove_unused(input, used))
 }

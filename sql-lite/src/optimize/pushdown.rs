@@ -3,36 +3,51 @@
 //! The conditions of a group of inner joins end up in one filter above it, unless they concern only one of its inputs.
 //! The join planner distributes them. A volatile condition never moves, because that would change how often it runs.
 
+use std::collections::BTreeMap;
+
 use super::{VarSet, conjuncts, filter, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
+use crate::context::Environment;
+use crate::error::Result;
 use crate::functions::Volatility;
 use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var};
 
 /// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
-pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>) -> Plan {
+pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
+    env.check_canceled()?;
     match plan {
         Plan::Filter { input, predicate } => {
             let (volatile, movable): (Vec<_>, _) = conjuncts([predicate]).into_iter().partition(is_volatile);
             if volatile.is_empty() {
-                return push_down(*input, movable.into_iter().chain(conditions).collect());
+                return push_down(*input, movable.into_iter().chain(conditions).collect(), env);
             }
-            return finish(finish(push_down(*input, movable), volatile), conditions);
+            return finish(finish(push_down(*input, movable, env)?, volatile, env)?, conditions, env);
         }
-        Plan::Join(join) => return push_into_join(*join, conditions),
+        Plan::Join(join) => return push_into_join(*join, conditions, env),
         _ => {}
     }
-    for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
+    push_into_subqueries(&mut plan, env)?;
     let mut below = Vec::new();
     if let Some(blocked) = blocked_vars(&plan) {
-        if let Plan::Compute { exprs, .. } = &plan {
-            conditions.iter_mut().for_each(|condition| inline_copies(condition, exprs));
+        if let Plan::Compute { exprs, .. } = &plan
+            && !conditions.is_empty()
+        {
+            let computed: BTreeMap<Var, &Expr> = exprs.iter().map(|(var, expr)| (*var, expr)).collect();
+            conditions.iter_mut().for_each(|condition| inline_copies(condition, &computed));
         }
         (conditions, below) = conditions.into_iter().partition(|condition| uses_any(condition, &blocked));
     }
     // The conditions belong to the last input. The others are the bodies of CTEs, or there are no conditions.
     for input in plan.inputs_mut().into_iter().rev() {
-        *input = push_down(take(input), std::mem::take(&mut below));
+        *input = push_down(take(input), std::mem::take(&mut below), env)?;
     }
-    finish(plan, conditions)
+    finish(plan, conditions, env)
+}
+
+fn push_into_subqueries(plan: &mut Plan, env: &Environment) -> Result<()> {
+    for_each_subquery(plan, &mut |subquery| {
+        *subquery = push_down(take(subquery), Vec::new(), env)?;
+        Ok(())
+    })
 }
 
 /// Returns the variables that a condition must not use if it is to move below `plan`, or `None` if none may move.
@@ -48,9 +63,9 @@ fn blocked_vars(plan: &Plan) -> Option<VarSet> {
 }
 
 /// Replaces the variables that only copy another one.
-fn inline_copies(expr: &mut Expr, computed: &[(Var, Expr)]) {
+fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
     if let ExprKind::Var(var) = expr.kind
-        && let Some((_, source)) = computed.iter().find(|(output, _)| *output == var)
+        && let Some(source) = computed.get(&var)
         && matches!(source.kind, ExprKind::Var(_))
     {
         expr.kind = source.kind.clone();
@@ -58,7 +73,7 @@ fn inline_copies(expr: &mut Expr, computed: &[(Var, Expr)]) {
     expr.operands_mut().into_iter().for_each(|operand| inline_copies(operand, computed));
 }
 
-fn push_into_join(mut join: Join, conditions: Vec<Expr>) -> Plan {
+fn push_into_join(mut join: Join, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
     let (left_vars, right_vars) = (outputs(&join.left), outputs(&join.right));
     let (mut left, mut right, mut above) = (Vec::new(), Vec::new(), Vec::new());
     let (mut on, movable): (Vec<_>, Vec<_>) = conjuncts(join.condition.take()).into_iter().partition(is_volatile);
@@ -80,32 +95,34 @@ fn push_into_join(mut join: Join, conditions: Vec<Expr>) -> Plan {
             _ => above.push(condition),
         }
     }
-    let (left, right) = (push_down(join.left, left), push_down(join.right, right));
+    let (left, right) = (push_down(join.left, left, env)?, push_down(join.right, right, env)?);
     let mut plan = Plan::Join(Box::new(Join { left, right, condition: Expr::and(on), ..join }));
-    for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
-    finish(plan, above)
+    push_into_subqueries(&mut plan, env)?;
+    finish(plan, above, env)
 }
 
 /// Applies conditions that cannot move below `plan`, whose own conditions have been moved.
-fn finish(plan: Plan, conditions: Vec<Expr>) -> Plan {
+fn finish(plan: Plan, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
     let (mut rest, mut joins) = (Vec::new(), Vec::new());
     for condition in conditions {
+        env.check_canceled()?;
         match semi_join(&condition, &plan) {
-            Some(join) => joins.push(join),
+            Some((join, own)) => joins.push(Join { right: push_down(join.right, own, env)?, ..join }),
             None => rest.push(condition),
         }
     }
     let is_filtered = !rest.is_empty();
     let mut plan = filter(plan, rest);
     if is_filtered {
-        for_each_subquery(&mut plan, &mut |subquery| *subquery = push_down(take(subquery), Vec::new()));
+        push_into_subqueries(&mut plan, env)?;
     }
-    joins.into_iter().fold(plan, |left, join| Plan::Join(Box::new(Join { left, ..join })))
+    Ok(joins.into_iter().fold(plan, |left, join| Plan::Join(Box::new(Join { left, ..join }))))
 }
 
 /// Converts `EXISTS`, `NOT EXISTS` or `IN` into a join whose left side is still to be set. That is possible if only the
 /// subquery's own filter refers to `outer`. `NOT IN` is not converted, because a NULL makes its result unknown.
-fn semi_join(condition: &Expr, outer: &Plan) -> Option<Join> {
+/// Also returns the conditions that are still to be applied to the right side.
+fn semi_join(condition: &Expr, outer: &Plan) -> Option<(Join, Vec<Expr>)> {
     let (kind, subquery) = match &condition.kind {
         ExprKind::Subquery(subquery) => (JoinKind::Semi, subquery),
         ExprKind::Not(operand) => match &operand.kind {
@@ -135,6 +152,6 @@ fn semi_join(condition: &Expr, outer: &Plan) -> Option<Join> {
         return None;
     }
     let (on, own): (Vec<_>, _) = on.into_iter().partition(|condition| uses_any(condition, &outer_vars));
-    let (left, right) = (Plan::one_row(), push_down(right.clone(), own));
-    Some(Join { kind, left, right, condition: Expr::and(on), method: JoinMethod::NestedLoop })
+    let (left, right) = (Plan::one_row(), right.clone());
+    Some((Join { kind, left, right, condition: Expr::and(on), method: JoinMethod::NestedLoop }, own))
 }

@@ -228,15 +228,23 @@ impl<'a> Node<'a> {
 impl Plan {
     /// Returns the variables of the rows that the plan yields.
     pub(crate) fn output_vars(&self) -> Vec<Var> {
-        let mut vars = match self {
-            Self::Join(join) if matches!(join.kind, JoinKind::Semi | JoinKind::Anti) => join.left.output_vars(),
-            Self::Aggregate { group_by, .. } => group_by.clone(),
-            Self::SetOperation { .. } | Self::Recursive(_) => Vec::new(),
-            Self::With { input, .. } => input.output_vars(),
-            _ => self.inputs().into_iter().flat_map(Self::output_vars).collect(),
-        };
-        vars.extend(self.produced_vars());
+        let mut vars = Vec::new();
+        self.append_output_vars(&mut vars);
         vars
+    }
+
+    /// All nodes append to one list, because a copy at each level would be quadratic in the depth of the plan.
+    fn append_output_vars(&self, vars: &mut Vec<Var>) {
+        match self {
+            Self::Join(join) if matches!(join.kind, JoinKind::Semi | JoinKind::Anti) => {
+                join.left.append_output_vars(vars)
+            }
+            Self::Aggregate { group_by, .. } => vars.extend_from_slice(group_by),
+            Self::SetOperation { .. } | Self::Recursive(_) => {}
+            Self::With { input, .. } => input.append_output_vars(vars),
+            _ => self.inputs().into_iter().for_each(|input| input.append_output_vars(vars)),
+        }
+        vars.extend(self.produced_vars());
     }
 
     /// Returns the variables that this node itself sets.

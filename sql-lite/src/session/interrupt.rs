@@ -25,6 +25,8 @@ struct Signals {
     is_canceled: AtomicBool,
     /// Wakes the running statement.
     statement: AtomicWaker,
+    /// The deadline of the latest call of `race`.
+    deadline: Mutex<Option<Duration>>,
     reason: Mutex<Option<SqlError>>,
     /// Dropped on termination, which completes `terminated`.
     alive: Mutex<Option<oneshot::Sender<()>>>,
@@ -37,6 +39,7 @@ impl CancelHandle {
         Self(Arc::new(Signals {
             is_canceled: AtomicBool::new(false),
             statement: AtomicWaker::new(),
+            deadline: Mutex::new(None),
             reason: Mutex::new(None),
             alive: Mutex::new(Some(alive)),
             terminated: terminated.shared(),
@@ -78,6 +81,13 @@ impl CancelHandle {
         Ok(())
     }
 
+    /// Fails if [`Self::race`] would drop its work now. This is for the parts of that work that cannot yield.
+    pub(super) fn check_running(&self, clock: &dyn Clock) -> Result<()> {
+        self.check()?;
+        let deadline = *lock(&self.0.deadline);
+        if deadline.is_some_and(|deadline| clock.mono() >= deadline) { Err(statement_timeout()) } else { Ok(()) }
+    }
+
     /// Runs `work`, but drops it if it is waiting or yielding when it is interrupted or `deadline` passes.
     pub(super) async fn race<T>(
         &self,
@@ -85,6 +95,7 @@ impl CancelHandle {
         deadline: Option<Duration>,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
+        *lock(&self.0.deadline) = deadline;
         let (mut work, mut timer) = (pin!(work), None);
         poll_fn(|context| {
             if let Poll::Ready(result) = work.as_mut().poll(context) {
@@ -111,4 +122,23 @@ pub(super) async fn catch_panic<T>(work: impl Future<Output = Result<T>>) -> Res
         tracing::error!(panic = message, "a SQL statement panicked");
         Err(SqlError::internal(message))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::context::Environment;
+
+    #[test]
+    fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {
+        let (handle, clock) = (CancelHandle::new(), Environment::for_test().clock);
+        let run = |deadline: Option<Duration>| {
+            handle.race(&*clock, deadline, async { handle.check_running(&*clock) }).now_or_never().unwrap()
+        };
+        assert_eq!(run(Some(Duration::ZERO)), Err(statement_timeout()));
+        assert_eq!(run(Some(Duration::from_secs(1))), Ok(()));
+        handle.cancel();
+        assert!(run(None).unwrap_err().message.contains("user request"));
+        assert_eq!(run(None), Ok(()));
+    }
 }

@@ -11,7 +11,7 @@
 //! # Guarantees
 //!
 //! - Any error, including a panic, fails the transaction and leaves the session usable.
-//! - A statement can be canceled or time out wherever it waits or yields. A commit cannot.
+//! - A statement can be canceled or time out wherever it waits or yields, and while it is planned. A commit cannot.
 //! - An implicit transaction commits before its last `CommandComplete`, if the session knows that it is the last.
 //! - A retry is invisible to the client, except for gaps in sequences.
 

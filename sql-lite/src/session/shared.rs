@@ -166,6 +166,10 @@ impl SessionState for Shared {
         self.process_id
     }
 
+    fn check_canceled(&self) -> Result<()> {
+        self.cancel.check_running(&**self.node.router.clock())
+    }
+
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
         let only_user = (!self.node.is_admin(&self.user)).then_some(&*self.user);
         match table {

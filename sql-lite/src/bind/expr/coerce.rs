@@ -12,6 +12,8 @@ impl Binder<'_> {
     /// Converts `expr` to `to`, or returns `None` if `context` allows no such cast. Unless the cast is explicit, a
     /// target without a modifier accepts any modifier.
     pub(crate) fn try_coerce(&mut self, mut expr: Expr, to: Type, context: CastContext) -> Result<Option<Expr>> {
+        // A long list is converted after all of its elements have been bound.
+        self.env.check_canceled()?;
         if expr.ty == Type::UNKNOWN && to != Type::UNKNOWN {
             expr = self.resolve_unknown(expr, to)?;
         }

@@ -46,6 +46,7 @@ impl Binder<'_> {
             return self.nested(|binder| binder.join(join));
         }
         self.limits.add_operator()?;
+        self.env.check_canceled()?;
         let ((plan, mut item), alias) = match node {
             NodeEnum::RangeVar(name) => (self.named_item(name).map_err(|error| error.at(name.location))?, &name.alias),
             NodeEnum::RangeSubselect(subquery) => (self.subquery_item(subquery)?, &subquery.alias),
@@ -109,6 +110,7 @@ impl Binder<'_> {
         let names = if node.is_natural { common_names(left, right) } else { ast::strings(&node.using_clause) };
         let mut pairs = Vec::new();
         for (position, name) in names.iter().enumerate() {
+            self.env.check_canceled()?;
             pairs.push(((*name).to_owned(), using_column(left, name, "left")?, using_column(right, name, "right")?));
             if names[..position].contains(name) {
                 return Err(error!(DUPLICATE_COLUMN, "column name \"{name}\" appears more than once in USING clause"));
@@ -140,8 +142,8 @@ impl Binder<'_> {
     /// Adds an item that has the merged columns, followed by the other columns of the inputs, which it hides.
     fn add_join_item(&mut self, node: &JoinExpr, start: usize, merged: Vec<Column>) -> Result<()> {
         let items = &mut self.scope.current().items;
-        let is_merged = |column: &Column| merged.iter().any(|merged| merged.name == column.name);
-        let others = unqualified_columns(&items[start..]).filter(|column| !is_merged(column));
+        let names: BTreeSet<&str> = merged.iter().map(|column| column.name.as_str()).collect();
+        let others = unqualified_columns(&items[start..]).filter(|column| !names.contains(column.name.as_str()));
         let mut item = Item { columns: merged.iter().chain(others).cloned().collect(), ..Item::default() };
         self.limits.add_columns(item.columns.len())?;
         if let Some(alias) = &node.join_using_alias {

@@ -16,6 +16,7 @@ use crate::bind::expr::{check_comparable, is_repeatable};
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Clause, Item, Level};
 use crate::bind::{Binder, ast};
+use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::plan::{self, AggregateCall, Call, Expr, ExprKind, Plan, Var};
 use crate::value::Type;
@@ -128,8 +129,9 @@ impl Binder<'_> {
             .chain(windows.iter_mut().flat_map(WindowGroup::exprs_mut))
             .chain(sets.iter_mut().flat_map(|(_, call)| &mut call.args));
         for expr in later {
-            replace_keys(expr, &keys);
+            replace_keys(expr, &keys, self.env)?;
             for var in free_vars([&*expr]).intersection(&inputs) {
+                self.env.check_canceled()?;
                 if !group_by.contains(var) {
                     self.check_dependent(*var, expr, &group_by, &level.items)?;
                     group_by.push(*var);
@@ -193,10 +195,12 @@ fn check_grouping_key(deferred: &Deferred, key: &Expr) -> Result<()> {
 }
 
 /// Replaces the outermost occurrences of grouping expressions. As in PostgreSQL, it does not look into subqueries.
-fn replace_keys(expr: &mut Expr, keys: &[(Var, Expr)]) {
+fn replace_keys(expr: &mut Expr, keys: &[(Var, Expr)], env: &Environment) -> Result<()> {
+    env.check_canceled()?;
     match keys.iter().find(|(_, key)| is_same(key, expr)) {
         Some(_) if matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_)) => {}
         Some((var, _)) => expr.kind = ExprKind::Var(*var),
-        None => expr.operands_mut().into_iter().for_each(|operand| replace_keys(operand, keys)),
+        None => expr.operands_mut().into_iter().try_for_each(|operand| replace_keys(operand, keys, env))?,
     }
+    Ok(())
 }

@@ -130,6 +130,7 @@ impl Binder<'_> {
         targets: &mut Vec<Target>,
         width: usize,
     ) -> Result<usize> {
+        self.env.check_canceled()?;
         let locate = |error: SqlError| error.at(ast::location(node));
         let position = match self.output_column(clause, node, &targets[..width]).map_err(locate)? {
             Some(position) => position,

@@ -193,6 +193,7 @@ impl Binder<'_> {
 
     pub(super) fn plan_windows(&mut self, mut plan: Plan, windows: Vec<WindowGroup>) -> Result<Plan> {
         for WindowGroup { definition, calls, .. } in windows.into_iter().filter(|window| !window.calls.is_empty()) {
+            self.env.check_canceled()?;
             let mut projection = Projection::new(plan);
             let mut var_for = |key| projection.var_for("key", key, &mut self.vars);
             let partition_by = definition.partition_by.into_iter().map(&mut var_for).collect();
