@@ -63,6 +63,28 @@ async fn a_driver_uses_parameters_portals_pipelines_and_copy() {
     txn.execute("INSERT INTO t VALUES (4)", &[]).await.unwrap();
     assert_eq!(txn.query_portal(&portal, 2).await.unwrap().len(), 1, "a portal does not see later writes");
     txn.commit().await.unwrap();
+
+    assert_conflicts_name_their_table(&client, &connect(&server).await).await;
+}
+
+async fn assert_conflicts_name_their_table(client: &Client, other: &Client) {
+    client
+        .batch_execute("CREATE TABLE c (k int PRIMARY KEY, v int UNIQUE); INSERT INTO c VALUES (1, 1)")
+        .await
+        .unwrap();
+    for (read, write, object) in [
+        ("SELECT * FROM c WHERE k = 1", "UPDATE c SET v = 2", r#"table "c""#),
+        ("SELECT k FROM c WHERE v = 3", "INSERT INTO c VALUES (3, 3)", r#"index "c_v_key" of table "c""#),
+    ] {
+        client.batch_execute(&format!("BEGIN; {read}")).await.unwrap();
+        // Each transaction writes what the other one has read.
+        other.batch_execute(&format!("SELECT * FROM t; {write}")).await.unwrap();
+        let error = client.batch_execute("INSERT INTO t VALUES (5); COMMIT").await.unwrap_err();
+        let error = error.as_db_error().unwrap();
+        assert_eq!(error.message(), "could not serialize access due to read/write dependencies among transactions");
+        assert_eq!(error.detail(), Some(format!("The conflict is on {object}.").as_str()));
+        client.batch_execute("ROLLBACK").await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::ops::Deref;
 
-use flotilla_kv::KvError;
+use flotilla_kv::{KvError, RetryReason};
 use flotilla_system::SystemError;
+use flotilla_types::Key;
 
 pub(crate) type Result<T, E = SqlError> = std::result::Result<T, E>;
 
@@ -182,6 +183,8 @@ pub struct ErrorFields {
     pub column: Option<String>,
     /// The violated constraint.
     pub constraint: Option<String>,
+    /// The key of a conflict. It is not sent. The session turns it into a detail that names the table.
+    pub(crate) conflict_key: Option<Key>,
 }
 
 impl SqlError {
@@ -199,6 +202,7 @@ impl SqlError {
             table: None,
             column: None,
             constraint: None,
+            conflict_key: None,
         }))
     }
 
@@ -270,18 +274,37 @@ impl fmt::Display for SqlError {
 
 impl std::error::Error for SqlError {}
 
+const RETRY_HINT: &str = "The transaction might succeed if retried.";
+
+/// Returns the error for a transaction that must be retried. The message of the KV layer is left out, because its
+/// encoded keys mean nothing to an application, and can contain values that the user may not read.
+fn retry_error(reason: RetryReason, key: Option<Key>) -> SqlError {
+    let (cause, key) = match reason {
+        RetryReason::WriteTooOld | RetryReason::Uncertain => ("concurrent update", key),
+        RetryReason::RefreshFailed => ("read/write dependencies among transactions", key),
+        RetryReason::Pushed => ("concurrent reads or a missed commit deadline", key),
+        RetryReason::ResponseLost => ("a lost response from another node", None),
+    };
+    error!(SERIALIZATION_FAILURE, "could not serialize access due to {cause}")
+        .with_hint(RETRY_HINT)
+        .with(|fields| fields.conflict_key = key)
+}
+
 impl From<KvError> for SqlError {
     fn from(error: KvError) -> Self {
         let state = match &error {
-            KvError::RetryTxn { .. } | KvError::TxnAborted { .. } => {
-                return error!(SERIALIZATION_FAILURE, "could not serialize access: {error}")
-                    .with_hint("The transaction might succeed if retried.");
+            KvError::RetryTxn { reason, key, .. } => return retry_error(*reason, key.clone()),
+            KvError::TxnAborted { .. } => {
+                return error!(SERIALIZATION_FAILURE, "could not serialize access: {error}").with_hint(RETRY_HINT);
             }
             KvError::Ambiguous { .. } | KvError::CommitUnknown { .. } | KvError::AlreadyCommitted { .. } => {
                 return error!(STATEMENT_COMPLETION_UNKNOWN, "{error}")
                     .with_hint("Check whether the changes were made before you repeat them.");
             }
-            KvError::Locked(_) => SqlState::LOCK_NOT_AVAILABLE,
+            KvError::Locked(by) => {
+                return error!(LOCK_NOT_AVAILABLE, "could not obtain lock held by transaction {}", by.holder)
+                    .with(|fields| fields.conflict_key = Some(by.key.clone()));
+            }
             KvError::Overloaded { .. } => SqlState::INSUFFICIENT_RESOURCES,
             KvError::DiskFull { .. } => SqlState::DISK_FULL,
             KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,

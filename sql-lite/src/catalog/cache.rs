@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::IdAllocator;
-use flotilla_types::Timestamp;
+use flotilla_types::{Key, Timestamp};
 use futures::lock::Mutex as AsyncMutex;
 
 use super::keys;
 use super::window::{self, State};
+use crate::codec::{relation_of, storage_span};
 use crate::context::lock;
 use crate::error::{Result, error};
 use crate::schema::{Oid, Snapshot};
@@ -94,6 +95,23 @@ impl Catalog {
             }));
         }
         Some(cached)
+    }
+
+    /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.
+    pub(crate) fn describe_key(&self, key: &Key) -> Option<String> {
+        let id = relation_of(key)?;
+        if id == Oid::NONE {
+            return Some("the catalog, probably because of a schema change".to_owned());
+        }
+        let snapshot = lock(&self.0.cached).as_ref()?.snapshot.clone();
+        let descriptor = snapshot.get(id)?;
+        let relation = format!("{} \"{}\"", descriptor.kind(), descriptor.header().name);
+        let mut secondary = snapshot.table(id).into_iter().flat_map(|table| table.indexes.iter().skip(1));
+        let index = secondary.find(|index| storage_span(id, index.storage).contains(key));
+        Some(match index {
+            Some(index) => format!("index \"{}\" of {relation}", index.name),
+            None => relation,
+        })
     }
 
     async fn read(&self, deadline: Duration) -> Result<Version> {

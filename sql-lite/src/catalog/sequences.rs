@@ -127,7 +127,9 @@ impl Sequences {
             Ok((result, _)) => Ok(result),
             // At worst some values are skipped. The statement itself has certainly failed.
             Err(KvError::Ambiguous { message }) => Err(error!(SYSTEM_ERROR, "could not update a sequence: {message}")),
-            Err(KvError::Invalid { message }) => Err(error!(SEQUENCE_GENERATOR_LIMIT_EXCEEDED, "{message}")),
+            Err(KvError::Invalid { .. }) => {
+                Err(error!(SEQUENCE_GENERATOR_LIMIT_EXCEEDED, "nextval: the sequence is 2^63 away from its start"))
+            }
             Err(error) => Err(error.into()),
         }
     }

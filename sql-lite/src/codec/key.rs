@@ -280,7 +280,7 @@ impl<'a> KeyReader<'a> {
         })
     }
 
-    fn int(&mut self) -> Result<i64> {
+    pub(super) fn int(&mut self) -> Result<i64> {
         match self.byte()? {
             tag @ INT_MIN..=INT_MAX => self.int_payload(tag),
             _ => Err(corrupt("missing integer in a key")),

@@ -35,6 +35,12 @@ pub(crate) fn relation_span(relation: Oid) -> KeySpan {
     data_span(&[relation.0])
 }
 
+/// Returns the relation whose span contains `key`, or `None` outside the SQL keyspace. The catalog is `Oid::NONE`.
+pub(crate) fn relation_of(key: &Key) -> Option<Oid> {
+    let ids = key.as_bytes().strip_prefix(keys::SQL.as_bytes())?;
+    u32::try_from(KeyReader::new(ids).int().ok()?).ok().map(Oid)
+}
+
 /// Returns the span of one index of a table, or of the counter of a sequence.
 pub(crate) fn storage_span(relation: Oid, storage: StorageId) -> KeySpan {
     data_span(&[relation.0, storage.0])

@@ -341,7 +341,12 @@ impl Session {
             self.runner.fail().await;
         }
         self.show_idle();
-        result
+        result.map_err(|error| {
+            match error.conflict_key.as_ref().and_then(|key| self.shared.node.catalog.describe_key(key)) {
+                Some(object) => error.with_detail(format!("The conflict is on {object}.")),
+                None => error,
+            }
+        })
     }
 
     /// Ends a message that ran statements, and sends the rest of their output.
