@@ -36,6 +36,17 @@ async fn connect(server: &TestNode) -> Client {
     client
 }
 
+/// Sends `startup` and `messages` on a new connection, and returns all output until the server closes it.
+async fn exchange(server: &TestNode, startup: &[u8], messages: &[(u8, &str)]) -> String {
+    let mut input = startup.to_vec();
+    messages.iter().for_each(|(tag, body)| push_message(&mut input, *tag, body.as_bytes()));
+    let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
+    stream.write_all(&input).await.unwrap();
+    let mut output = Vec::new();
+    soon("the end of the connection", stream.read_to_end(&mut output)).await.unwrap();
+    String::from_utf8_lossy(&output).into_owned()
+}
+
 #[tokio::test]
 async fn a_driver_uses_parameters_portals_pipelines_and_copy() {
     let server = cluster(enable_sql).await;
@@ -100,6 +111,21 @@ async fn a_cancel_request_ends_a_statement_that_only_computes() {
     let (result, ()) = futures::join!(endless, cancel);
     assert_eq!(result.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
     client.simple_query("SELECT 1").await.unwrap();
+
+    assert_termination_sends_only_a_fatal_error(&server).await;
+}
+
+async fn assert_termination_sends_only_a_fatal_error(server: &TestNode) {
+    let query = "SELECT pg_terminate_backend(pg_backend_pid())\0";
+    // The query of a holdable cursor runs in the commit, which `Flush` delays until `Sync`.
+    let parse = format!("\0DECLARE c CURSOR WITH HOLD FOR {query}\0\0");
+    let (bind, execute) = ("\0".repeat(8), "\0".repeat(5));
+    let extended =
+        vec![(b'P', parse.as_str()), (b'B', bind.as_str()), (b'E', execute.as_str()), (b'H', ""), (b'S', "")];
+    for messages in [vec![(b'Q', query)], extended] {
+        let output = exchange(server, STARTUP, &messages).await;
+        assert!(output.contains("VFATAL\0C57P01") && !output.contains("VERROR"), "{output:?}");
+    }
 }
 
 #[tokio::test]

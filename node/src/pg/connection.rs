@@ -13,7 +13,6 @@ use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
-use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
@@ -205,7 +204,7 @@ impl Connection<'_> {
                 tag::SYNC => {
                     self.skips_to_sync = false;
                     if let Err(error) = self.session.sync().await {
-                        self.transport.writer.push_error(&error, "")?;
+                        self.push_error(&error, "")?;
                     }
                     self.send_ready().await?;
                 }
@@ -247,21 +246,24 @@ impl Connection<'_> {
         };
         let Err(error) = result else { return Ok(true) };
         self.session.fail().await;
-        // If the session was terminated, send only the reason for that, as a fatal error. The exception is an ambiguous
-        // commit (40003), which is sent first, because the client would otherwise assume a rollback.
-        if error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN
-            && let Some(reason) = self.session.cancel_handle().terminated().now_or_never()
-        {
-            // A statement that the termination has interrupted may have added a detail to the reason.
-            return Err(if error.state == reason.state { error } else { reason });
-        }
         let sql = match &request {
             Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
             _ => "",
         };
-        self.transport.writer.push_error(&error, sql)?;
+        self.push_error(&error, sql)?;
         // As in PostgreSQL, an error is sent at once.
         self.transport.writer.flush().await.map(|()| false)
+    }
+
+    /// Buffers the error of a message, or returns the fatal error if the session has been terminated.
+    fn push_error(&mut self, error: &SqlError, sql: &str) -> Result<(), SqlError> {
+        match self.session.cancel_handle().termination() {
+            // A statement that the termination has interrupted may have added a detail to the reason.
+            Some(reason) if error.state == reason.state => Err(error.clone()),
+            // An ambiguous commit (40003) is sent first, because the client would otherwise assume a rollback.
+            Some(reason) if error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN => Err(reason),
+            _ => self.transport.writer.push_error(error, sql),
+        }
     }
 
     async fn execute(&mut self, request: &Request) -> Result<(), SqlError> {

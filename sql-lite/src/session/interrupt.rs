@@ -62,7 +62,13 @@ impl CancelHandle {
     /// Waits until the session must end, because of `terminate`, `pg_terminate_backend` or a lost advisory lock.
     pub async fn terminated(&self) -> SqlError {
         let _ = self.0.terminated.clone().await;
-        lock(&self.0.reason).clone().unwrap_or_else(|| SqlError::internal("a session ended without a reason"))
+        self.termination().unwrap_or_else(|| SqlError::internal("a session ended without a reason"))
+    }
+
+    /// Returns why the session must end, if it must. A statement can fail with this before `terminated` completes.
+    #[must_use]
+    pub fn termination(&self) -> Option<SqlError> {
+        lock(&self.0.reason).clone()
     }
 
     /// Forgets a cancel request that arrived while no statement was running.
@@ -72,8 +78,8 @@ impl CancelHandle {
 
     /// Fails if the session was terminated or the statement was canceled.
     pub(super) fn check(&self) -> Result<()> {
-        if let Some(reason) = &*lock(&self.0.reason) {
-            return Err(reason.clone());
+        if let Some(reason) = self.termination() {
+            return Err(reason);
         }
         if self.0.is_canceled.swap(false, Ordering::SeqCst) {
             return Err(error!(QUERY_CANCELED, "canceling statement due to user request"));
