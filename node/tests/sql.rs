@@ -133,11 +133,21 @@ async fn dropping_a_user_ends_sessions_that_have_no_credential() {
     let server = cluster(enable_sql).await;
     let root = connect(&server).await;
     root.batch_execute("CREATE USER ann").await.unwrap();
+    assert_a_denied_query_sends_only_its_error(&server, &root).await;
     let url = format!("postgresql://ann@{}/flotilla", server.node.sql_address().unwrap());
     let (_ann, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
     root.batch_execute("DROP USER ann").await.unwrap();
     let error = soon("the end of the session", connection).await.unwrap_err();
     assert_eq!(error.code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
+}
+
+async fn assert_a_denied_query_sends_only_its_error(server: &TestNode, root: &Client) {
+    root.batch_execute("CREATE TABLE t (secret_column int)").await.unwrap();
+    let startup = b"\0\0\0\x24\0\x03\0\0user\0ann\0database\0flotilla\0\0";
+    for query in ["SELECT * FROM t\0", "BEGIN; DECLARE c CURSOR FOR SELECT * FROM t\0"] {
+        let output = exchange(server, startup, &[(b'Q', query), (b'X', "")]).await;
+        assert!(output.contains("C42501") && !output.contains("secret_column"), "{output:?}");
+    }
 }
 
 #[tokio::test]

@@ -116,7 +116,7 @@ async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum) -> Result
     if columns.len() > keys.len() {
         return Err(error!(SYNTAX_ERROR, "SPLIT AT has more values than the index has key columns"));
     }
-    let mut execution = Execution::new(query, Vec::new(), editor.context.clone());
+    let mut execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
     while let Some(rows) = execution.next_batch(1).await? {
         let mut prefix = Vec::new();
         for ((value, column), key) in rows.into_iter().flatten().zip(&columns).zip(&keys) {

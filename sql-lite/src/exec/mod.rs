@@ -109,10 +109,11 @@ impl Batch {
 }
 
 impl Execution {
-    /// Prepares to run `statement`. The first `next_batch` checks the privileges and calls `use_relation`.
-    pub(crate) fn new(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Self {
+    /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
+    pub(crate) async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
+        context.authorize(&statement).await?;
         let batch = Arc::new(Mutex::new(Batch::default()));
-        Self { task: Some(Box::pin(run(statement, parameters, context, Arc::clone(&batch)))), batch }
+        Ok(Self { task: Some(Box::pin(run(statement, parameters, context, Arc::clone(&batch)))), batch })
     }
 
     /// Returns between 1 and `rows_max` more rows, with the values of the output columns, or `None` at the end. A
@@ -147,7 +148,6 @@ async fn run(
     context: ExecContext,
     batch: Arc<Mutex<Batch>>,
 ) -> Result<()> {
-    context.authorize(&statement).await?;
     let columns: Vec<Var> = statement.output.iter().flatten().map(|column| column.var).collect();
     let mut runtime = Runtime::new(&statement, &parameters, &context);
     let mut root = Node::new(&statement.plan, &runtime)?;

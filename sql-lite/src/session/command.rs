@@ -202,10 +202,10 @@ impl Executor<'_, '_> {
         let Invocation { statement, parameters } = invocation;
         self.before_plan(&statement, &context).await?;
         if statement.output.is_some() {
-            return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context))));
+            return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context).await?)));
         }
         let tag = Tag::of(statement.command);
-        let mut execution = Execution::new(statement, parameters, context);
+        let mut execution = Execution::start(statement, parameters, context).await?;
         while execution.next_batch(1).await?.is_some() {}
         self.request.usage.rows = execution.row_count();
         Ok(Outcome::Done(tag.text(execution.row_count())))

@@ -118,8 +118,8 @@ async fn copy_out(
     let start = Output::CopyOut(format_of(&options), column_count(columns.len())?);
     let is_binary = options.is_binary();
     let (encoder, env) = (CopyEncoder::new(options, columns), context.env.clone());
-    let (mut rows, outbox) = (Rows::lazy(statement, parameters, context), &mut executor.request.outbox);
-    // The first batch checks the privileges, which must happen before the client enters copy mode.
+    let (mut rows, outbox) = (Rows::lazy(statement, parameters, context).await?, &mut executor.request.outbox);
+    // An error in the first batch is reported before the client enters copy mode.
     let mut next = rows.next_batch(u64::MAX).await?;
     outbox.push(start);
     let mut header = encoder.header();

@@ -47,13 +47,14 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         time: context.env.statement_time,
     });
     let prepared = Prepared::of_plan(Arc::clone(query), &plan);
+    let rows = Rows::lazy(plan, parameters, context).await?;
     let portal = Portal {
         columns: prepared.columns.clone(),
         statement: Arc::new(prepared),
         parameters: Vec::new(),
         formats: vec![if has(BINARY) { Format::Binary } else { Format::Text }],
         has_started: true,
-        rows: Some(Rows::lazy(plan, parameters, context)),
+        rows: Some(rows),
         cursor: Some(Arc::clone(&cursor)),
         number: executor.portals.next_number(),
         memory: session.memory.reserve_bytes(cursor.text.len())?,

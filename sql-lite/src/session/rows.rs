@@ -109,11 +109,12 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    /// Returns the result of a plan, of which nothing has run yet.
-    pub(super) fn lazy(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Self {
+    /// Checks the privileges of a plan, and returns its result, of which nothing has been computed yet.
+    pub(super) async fn lazy(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
         let (columns, tag) = (output_columns(&statement).unwrap_or_default(), Tag::of(statement.command));
         let (empty, txn) = (Self::empty(columns, tag, context.env.clone(), &context.memory), context.txn().clone());
-        Self { source: Some((Execution::new(statement, parameters, context), txn)), ..empty }
+        let execution = Execution::start(statement, parameters, context).await?;
+        Ok(Self { source: Some((execution, txn)), ..empty })
     }
 
     /// Returns a result to which [`Self::extend`] adds the rows.

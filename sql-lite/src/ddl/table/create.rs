@@ -119,7 +119,7 @@ async fn create_from_query(
     editor.reserve_storage(&table, &table.indexes).await?;
     let positions = table.visible_columns().map(|(position, _)| position).collect();
     let mut inserter = RowInserter::new(table, positions, true, editor.context.clone()).await?;
-    let mut execution = Execution::new(query, Vec::new(), editor.context.clone());
+    let mut execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
     while let Some(rows) = execution.next_batch(BATCH_ROWS).await? {
         for row in rows {
             inserter.add(row).await?;
