@@ -82,6 +82,7 @@ async fn at_least(node: &Node, name: &str, minimum: f64) {
 async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
+    config.sql_listen = Some("127.0.0.1:0".to_owned());
     // Transaction steps are not retried, so the clock must stay readable even if the Raft log stalls for several
     // seconds.
     config.liveness.support_duration = Duration::from_secs(10);
@@ -200,6 +201,8 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     at_least(&one, "flotilla_txn_deadlocks_total", 1.0).await;
     at_least(&one, "flotilla_txn_restarts_total{reason=\"aborted\"}", 1.0).await;
 
+    assert_the_memory_of_a_running_statement_is_visible(&one).await;
+
     // With one node down, the listing shows the live node's transactions and names the missing node.
     let left = first.begin(unbuffered).await.unwrap();
     left.put("account/5", "open").await.unwrap();
@@ -215,6 +218,19 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     .await;
     left.rollback().await.unwrap();
     one.stop().await.unwrap();
+}
+
+async fn assert_the_memory_of_a_running_statement_is_visible(node: &Node) {
+    let url = format!("postgresql://root@{}/flotilla", node.sql_address().unwrap());
+    let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    let sleeps_after_sorting =
+        "SELECT g, pg_sleep(600) FROM (SELECT g FROM generate_series(1, 100000) g ORDER BY -g) s";
+    // Dropping the connection afterwards ends the statement.
+    tokio::select! {
+        result = connection => panic!("the connection ended: {result:?}"),
+        result = client.batch_execute(sleeps_after_sorting) => panic!("the statement ended: {result:?}"),
+        () = at_least(node, "flotilla_sql_memory_bytes", 1e6) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -113,6 +113,13 @@ impl Server {
         engine
     }
 
+    /// Sets the gauges of the engine, if it has been started.
+    pub(crate) fn update_gauges(&self) {
+        if let Some((engine, _)) = self.engine.get() {
+            engine.update_gauges();
+        }
+    }
+
     /// Starts the SQL threads, and serves `listener` on them.
     ///
     /// # Errors

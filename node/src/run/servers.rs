@@ -76,14 +76,19 @@ impl Listeners {
         let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
         let sql = self.sql.map(|listener| sql_server.serve(listener)).transpose().map_err(NodeError::SqlThreads)?;
         if let Some(listener) = self.http {
-            let endpoints = endpoints(context, metrics, profiling);
+            let endpoints = endpoints(context, Arc::clone(sql_server), metrics, profiling);
             tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));
         }
         Ok((Servers { tasks, sql, stop }, forwarded))
     }
 }
 
-fn endpoints(context: Arc<dyn NodeContext>, metrics: Option<PrometheusHandle>, profiling: bool) -> http::Endpoints {
+fn endpoints(
+    context: Arc<dyn NodeContext>,
+    sql_server: Arc<pg::Server>,
+    metrics: Option<PrometheusHandle>,
+    profiling: bool,
+) -> http::Endpoints {
     let authenticator = Authenticator::new(context.catalog());
     let health_check: http::HealthCheck = {
         let context = Arc::clone(&context);
@@ -93,6 +98,7 @@ fn endpoints(context: Arc<dyn NodeContext>, metrics: Option<PrometheusHandle>, p
         if let Some(router) = context.router() {
             router.update_gauges();
         }
+        sql_server.update_gauges();
     });
     http::Endpoints { authenticator, metrics, health_check, update_gauges, profiling }
 }

@@ -146,6 +146,11 @@ impl Engine {
         lock(&self.0.sessions).contains_key(&process_id)
     }
 
+    /// Sets the gauges that change too often to be kept current. Call this before the metrics are read.
+    pub fn update_gauges(&self) {
+        metrics::gauge!("flotilla_sql_memory_bytes").set(self.0.memory.used_bytes() as f64);
+    }
+
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
     pub async fn connect(&self, options: ConnectOptions) -> Result<Session, SqlError> {
         let node = &self.0;

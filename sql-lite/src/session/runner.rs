@@ -197,7 +197,6 @@ impl Runner {
         let key = StatementKey { text: Arc::clone(&query.normalized), user: Arc::clone(user), database: *database };
         let (time, usage) = request.end_statement();
         node.statistics.record(key, query.kind, time, usage, failed);
-        metrics::gauge!("flotilla_sql_memory_bytes").set(node.memory.used_bytes() as f64);
     }
 
     /// Runs a transaction control statement, and returns its tag.
