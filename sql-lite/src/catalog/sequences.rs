@@ -147,7 +147,12 @@ impl Sequences {
             Some(Descriptor::Sequence(now)) if now.header.version <= version || now.storage == sequence.storage => {
                 Ok(())
             }
-            replaced => Err(conflict(replaced)),
+            replaced => {
+                // The caller's write may have created the counter again after the job deleted it. Storage ids are never
+                // reused, so no valid value comes from it any more. A failure only leaves the key behind.
+                let _ = self.write(Write::Delete { key: counter_key(sequence) }, deadline).await;
+                Err(conflict(replaced))
+            }
         }
     }
 
