@@ -1,9 +1,10 @@
-//! Accessors for the parse tree, in which every field is optional and every list is untyped.
+//! Accessors for the expressions and queries of the parse tree, and the names of output columns.
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AExprKind, MinMaxOp, Node, SelectStmt, SqlValueFunctionOp, SubLink, SubLinkType, a_const};
 
-use crate::error::{Result, SqlError};
+use crate::error::Result;
+pub(super) use crate::parse::{child, malformed, string, strings};
 
 /// Returns the content of a node that the grammar guarantees to be of one kind.
 macro_rules! expect_node {
@@ -16,29 +17,12 @@ macro_rules! expect_node {
 }
 pub(super) use expect_node;
 
-pub(super) fn malformed() -> SqlError {
-    SqlError::internal("the parse tree has an unexpected shape")
-}
-
 pub(super) fn content(node: &Node) -> Result<&NodeEnum> {
     node.node.as_ref().ok_or_else(malformed)
 }
 
 pub(super) fn optional(node: &Option<Box<Node>>) -> Option<&NodeEnum> {
     node.as_ref()?.node.as_ref()
-}
-
-pub(super) fn required(node: &Option<Box<Node>>) -> Result<&NodeEnum> {
-    optional(node).ok_or_else(malformed)
-}
-
-pub(super) fn string(node: &Node) -> Option<&str> {
-    if let Some(NodeEnum::String(string)) = &node.node { Some(&string.sval) } else { None }
-}
-
-/// Returns the identifiers of a list, without a `*`.
-pub(super) fn strings(nodes: &[Node]) -> Vec<&str> {
-    nodes.iter().filter_map(string).collect()
 }
 
 pub(super) fn ends_with_star(nodes: &[Node]) -> bool {

@@ -40,12 +40,12 @@ pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantStmt) -> Res
 fn targets(editor: &Editor<'_>, statement: &GrantStmt) -> Result<Vec<Oid>> {
     let (kind, names) = (statement.objtype(), || tree::strings(&statement.objects));
     match kind {
-        ObjectType::ObjectDatabase => names()?.into_iter().map(|name| editor.database(name)).collect(),
-        ObjectType::ObjectSchema => names()?.into_iter().map(|name| editor.schema(name)).collect(),
+        ObjectType::ObjectDatabase => names().into_iter().map(|name| editor.database(name)).collect(),
+        ObjectType::ObjectSchema => names().into_iter().map(|name| editor.schema(name)).collect(),
         ObjectType::ObjectTable | ObjectType::ObjectSequence
             if statement.targtype() == GrantTargetType::AclTargetAllInSchema =>
         {
-            let schemas = names()?.into_iter().map(|name| editor.schema(name)).collect::<Result<Vec<_>>>()?;
+            let schemas = names().into_iter().map(|name| editor.schema(name)).collect::<Result<Vec<_>>>()?;
             let is_selected = |id: &Oid| match editor.snapshot().get(*id) {
                 Some(Descriptor::Sequence(_)) => kind == ObjectType::ObjectSequence,
                 other => other.is_some() && kind == ObjectType::ObjectTable,

@@ -6,6 +6,7 @@ use pg_query::protobuf::{DefElem, DropBehavior, ObjectType, RangeVar};
 use pg_query::{Node, NodeEnum};
 
 use crate::error::{Result, SqlError, error};
+pub(super) use crate::parse::{child, malformed, required, strings};
 
 /// Returns a `Result<Vec<_>>` with the contents of a list of nodes, which must all be of one variant.
 macro_rules! nodes {
@@ -21,20 +22,6 @@ macro_rules! nodes {
 }
 pub(super) use nodes;
 
-pub(super) fn malformed() -> SqlError {
-    SqlError::internal("the parse tree has an unexpected shape")
-}
-
-/// Returns a part that the grammar requires.
-pub(super) fn required<T>(part: &Option<T>) -> Result<&T> {
-    part.as_ref().ok_or_else(malformed)
-}
-
-/// Returns a child node that the grammar requires.
-pub(super) fn child(node: &Option<Box<Node>>) -> Result<&NodeEnum> {
-    required(&required(node)?.node)
-}
-
 /// Fails with SQLSTATE 0A000 for the first feature that is used.
 pub(super) fn reject(features: &[(bool, &str)]) -> Result<()> {
     features.iter().find(|(is_used, _)| *is_used).map_or(Ok(()), |(_, feature)| Err(SqlError::unsupported(feature)))
@@ -44,15 +31,11 @@ pub(super) fn cascades(behavior: DropBehavior) -> bool {
     behavior == DropBehavior::DropCascade
 }
 
-pub(super) fn strings(list: &[Node]) -> Result<Vec<&str>> {
-    Ok(nodes!(list, String)?.into_iter().map(|string| string.sval.as_str()).collect())
-}
-
 /// Returns the parts of a name that may be qualified.
 pub(super) fn name_parts(node: &NodeEnum) -> Result<Vec<&str>> {
     match node {
         NodeEnum::String(name) => Ok(vec![&name.sval]),
-        NodeEnum::List(list) => strings(&list.items),
+        NodeEnum::List(list) => Ok(strings(&list.items)),
         _ => Err(malformed()),
     }
 }
@@ -104,7 +87,7 @@ pub(super) fn check_storage_parameters(list: &[Node]) -> Result<()> {
 
 /// Accepts the names of the only collation, which orders by bytes.
 pub(super) fn check_collation(name: &[Node]) -> Result<()> {
-    match strings(name)?.last() {
+    match strings(name).last() {
         None | Some(&("C" | "POSIX" | "default" | "ucs_basic")) => Ok(()),
         Some(other) => Err(SqlError::unsupported(format!("collation \"{other}\""))),
     }

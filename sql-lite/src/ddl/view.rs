@@ -19,7 +19,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
     ])?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
     let (mut columns, sources) = bind_view(ast, editor.env())?;
-    name_columns(&mut columns, &tree::strings(&statement.aliases)?)?;
+    name_columns(&mut columns, &tree::strings(&statement.aliases))?;
     let query = ast.deparse(DeparseOptions::default());
     let query =
         query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;

@@ -6,6 +6,7 @@ use pg_query::protobuf::{AConst, RangeVar, TypeName, a_const};
 use super::VirtualTable;
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
+use crate::parse::strings;
 use crate::schema::{Oid, Privilege};
 use crate::value::{Type, with_modifiers};
 
@@ -53,11 +54,7 @@ fn try_resolve_type(name: &TypeName) -> Result<Type> {
     if name.setof || name.pct_type {
         return Err(SqlError::unsupported("SETOF or %TYPE"));
     }
-    let parts = name.names.iter().filter_map(|part| match &part.node {
-        Some(NodeEnum::String(part)) => Some(part.sval.as_str()),
-        _ => None,
-    });
-    let parts: Vec<_> = parts.collect();
+    let parts = strings(&name.names);
     let undefined = || error!(UNDEFINED_OBJECT, "type \"{}\" does not exist", parts.join("."));
     let (["pg_catalog", base] | [base]) = parts[..] else { return Err(undefined()) };
     if UNSUPPORTED_TYPES.split(' ').any(|unsupported| unsupported == base) {

@@ -9,6 +9,7 @@ mod script;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod tree;
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{RangeVar, RawStmt};
@@ -16,6 +17,7 @@ use pg_query::protobuf::{RangeVar, RawStmt};
 pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
 pub(crate) use self::tokens::normalize;
+pub(crate) use self::tree::{child, malformed, required, string, strings};
 use crate::error::{Result, SqlError, error};
 
 /// The stack size that a thread needs to run a [`Session`](crate::Session), in bytes. Most of it is never touched.

@@ -90,7 +90,7 @@ impl Binder<'_> {
         let mut args: [Option<Expr>; INTERVAL_PARTS.len()] = Default::default();
         for (position, node) in nodes.iter().enumerate() {
             let (name, value) = match ast::content(node)? {
-                NodeEnum::NamedArgExpr(named) => (named.name.as_str(), ast::required(&named.arg)?),
+                NodeEnum::NamedArgExpr(named) => (named.name.as_str(), ast::child(&named.arg)?),
                 value => (INTERVAL_PARTS[position], value),
             };
             let Some(position) = INTERVAL_PARTS.iter().position(|part| *part == name) else {

@@ -74,7 +74,7 @@ impl Binder<'_> {
             NodeEnum::AConst(constant) => self.constant(constant),
             NodeEnum::ParamRef(parameter) => self.parameters.reference(parameter.number),
             NodeEnum::ColumnRef(column) => self.column(column),
-            NodeEnum::AIndirection(path) => self.indirection(ast::required(&path.arg)?, &path.indirection),
+            NodeEnum::AIndirection(path) => self.indirection(ast::child(&path.arg)?, &path.indirection),
             NodeEnum::TypeCast(cast) => self.type_cast(cast),
             NodeEnum::CollateClause(collate) => self.collate(collate),
             NodeEnum::AExpr(expr) => self.operator_expr(expr),
@@ -134,7 +134,7 @@ impl Binder<'_> {
     fn type_cast(&mut self, cast: &TypeCast) -> Result<Expr> {
         let name = cast.type_name.as_ref().ok_or_else(ast::malformed)?;
         let ty = resolve_type(name).map_err(|error| error.at(name.location))?;
-        let node = ast::required(&cast.arg)?;
+        let node = ast::child(&cast.arg)?;
         if let (NodeEnum::AArrayExpr(array), true, Some(element)) = (node, ty.is_array, ty.element()) {
             let elements = self.array_elements(array)?;
             return Ok(Expr::new(ExprKind::Array(self.coerce_all(elements, element, CastContext::Explicit)?), ty));
@@ -146,7 +146,7 @@ impl Binder<'_> {
 
     /// All text is ordered by its bytes, so the collations that mean this change nothing.
     fn collate(&mut self, collate: &CollateClause) -> Result<Expr> {
-        let expr = self.expr(ast::required(&collate.arg)?)?;
+        let expr = self.expr(ast::child(&collate.arg)?)?;
         if !matches!(expr.ty.element().unwrap_or(expr.ty).category(), Category::String | Category::Unknown) {
             return Err(error!(DATATYPE_MISMATCH, "collations are not supported by type {}", expr.ty));
         }
@@ -173,7 +173,7 @@ impl Binder<'_> {
     fn null_test(&mut self, test: &NullTest) -> Result<Expr> {
         let wants_null = test.nulltesttype() == NullTestType::IsNull;
         let check = |expr| if wants_null { is_null(expr) } else { is_null(expr).negate() };
-        let mut expr = self.expr(ast::required(&test.arg)?)?;
+        let mut expr = self.expr(ast::child(&test.arg)?)?;
         if matches!(expr.kind, ExprKind::Constant(_)) {
             expr = self.known(expr)?;
         }
@@ -196,7 +196,7 @@ impl Binder<'_> {
             BoolTestType::IsUnknown => ("IS UNKNOWN", None, false),
             BoolTestType::IsNotUnknown | BoolTestType::Undefined => ("IS NOT UNKNOWN", None, true),
         };
-        let operand = self.boolean(ast::required(&test.arg)?, construct)?;
+        let operand = self.boolean(ast::child(&test.arg)?, construct)?;
         let differs = is_distinct(operand, Expr::constant(value, Type::BOOL));
         Ok(if is_negated { differs } else { differs.negate() })
     }
@@ -222,7 +222,7 @@ impl Binder<'_> {
         let (mut conditions, mut results) = (Vec::new(), Vec::new());
         for branch in &case.args {
             let branch = expect_node!(branch, CaseWhen)?;
-            let when = ast::required(&branch.expr)?;
+            let when = ast::child(&branch.expr)?;
             conditions.push(match &operand {
                 Some(operand) => {
                     let value = self.expr(when)?;
@@ -230,7 +230,7 @@ impl Binder<'_> {
                 }
                 None => self.boolean(when, "CASE/WHEN")?,
             });
-            results.push(self.expr(ast::required(&branch.result)?)?);
+            results.push(self.expr(ast::child(&branch.result)?)?);
         }
         // PostgreSQL considers the type of the ELSE branch first.
         let otherwise = ast::optional(&case.defresult).map(|node| self.expr(node)).transpose()?;

@@ -17,7 +17,7 @@ use crate::value::{CastContext, Datum, Type, common_type};
 impl Binder<'_> {
     pub(super) fn operator_expr(&mut self, expr: &AExpr) -> Result<Expr> {
         let name = self.builtin_name(&expr.name)?;
-        let right = ast::required(&expr.rexpr)?;
+        let right = ast::child(&expr.rexpr)?;
         let Some(left) = ast::optional(&expr.lexpr) else {
             let operand = self.expr(right)?;
             return self.operator(name, vec![operand]);

@@ -100,7 +100,7 @@ impl Binder<'_> {
             NodeEnum::ColumnRef(column) => self.star_columns(column).map_err(|error| error.at(column.location)),
             NodeEnum::AIndirection(path) => {
                 let steps = &path.indirection[..path.indirection.len() - 1];
-                let record = self.indirection(ast::required(&path.arg)?, steps)?;
+                let record = self.indirection(ast::child(&path.arg)?, steps)?;
                 self.expand_record(record)
             }
             _ => Err(ast::malformed()),
@@ -230,7 +230,7 @@ impl Binder<'_> {
         if indices.is_slice {
             return Err(error!(DATATYPE_MISMATCH, "jsonb subscript does not support slices"));
         }
-        let step = self.expr(ast::required(&indices.uidx)?)?;
+        let step = self.expr(ast::child(&indices.uidx)?)?;
         if !matches!(step.ty, Type::INT2 | Type::INT4 | Type::UNKNOWN) && step.ty.category() != Category::String {
             return Err(error!(DATATYPE_MISMATCH, "subscript type {} is not supported", step.ty));
         }

@@ -32,12 +32,12 @@ impl Binder<'_> {
         if let Clause::Standalone(clause) = self.scope.current().clause {
             return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use subquery in {}", clause.trim_end_matches('s')));
         }
-        self.subquery(ast::required(&link.subselect)?)
+        self.subquery(ast::child(&link.subselect)?)
     }
 
     fn quantified_subquery(&mut self, link: &SubLink, plan: Plan, columns: &[Column]) -> Result<Expr> {
         let name = if link.oper_name.is_empty() { "=" } else { self.builtin_name(&link.oper_name)? };
-        let values = match ast::required(&link.testexpr)? {
+        let values = match ast::child(&link.testexpr)? {
             NodeEnum::RowExpr(row) => self.row_fields(row)?,
             node => vec![self.expr(node)?],
         };

@@ -38,10 +38,10 @@ impl Binder<'_> {
         let mut row = Vec::new().into_iter();
         for node in nodes {
             let node = expect_node!(node, ResTarget)?;
-            let value = match ast::required(&node.val)? {
+            let value = match ast::child(&node.val)? {
                 NodeEnum::MultiAssignRef(multiple) => {
                     if multiple.colno == 1 {
-                        let source = ast::required(&multiple.source)?;
+                        let source = ast::child(&multiple.source)?;
                         row = self.assigned_row(source, multiple.ncolumns, &mut set.subqueries)?.into_iter();
                     }
                     row.next().ok_or_else(ast::malformed)?

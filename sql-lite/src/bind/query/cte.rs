@@ -101,7 +101,7 @@ impl Binder<'_> {
         if node.search_clause.is_some() || node.cycle_clause.is_some() {
             return Err(SqlError::unsupported("SEARCH or CYCLE"));
         }
-        let body = ast::required(&node.ctequery)?;
+        let body = ast::child(&node.ctequery)?;
         let is_query = matches!(body, NodeEnum::SelectStmt(_));
         if !is_query && !self.limits.is_top_level() {
             let message = "WITH clause containing a data-modifying statement must be at the top level";

@@ -64,7 +64,7 @@ impl Binder<'_> {
     fn subquery_item(&mut self, node: &RangeSubselect) -> Result<(Plan, Item)> {
         let level = self.scope.current();
         level.first_visible = if node.lateral { 0 } else { level.items.len() };
-        let mut query = self.statement(ast::required(&node.subquery)?)?;
+        let mut query = self.statement(ast::child(&node.subquery)?)?;
         self.scope.current().first_visible = 0;
         let lockable = std::mem::take(&mut query.lockable);
         let (plan, columns) = self.finish(query)?;
@@ -73,9 +73,9 @@ impl Binder<'_> {
 
     fn join(&mut self, node: &JoinExpr) -> Result<Plan> {
         let start = self.scope.current().items.len();
-        let left = self.table_expression(ast::required(&node.larg)?)?;
+        let left = self.table_expression(ast::child(&node.larg)?)?;
         let middle = self.scope.current().items.len();
-        let right = self.table_expression(ast::required(&node.rarg)?)?;
+        let right = self.table_expression(ast::child(&node.rarg)?)?;
         let (left_items, right_items) = self.scope.current().items[start..].split_at_mut(middle - start);
         check_distinct_names(left_items, right_items)?;
         if matches!(node.jointype(), JoinType::JoinRight | JoinType::JoinFull) {

@@ -176,7 +176,7 @@ impl Binder<'_> {
         let mut targets = Vec::with_capacity(nodes.len());
         for node in nodes {
             let target = expect_node!(node, ResTarget)?;
-            let value = ast::required(&target.val)?;
+            let value = ast::child(&target.val)?;
             if is_star(value) {
                 targets.extend(self.expand_star(value)?.into_iter().map(|(name, expr)| Target { name, expr }));
             } else {

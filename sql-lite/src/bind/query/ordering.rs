@@ -84,7 +84,7 @@ impl Binder<'_> {
         let mut keys: Vec<(usize, Direction)> = Vec::new();
         for node in &select.sort_clause {
             let sort = expect_node!(node, SortBy)?;
-            let node = ast::required(&sort.node)?;
+            let node = ast::child(&sort.node)?;
             let position = self.key_target(Clause::OrderBy, node, targets, width)?;
             if position >= width {
                 check_extra_key(select, is_distinct).map_err(|error| error.at(ast::location(node)))?;
@@ -181,7 +181,7 @@ impl Binder<'_> {
     pub(super) fn sort_exprs(&mut self, nodes: &[Node]) -> Result<Vec<(Expr, Direction)>> {
         let bind = |node: &Node| {
             let sort = expect_node!(node, SortBy)?;
-            Ok((self.key_expr(ast::required(&sort.node)?, "ordering")?, Direction::of(sort)?))
+            Ok((self.key_expr(ast::child(&sort.node)?, "ordering")?, Direction::of(sort)?))
         };
         nodes.iter().map(bind).collect()
     }

@@ -162,7 +162,7 @@ impl Binder<'_> {
         let ty = if unit == FrameUnit::Range && has_offset { self.widen_range_key(order_by)? } else { Type::INT8 };
         let mut bound = |options: i32, offset| -> Result<FrameBound> {
             Ok(if options & (option::START_OFFSET_PRECEDING | option::START_OFFSET_FOLLOWING) != 0 {
-                let count = self.row_independent(ast::required(offset)?, ty, keyword)?;
+                let count = self.row_independent(ast::child(offset)?, ty, keyword)?;
                 FrameBound::Offset { preceding: options & option::START_OFFSET_PRECEDING != 0, count }
             } else if options & option::START_CURRENT_ROW != 0 {
                 FrameBound::CurrentRow

@@ -82,7 +82,7 @@ pub(super) fn declare(editor: &mut Editor<'_>, table: Oid, definition: &ColumnDe
 
 /// Returns the integer type for which `serial` or one of its variants stands.
 fn serial_type(name: &TypeName) -> Result<Option<Type>> {
-    let ty = match tree::strings(&name.names)?[..] {
+    let ty = match tree::strings(&name.names)[..] {
         ["smallserial" | "serial2"] => Type::INT2,
         ["serial" | "serial4"] => Type::INT4,
         ["bigserial" | "serial8"] => Type::INT8,

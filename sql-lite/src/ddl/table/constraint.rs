@@ -150,7 +150,7 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     if !constraint.indexname.is_empty() {
         return adopt_index(editor, table, constraint, is_primary).await;
     }
-    let (keys, include) = (tree::strings(&constraint.keys)?, tree::strings(&constraint.including)?);
+    let (keys, include) = (tree::strings(&constraint.keys), tree::strings(&constraint.including));
     let columns = column_ids(table, &keys, "named in key")?;
     if let Some(at) = (0..keys.len()).find(|at| keys[..*at].contains(&keys[*at])) {
         let kind = if is_primary { "primary key" } else { "unique" };
@@ -251,10 +251,10 @@ fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &
     ])?;
     let parent = editor.named_table(required(&constraint.pktable)?)?;
     editor.check_privilege(parent.header.id, Privilege::References)?;
-    let names = tree::strings(&constraint.fk_attrs)?;
+    let names = tree::strings(&constraint.fk_attrs);
     let columns = column_ids(table, &names, PLACE)?;
     let (index, referenced_columns) =
-        referenced_key(&parent, column_ids(&parent, &tree::strings(&constraint.pk_attrs)?, PLACE)?)?;
+        referenced_key(&parent, column_ids(&parent, &tree::strings(&constraint.pk_attrs), PLACE)?)?;
     if columns.len() != referenced_columns.len() {
         return Err(error!(
             INVALID_FOREIGN_KEY,

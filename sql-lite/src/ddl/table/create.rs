@@ -100,7 +100,7 @@ async fn create_from_query(
     check_storage(into.on_commit(), &into.table_space_name, &into.access_method)?;
     tree::check_storage_parameters(&into.options)?;
     let (query, columns) = bind_query(editor, query)?;
-    let names = tree::strings(&into.col_names)?;
+    let names = tree::strings(&into.col_names);
     if names.len() > columns.len() {
         return Err(error!(SYNTAX_ERROR, "too many column names were specified"));
     }

@@ -167,11 +167,11 @@ fn key_part(element: &IndexElem, table: &Table, env: &Environment) -> Result<(Ke
 
 fn label(ast: &NodeEnum) -> Option<&str> {
     match ast {
-        NodeEnum::FuncCall(call) => tree::strings(&call.funcname).ok()?.pop(),
-        NodeEnum::ColumnRef(column) => tree::strings(&column.fields).ok()?.pop(),
+        NodeEnum::FuncCall(call) => tree::strings(&call.funcname).pop(),
+        NodeEnum::ColumnRef(column) => tree::strings(&column.fields).pop(),
         NodeEnum::CoalesceExpr(_) => Some("coalesce"),
         NodeEnum::TypeCast(cast) => {
-            label(tree::child(&cast.arg).ok()?).or_else(|| tree::strings(&cast.type_name.as_ref()?.names).ok()?.pop())
+            label(tree::child(&cast.arg).ok()?).or_else(|| tree::strings(&cast.type_name.as_ref()?.names).pop())
         }
         _ => None,
     }
@@ -193,7 +193,7 @@ pub(super) fn bind_immutable(ast: &NodeEnum, table: &Table, is_predicate: bool, 
 fn key(element: &IndexElem, part: KeyPart) -> Result<IndexKey> {
     tree::check_collation(&element.collation)?;
     tree::reject(&[(!element.opclassopts.is_empty(), "an operator class parameter")])?;
-    let operator_class = match tree::strings(&element.opclass)?.pop() {
+    let operator_class = match tree::strings(&element.opclass).pop() {
         None => None,
         Some(class @ ("text_pattern_ops" | "varchar_pattern_ops" | "bpchar_pattern_ops")) => Some(class.to_owned()),
         Some(class) => return Err(SqlError::unsupported(format!("operator class \"{class}\""))),

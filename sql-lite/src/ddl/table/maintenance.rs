@@ -65,7 +65,7 @@ pub(in crate::ddl) fn vacuum(editor: &mut Editor<'_>, statement: &VacuumStmt) ->
     }
     for target in nodes!(statement.rels, VacuumRelation)? {
         if let Some(table) = editor.snapshot().table(resolve_relation(required(&target.relation)?, editor.env())?) {
-            tree::strings(&target.va_cols)?.into_iter().try_for_each(|name| column::position(table, name).map(drop))?;
+            tree::strings(&target.va_cols).into_iter().try_for_each(|name| column::position(table, name).map(drop))?;
         }
     }
     Ok(if statement.is_vacuumcmd { "VACUUM" } else { "ANALYZE" }.to_owned())
