@@ -85,14 +85,6 @@ pub(super) fn check_storage_parameters(list: &[Node]) -> Result<()> {
     Ok(())
 }
 
-/// Accepts the names of the only collation, which orders by bytes.
-pub(super) fn check_collation(name: &[Node]) -> Result<()> {
-    match strings(name).last() {
-        None | Some(&("C" | "POSIX" | "default" | "ucs_basic")) => Ok(()),
-        Some(other) => Err(SqlError::unsupported(format!("collation \"{other}\""))),
-    }
-}
-
 /// Returns the keywords for a kind of object, such as `FOREIGN TABLE`.
 pub(super) fn object_keyword(kind: ObjectType) -> String {
     match kind {

@@ -23,7 +23,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::names::{find_relation, resolve_relation, resolve_type};
+pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
 pub(crate) use self::oid_aliases::{object_name, object_oid};
 pub(crate) use self::sizes::{database_size, relation_size};
 use crate::context::{Environment, Transaction};

@@ -1,7 +1,7 @@
-//! Resolves the names of relations and types.
+//! Resolves the names of relations, types and collations.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{AConst, RangeVar, TypeName, a_const};
+use pg_query::protobuf::{AConst, Node, RangeVar, TypeName, a_const};
 
 use super::VirtualTable;
 use crate::context::Environment;
@@ -71,5 +71,27 @@ fn try_resolve_type(name: &TypeName) -> Result<Type> {
         0 => Ok(ty),
         1 if !ty.is_array && ty.array().oid() != 0 => Ok(ty.array()),
         _ => Err(SqlError::unsupported("a multidimensional array")),
+    }
+}
+
+/// Checks that `name` is one of the names of the only collation, which orders by bytes. An empty list stands for a
+/// missing `COLLATE` clause. Other names in `pg_catalog` fail with 0A000, because PostgreSQL may have such a collation:
+/// it imports them from the operating system.
+pub(crate) fn check_collation(name: &[Node], env: &Environment) -> Result<()> {
+    let parts = strings(name);
+    let (schema, collation) = match parts[..] {
+        [] => return Ok(()),
+        [collation] => ("pg_catalog", collation),
+        [schema, collation] => (schema, collation),
+        [database, schema, collation] if database == env.database_name() => (schema, collation),
+        [_, _, _] => return Err(SqlError::unsupported("a reference to another database")),
+        _ => return Err(error!(SYNTAX_ERROR, "improper qualified name (too many dotted names): {}", parts.join("."))),
+    };
+    let name = parts.join(".");
+    match (env.schema_id(schema), collation) {
+        (Some(Oid::PG_CATALOG), "C" | "POSIX" | "default" | "ucs_basic") => Ok(()),
+        (Some(Oid::PG_CATALOG), _) => Err(SqlError::unsupported(format!("collation \"{name}\""))),
+        (Some(_), _) => Err(error!(UNDEFINED_OBJECT, "collation \"{name}\" for encoding \"UTF8\" does not exist")),
+        (None, _) => Err(error!(INVALID_SCHEMA_NAME, "schema \"{schema}\" does not exist")),
     }
 }

@@ -24,7 +24,7 @@ use super::columns::is_same;
 use super::scope::Clause;
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
-use crate::introspection::resolve_type;
+use crate::introspection::{check_collation, resolve_type};
 use crate::plan::{self, Expr, ExprKind, Var};
 use crate::value::{CastContext, Category, Datum, Type};
 
@@ -150,7 +150,7 @@ impl Binder<'_> {
         if !matches!(expr.ty.element().unwrap_or(expr.ty).category(), Category::String | Category::Unknown) {
             return Err(error!(DATATYPE_MISMATCH, "collations are not supported by type {}", expr.ty));
         }
-        check_collation(&collate.collname).map(|()| expr)
+        check_collation(&collate.collname, self.env).map(|()| expr)
     }
 
     fn boolean(&mut self, node: &NodeEnum, construct: &str) -> Result<Expr> {
@@ -272,13 +272,6 @@ impl Binder<'_> {
             Some(_) => Err(SqlError::unsupported("a multidimensional array")),
             None => Ok(elements),
         }
-    }
-}
-
-pub(super) fn check_collation(name: &[Node]) -> Result<()> {
-    match ast::strings(name)[..] {
-        ["C" | "POSIX" | "default"] | ["pg_catalog", "C" | "POSIX" | "default"] => Ok(()),
-        ref name => Err(SqlError::unsupported(format_args!("collation \"{}\"", name.join(".")))),
     }
 }
 

@@ -8,11 +8,11 @@ use pg_query::protobuf::{IndexElem, InferClause, OnConflictAction, OnConflictCla
 use super::TargetTable;
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
-use crate::bind::expr::check_collation;
 use crate::bind::query::table_item;
 use crate::bind::scope::Clause;
 use crate::bind::stored::bind_with_alias;
 use crate::error::{Result, SqlError, error};
+use crate::introspection::check_collation;
 use crate::plan::{ConflictUpdate, Expr, ExprKind, OnConflict, Var};
 use crate::schema::{IndexState, Privilege, Table};
 use crate::value::Type;
@@ -88,9 +88,7 @@ impl Binder<'_> {
         if !key.opclass.is_empty() {
             return Err(SqlError::unsupported("an operator class in ON CONFLICT"));
         }
-        if !key.collation.is_empty() {
-            check_collation(&key.collation)?;
-        }
+        check_collation(&key.collation, self.env)?;
         let table = target.table();
         if let Some(node) = ast::optional(&key.expr) {
             return bind_with_alias(node, Some((table, target.alias)), None, "index expressions", self.env);

@@ -14,7 +14,7 @@ use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{names, privileges, sequence};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
-use crate::introspection::resolve_type;
+use crate::introspection::{check_collation, resolve_type};
 use crate::parse::parse_expr;
 use crate::plan::{Expr, ExprKind, Var, to_stored};
 use crate::schema::{Column, ColumnDefault, Descriptor, KeyPart, Oid, StoredExpr, Table, quote_identifier};
@@ -228,7 +228,7 @@ async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, o
 
 /// Changes the type of a column. The rows are rewritten unless the stored values and index entries stay valid.
 async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, definition: &ColumnDef) -> Result<()> {
-    definition.coll_clause.iter().try_for_each(|clause| tree::check_collation(&clause.collname))?;
+    definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
     let (column, ty) = (&old.columns[position], resolve_type(required(&definition.type_name)?)?);
     column::check_type(&column.name, ty)?;
     let conversion = bind_conversion(editor, old, column, ty, definition)?;

@@ -9,7 +9,7 @@ use crate::ddl::sequence;
 use crate::ddl::tree::{self, nodes, required};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::functions::Volatility;
-use crate::introspection::resolve_type;
+use crate::introspection::{check_collation, resolve_type};
 use crate::plan::{self, Expr, ExprKind, to_stored};
 use crate::schema::{Column, ColumnDefault, ColumnId, Fragment, Oid, StoredExpr, Table};
 use crate::value::{BaseType, Datum, Type};
@@ -74,7 +74,7 @@ pub(super) fn declare(editor: &mut Editor<'_>, table: Oid, definition: &ColumnDe
         (!definition.compression.is_empty() || !definition.storage_name.is_empty(), "a column storage option"),
         (!definition.fdwoptions.is_empty(), "a foreign column option"),
     ])?;
-    definition.coll_clause.iter().try_for_each(|clause| tree::check_collation(&clause.collname))?;
+    definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
     let name = required(&definition.type_name)?;
     let ty = serial_type(name)?.map_or_else(|| resolve_type(name), Ok)?;
     append(editor, table, &definition.colname, ty)

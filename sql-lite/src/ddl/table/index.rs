@@ -13,6 +13,7 @@ use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{TxnPosition, names, scan};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
+use crate::introspection::check_collation;
 use crate::plan::{Expr, ExprKind, to_stored};
 use crate::schema::{
     Column, ColumnId, Index, IndexKey, IndexState, KeyPart, Oid, Privilege, StorageId, StoredExpr, Table,
@@ -109,6 +110,7 @@ fn define(statement: &IndexStmt, table: &Table, mut index: Index, env: &Environm
     let mut labels = Vec::new();
     for element in nodes!(statement.index_params, IndexElem)? {
         let (part, label) = key_part(element, table, env)?;
+        check_collation(&element.collation, env)?;
         index.keys.push(key(element, part)?);
         labels.push(label);
     }
@@ -191,7 +193,6 @@ pub(super) fn bind_immutable(ast: &NodeEnum, table: &Table, is_predicate: bool, 
 }
 
 fn key(element: &IndexElem, part: KeyPart) -> Result<IndexKey> {
-    tree::check_collation(&element.collation)?;
     tree::reject(&[(!element.opclassopts.is_empty(), "an operator class parameter")])?;
     let operator_class = match tree::strings(&element.opclass).pop() {
         None => None,
