@@ -11,7 +11,7 @@ use super::rows::{Columns, format_at, output_columns};
 use crate::context::{Environment, Reservation, lock};
 use crate::error::{Result, error};
 use crate::plan::Statement;
-use crate::value::{Datum, Type, collect_row, from_binary, from_text};
+use crate::value::{Datum, Type, collect_row, decode_utf8, from_binary, from_text};
 
 /// Maximum number of prepared statements in a session.
 const STATEMENTS_MAX: usize = 10_000;
@@ -68,22 +68,13 @@ impl Prepared {
         let decode = |(position, (value, ty)): (usize, (&Option<Bytes>, &Type))| {
             let Some(bytes) = value else { return Ok(Datum::Null) };
             let value = match format_at(formats, position) {
-                Format::Text => decode_text(bytes).and_then(|text| from_text(text, *ty, env)),
+                Format::Text => decode_utf8(bytes).and_then(|text| from_text(text, *ty, env)),
                 Format::Binary => from_binary(bytes, *ty),
             };
             value.map_err(|error| error.with(|fields| fields.context = Some(format!("parameter ${}", position + 1))))
         };
         collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))
     }
-}
-
-fn decode_text(bytes: &[u8]) -> Result<&str> {
-    let invalid = match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains('\0') => return Ok(text),
-        Ok(_) => 0,
-        Err(error) => bytes[error.valid_up_to()],
-    };
-    Err(error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": 0x{invalid:02x}"))
 }
 
 /// A prepared statement under its name.

@@ -7,7 +7,7 @@ use super::options::{CopyOptions, Format, Header};
 use super::{END_MARKER, ESCAPES, SIGNATURE};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::value::{Datum, Type, cast, collect_row, from_binary, from_text};
+use crate::value::{Datum, Type, cast, collect_row, decode_utf8, from_binary, from_text};
 
 /// Maximum size of one row of the input, in bytes.
 const ROW_BYTES_MAX: usize = 32 << 20;
@@ -164,7 +164,7 @@ impl CopyDecoder {
             return Err(malformed(format!("wrong number of fields in header line: got {got}, expected {expected}")));
         }
         for (number, (field, (name, _))) in (1..).zip(fields.iter().zip(&self.columns)) {
-            let got = utf8(&field.text)?;
+            let got = decode_utf8(&field.text)?;
             if got != name {
                 let mismatch = format!("got \"{got}\", expected \"{name}\"");
                 return Err(malformed(format!("column name mismatch in header line field {number}: {mismatch}")));
@@ -185,7 +185,7 @@ impl CopyDecoder {
             } else {
                 self.force_null[position] && *field.text == *self.options.null.as_bytes()
             };
-            if is_null { Ok(Datum::Null) } else { from_text(utf8(&field.text)?, *ty, env) }
+            if is_null { Ok(Datum::Null) } else { from_text(decode_utf8(&field.text)?, *ty, env) }
         };
         collect_row(self.columns.iter().enumerate().map(parse))
     }
@@ -304,13 +304,6 @@ fn binary_fields<'a>(input: &mut &'a [u8], expected: usize) -> Result<Option<Vec
 
 fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     input.split_off(..N)?.try_into().ok()
-}
-
-fn utf8(bytes: &[u8]) -> Result<&str> {
-    let invalid =
-        |byte| error!(CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\": {byte:#04x}");
-    let text = str::from_utf8(bytes).map_err(|error| invalid(bytes[error.valid_up_to()]))?;
-    if bytes.contains(&0) { Err(invalid(0)) } else { Ok(text) }
 }
 
 fn stray_return(is_csv: bool) -> SqlError {

@@ -11,7 +11,7 @@ use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
 use crate::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
-use crate::value::{Datum, Type, to_text};
+use crate::value::{Datum, Type, to_text, truncate};
 
 /// Maximum length of one value in the description of a failing row, in bytes.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -145,9 +145,8 @@ fn with_failing_row(error: SqlError, table: &Table, row: &[Datum], env: &Environ
     if !may_read(table, env) {
         return error;
     }
-    let shorten = |text: String| match (0..=SHOWN_BYTES_MAX).rfind(|end| text.is_char_boundary(*end)) {
-        Some(end) if end < text.len() => format!("{}...", &text[..end]),
-        _ => text,
+    let shorten = |text: String| {
+        if text.len() > SHOWN_BYTES_MAX { format!("{}...", truncate(&text, SHOWN_BYTES_MAX)) } else { text }
     };
     let values: Vec<_> = table.visible_columns().map(|(at, column)| shorten(show(&row[at], column.ty, env))).collect();
     error.with_detail(format!("Failing row contains ({}).", values.join(", ")))
