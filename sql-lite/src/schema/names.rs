@@ -37,7 +37,7 @@ pub(crate) fn split_qualified_name(text: &str) -> Result<Vec<String>> {
     let invalid = || error!(INVALID_NAME, "invalid name syntax");
     let (mut parts, mut rest) = (Vec::new(), text);
     loop {
-        let (part, after) = take_identifier(rest.trim_ascii_start()).ok_or_else(invalid)?;
+        let (part, after) = take_identifier(rest.trim_ascii_start(), '.').ok_or_else(invalid)?;
         parts.push(truncate(&part, NAME_BYTES_MAX).to_owned());
         match after.trim_ascii_start() {
             "" => return Ok(parts),
@@ -49,10 +49,11 @@ pub(crate) fn split_qualified_name(text: &str) -> Result<Vec<String>> {
     }
 }
 
-/// Returns the identifier at the start of `text`, and what follows it.
-fn take_identifier(text: &str) -> Option<(String, &str)> {
+/// Returns the identifier at the start of `text`, and what follows it. An unquoted identifier ends at `separator` or a
+/// space, and is folded to lower case. Returns `None` if there is no identifier or its closing quote is missing.
+pub(crate) fn take_identifier(text: &str, separator: char) -> Option<(String, &str)> {
     let Some(mut rest) = text.strip_prefix('"') else {
-        let end = text.find(|c: char| c == '.' || c.is_ascii_whitespace()).unwrap_or(text.len());
+        let end = text.find(|c: char| c == separator || c.is_ascii_whitespace()).unwrap_or(text.len());
         return (end > 0).then(|| (text[..end].to_ascii_lowercase(), &text[end..]));
     };
     let mut name = String::new();

@@ -14,11 +14,11 @@ use super::settings::constant_text;
 use super::shared::Shared;
 use super::transaction::{Work, resolve_as_of};
 use super::utility::{definitions, show_columns};
-use crate::context::{TimeLimits, parse_bool};
+use crate::context::TimeLimits;
 use crate::ddl;
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExplainOptions;
-use crate::value::Type;
+use crate::value::{Type, parse_bool};
 
 /// Prepares `query`. `declared` has the parameter types that the client gave, which may be too few or unknown.
 pub(super) async fn prepare(

@@ -23,7 +23,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
     use BaseType as B;
     Ok(match ty.base {
         _ if ty.is_array => array::parse(text, Type { is_array: false, ..ty }, context)?,
-        B::Bool => parse_bool(text)?.into(),
+        B::Bool => parse_bool(trim_space(text)).ok_or_else(|| invalid_syntax(B::Bool, text))?.into(),
         B::Int2 | B::Int4 | B::Int8 => parse_int(text, ty.base)?.into(),
         B::Float4 | B::Float8 => float::parse(text, ty.base)?.into(),
         B::Numeric => Numeric::parse(text)?.into(),
@@ -117,15 +117,13 @@ pub(crate) fn truncate(text: &str, bytes_max: usize) -> &str {
     (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-/// Accepts any unambiguous prefix of the words for true and false.
-fn parse_bool(text: &str) -> Result<bool> {
+/// Parses any unambiguous prefix of the words for true and false. Spaces are not skipped, because PostgreSQL allows
+/// them in a `boolean` value but not in a setting.
+pub(crate) fn parse_bool(prefix: &str) -> Option<bool> {
     const WORDS: [[&str; 4]; 2] = [["false", "no", "off", "0"], ["true", "yes", "on", "1"]];
-    let prefix = trim_space(text);
     let has_prefix = |word: &&str| word.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
-    match WORDS.map(|words| words.iter().any(has_prefix)) {
-        [is_false, is_true] if is_false != is_true => Ok(is_true),
-        _ => Err(invalid_syntax(BaseType::Bool, text)),
-    }
+    let [is_false, is_true] = WORDS.map(|words| words.iter().any(has_prefix));
+    (is_false != is_true).then_some(is_true)
 }
 
 fn parse_int(text: &str, ty: BaseType) -> Result<i64> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Settings;
 use super::table::Definition;
 use crate::error::{Result, SqlError, error};
+use crate::value::parse_bool;
 
 /// Units with their size in the base unit, from the largest to the smallest.
 type Units = &'static [(&'static str, f64)];
@@ -132,14 +133,6 @@ fn parse_number(text: &str, units: Units) -> Option<i32> {
 fn show_number(value: i32, units: Units) -> String {
     let unit = units.iter().find(|(_, factor)| value != 0 && f64::from(value) % factor == 0.0);
     unit.map_or_else(|| value.to_string(), |(name, factor)| format!("{}{name}", f64::from(value) / factor))
-}
-
-/// Parses the value of a Boolean setting or option. As in PostgreSQL, an unambiguous prefix is enough.
-pub(crate) fn parse_bool(text: &str) -> Option<bool> {
-    let text = text.to_ascii_lowercase();
-    let is_prefix_of = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
-    let is_true = is_prefix_of(["true", "yes", "on", "1"]);
-    (is_true != is_prefix_of(["false", "no", "off", "0"])).then_some(is_true)
 }
 
 pub(super) const fn on_off(value: bool) -> &'static str {

@@ -12,7 +12,6 @@ use flotilla_types::Isolation;
 use rpds::RedBlackTreeMapSync;
 
 use self::kind::Kind;
-pub(crate) use self::kind::parse_bool;
 use self::table::{DEFINITIONS, Definition, isolation_name};
 use crate::error::{Result, Severity, SqlError, error};
 use crate::value::{Datum, TimeZone};

@@ -5,6 +5,7 @@ use flotilla_types::Isolation;
 use super::Settings;
 use super::kind::{Kind, invalid_value, unsupported_value};
 use crate::error::{Result, Severity};
+use crate::schema::take_identifier;
 use crate::value::TimeZone;
 
 pub(super) struct Definition {
@@ -221,29 +222,13 @@ fn time_zone(settings: &mut Settings, text: &str) -> Result<String> {
 
 fn search_path(settings: &mut Settings, text: &str) -> Result<String> {
     let invalid = || invalid_value("search_path", text).with_detail("List syntax is invalid.");
-    let (mut names, mut rest) = (Vec::new(), text.trim());
+    let (mut names, mut rest) = (Vec::new(), text.trim_ascii());
     while !rest.is_empty() {
         let list = if names.is_empty() { rest } else { rest.strip_prefix(',').ok_or_else(invalid)? };
-        let (name, after) = split_identifier(list.trim_start()).ok_or_else(invalid)?;
+        let (name, after) = take_identifier(list.trim_ascii_start(), ',').ok_or_else(invalid)?;
         names.push(name);
-        rest = after.trim_start();
+        rest = after.trim_ascii_start();
     }
     settings.search_path = names;
     Ok(text.to_owned())
-}
-
-/// Returns the first identifier of a list, unquoted or in lower case, and the text after it.
-fn split_identifier(list: &str) -> Option<(String, &str)> {
-    let Some(mut rest) = list.strip_prefix('"') else {
-        let (name, rest) = list.split_at(list.find(|c: char| c == ',' || c.is_whitespace()).unwrap_or(list.len()));
-        return (!name.is_empty()).then(|| (name.to_ascii_lowercase(), rest));
-    };
-    let mut name = String::new();
-    loop {
-        let (part, after) = rest.split_once('"')?;
-        name.push_str(part);
-        let Some(more) = after.strip_prefix('"') else { return Some((name, after)) };
-        name.push('"');
-        rest = more;
-    }
 }
