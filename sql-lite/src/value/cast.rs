@@ -45,9 +45,9 @@ fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext> {
         return Some(if from < to { Implicit } else { Assignment });
     }
     Some(match (from, to) {
-        (Int2 | Int4 | Int8 | Oid, _) if is_oid(to) => Implicit,
+        (Int2 | Int4 | Int8 | Oid, _) if to.is_oid() => Implicit,
         (_, Oid) if from.is_reg() => Implicit,
-        (_, Int4 | Int8) if is_oid(from) => Assignment,
+        (_, Int4 | Int8) if from.is_oid() => Assignment,
         (Int4, Bool | Char) | (Bool | Char, Int4) => Explicit,
         (Text | Varchar | Bpchar, Text | Varchar | Bpchar | Name) | (Name | Char, Text) => Implicit,
         (Text | Varchar, Regclass) => Implicit,
@@ -64,10 +64,6 @@ fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext> {
 fn number_rank(ty: BaseType) -> Option<usize> {
     use BaseType::{Float4, Float8, Int2, Int4, Int8, Numeric};
     [Int2, Int4, Int8, Numeric, Float4, Float8].iter().position(|number| *number == ty)
-}
-
-fn is_oid(ty: BaseType) -> bool {
-    ty == BaseType::Oid || ty.is_reg()
 }
 
 fn is_datetime(ty: BaseType) -> bool {
@@ -93,7 +89,7 @@ fn keeps_datum(from: Type, to: Type) -> bool {
         _ if from.is_array || to.is_array => false,
         (Int2, Int4 | Int8) | (Int4, Int8) | (Float4, Float8) => true,
         (Text | Varchar | Name | Char | Json | Unknown, Text | Varchar) => true,
-        (from, to) => from == to || (is_oid(from) && (is_oid(to) || to == Int8)),
+        (from, to) => from == to || (from.is_oid() && (to.is_oid() || to == Int8)),
     }
 }
 
@@ -150,9 +146,9 @@ fn convert_int(value: i64, from: BaseType, to: BaseType) -> Result<Datum> {
     let out_of_range = |name| error!(NUMERIC_VALUE_OUT_OF_RANGE, "{name} out of range");
     Ok(match to {
         // Between `integer` and `oid`, the 32 bits are reinterpreted.
-        B::Int4 if is_oid(from) => (value as i32).into(),
-        _ if is_oid(to) && from != B::Int8 => (value as u32).into(),
-        _ if is_oid(to) => u32::try_from(value).map_err(|_| out_of_range("OID"))?.into(),
+        B::Int4 if from.is_oid() => (value as i32).into(),
+        _ if to.is_oid() && from != B::Int8 => (value as u32).into(),
+        _ if to.is_oid() => u32::try_from(value).map_err(|_| out_of_range("OID"))?.into(),
         B::Int2 | B::Int4 | B::Int8 => to.check_range(Some(value))?.into(),
         B::Float4 => f64::from(value as f32).into(),
         B::Float8 => (value as f64).into(),

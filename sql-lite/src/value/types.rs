@@ -108,6 +108,11 @@ impl BaseType {
         matches!(self, Self::Regclass | Self::Regtype | Self::Regproc | Self::Regnamespace | Self::Regrole)
     }
 
+    /// Returns whether this is `oid` or one of its aliases.
+    pub(crate) const fn is_oid(self) -> bool {
+        matches!(self, Self::Oid) || self.is_reg()
+    }
+
     /// Returns `value` if it fits this integer type. `None` stands for a result that does not even fit 64 bits.
     pub(crate) fn check_range(self, value: Option<i64>) -> Result<i64> {
         let fits = |value: &i64| match self {
@@ -177,6 +182,16 @@ impl Type {
     pub(crate) const fn is_preferred(self) -> bool {
         use BaseType::{Bool, Float8, Interval, Oid, Text, Timestamptz};
         !self.is_array && matches!(self.base, Bool | Float8 | Oid | Text | Timestamptz | Interval)
+    }
+
+    /// Returns whether this is `smallint`, `integer` or `bigint`.
+    pub(crate) const fn is_integer(self) -> bool {
+        matches!(self, Self::INT2 | Self::INT4 | Self::INT8)
+    }
+
+    /// Returns whether this is `oid` or one of its aliases, and not an array of them.
+    pub(crate) const fn is_oid(self) -> bool {
+        !self.is_array && self.base.is_oid()
     }
 
     /// Returns whether values can be compared, sorted and grouped.

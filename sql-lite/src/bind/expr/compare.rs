@@ -9,7 +9,7 @@ use super::{Lets, all, any, is_distinct};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::plan::{Comparison, Expr};
-use crate::value::{BaseType, CastContext, Category, Type};
+use crate::value::{CastContext, Category, Type};
 
 /// Maximum length of the rows in `<` and similar comparisons, whose expansion is nested once for each field.
 const ORDERED_ROW_MAX: usize = 100;
@@ -128,7 +128,7 @@ pub(super) fn comparison(symbol: &str) -> Option<Comparison> {
 pub(super) fn operand_types(op: Comparison, left: Type, right: Type) -> Result<(Type, Type)> {
     let (left, right) = (left.without_modifier(), right.without_modifier());
     let has_same_elements = left.element().is_some() && left.element() == right.element() && left.is_comparable();
-    if (is_integer(left) && is_integer(right)) || has_same_elements {
+    if (left.is_integer() && right.is_integer()) || has_same_elements {
         return Ok((left, right));
     }
     let common = shared_type(left, right).or_else(|| shared_type(right, left)).filter(|ty| ty.is_comparable());
@@ -138,28 +138,19 @@ pub(super) fn operand_types(op: Comparison, left: Type, right: Type) -> Result<(
 /// Returns the type in which two types are compared. Each pair is listed in only one of its two orders.
 fn shared_type(first: Type, second: Type) -> Option<Type> {
     let is_string = |ty: Type| ty.category() == Category::String || ty == Type::CHAR;
-    let is_exact = |ty| is_integer(ty) || ty == Type::NUMERIC;
+    let is_exact = |ty: Type| ty.is_integer() || ty == Type::NUMERIC;
     Some(match (first, second) {
         (Type::UNKNOWN | Type::VARCHAR, Type::UNKNOWN | Type::VARCHAR) => Type::TEXT,
-        _ if is_oid(first) && (is_oid(second) || is_integer(second) || second == Type::UNKNOWN) => Type::OID,
+        _ if first.is_oid() && (second.is_oid() || second.is_integer() || second == Type::UNKNOWN) => Type::OID,
         _ if first == second || second == Type::UNKNOWN => first,
         (Type::BPCHAR, Type::VARCHAR) | (Type::VARCHAR, Type::BPCHAR) => Type::BPCHAR,
         _ if is_string(first) && is_string(second) => Type::TEXT,
-        (Type::NUMERIC, _) if is_integer(second) => Type::NUMERIC,
+        (Type::NUMERIC, _) if second.is_integer() => Type::NUMERIC,
         (Type::FLOAT4 | Type::FLOAT8, _) if is_exact(second) || second == Type::FLOAT4 => Type::FLOAT8,
         (Type::TIMESTAMPTZ, Type::DATE | Type::TIMESTAMP) | (Type::TIMESTAMP, Type::DATE) => first,
         (Type::INTERVAL, Type::TIME) => first,
         _ => return None,
     })
-}
-
-const fn is_integer(ty: Type) -> bool {
-    matches!(ty, Type::INT2 | Type::INT4 | Type::INT8)
-}
-
-const fn is_oid(ty: Type) -> bool {
-    use BaseType::{Oid, Regclass, Regnamespace, Regproc, Regrole, Regtype};
-    !ty.is_array && matches!(ty.base, Oid | Regclass | Regtype | Regproc | Regnamespace | Regrole)
 }
 
 fn no_operator(op: Comparison, left: Type, right: Type) -> SqlError {
@@ -170,6 +161,7 @@ fn no_operator(op: Comparison, left: Type, right: Type) -> SqlError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::value::BaseType;
 
     #[test]
     fn operand_types_do_not_depend_on_the_order_of_the_operands() {

@@ -187,14 +187,10 @@ pub(super) async fn identity(
 }
 
 pub(super) fn check_identity_type(ty: Type) -> Result<()> {
-    if is_integer(ty) {
+    if ty.is_integer() {
         return Ok(());
     }
     Err(error!(INVALID_PARAMETER_VALUE, "identity column type must be smallint, integer, or bigint"))
-}
-
-pub(super) fn is_integer(ty: Type) -> bool {
-    [Type::INT2, Type::INT4, Type::INT8].contains(&ty)
 }
 
 pub(super) fn volatility(expr: &Expr) -> Volatility {

@@ -367,7 +367,7 @@ pub(super) fn check_key_types(table: &Table, parent: &Table, key: &ForeignKey) -
     for (column, referenced) in key.columns.iter().zip(&key.referenced_columns) {
         let (column, referenced) = (table.column(*column)?, parent.column(*referenced)?);
         let (from, to) = (column.ty.without_modifier(), referenced.ty.without_modifier());
-        let are_integers = column::is_integer(from) && column::is_integer(to);
+        let are_integers = from.is_integer() && to.is_integer();
         if from != to && !are_integers && cast_context(from, to) != Some(CastContext::Implicit) {
             let (left, right) = (&column.name, &referenced.name);
             return Err(error!(DATATYPE_MISMATCH, "foreign key constraint \"{}\" cannot be implemented", key.name)
