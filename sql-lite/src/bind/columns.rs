@@ -156,13 +156,6 @@ pub(super) fn compute(input: Plan, exprs: Vec<(Var, Expr)>) -> Plan {
     if exprs.is_empty() { input } else { Plan::Compute { input: Box::new(input), exprs } }
 }
 
-pub(super) fn filter(input: Plan, predicate: Option<Expr>) -> Plan {
-    match predicate {
-        Some(predicate) => Plan::Filter { input: Box::new(input), predicate },
-        None => input,
-    }
-}
-
 /// Returns the variables that `exprs` use and do not produce.
 pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeSet<Var> {
     exprs.into_iter().flat_map(|expr| Node::Expr(expr).free_vars()).collect()

@@ -5,11 +5,13 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{VarSet, conjuncts, has_subquery, is_volatile, uses_any};
+use super::{VarSet, has_subquery, is_volatile, uses_any};
 use crate::bind::bind_table;
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::{BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, QuantifiedOp, Scan, SortKey, Var};
+use crate::plan::{
+    BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, QuantifiedOp, Scan, SortKey, Var, conjuncts,
+};
 use crate::schema::{Index, IndexState, KeyPart, Table};
 use crate::value::{Datum, Type, is_noop_cast};
 

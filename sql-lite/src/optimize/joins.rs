@@ -5,11 +5,11 @@
 
 use super::access::{self, Order, TABLE_ROWS};
 use super::physical::{Planner, as_scan};
-use super::{VarSet, conjuncts, has_subquery, is_volatile, outputs, uses_any};
+use super::{VarSet, has_subquery, is_volatile, outputs, uses_any};
 use crate::context::Environment;
 use crate::error::{Result, SqlError};
 use crate::functions::Volatility;
-use crate::plan::{Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan};
+use crate::plan::{Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, conjuncts};
 
 /// The assumed share of rows that pass a condition which no index serves.
 const FILTER_SELECTIVITY: f64 = 0.3;

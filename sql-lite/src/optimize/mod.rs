@@ -55,22 +55,10 @@ fn has_subquery(expr: &Expr) -> bool {
     Node::Expr(expr).descendants().any(|node| matches!(node, Node::Plan(_)))
 }
 
-/// Splits a condition at its `AND`s.
-fn conjuncts(condition: impl IntoIterator<Item = Expr>) -> Vec<Expr> {
-    let split = |expr: Expr| match expr.kind {
-        ExprKind::And(args) => conjuncts(args),
-        _ => vec![expr],
-    };
-    condition.into_iter().flat_map(split).collect()
-}
-
 /// Adds a filter, unless there are no conditions. Subqueries are expensive, so they are tested last.
-fn filter(input: Plan, mut conditions: Vec<Expr>) -> Plan {
+fn apply_conditions(input: Plan, mut conditions: Vec<Expr>) -> Plan {
     conditions.sort_by_cached_key(has_subquery);
-    match Expr::and(conditions) {
-        Some(predicate) => Plan::Filter { input: Box::new(input), predicate },
-        None => input,
-    }
+    input.filter(Expr::and(conditions))
 }
 
 /// Calls `change` for the plan of each subquery in the expressions of `plan` itself, up to the first error.

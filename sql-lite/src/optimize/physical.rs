@@ -3,10 +3,10 @@
 use flotilla_types::Wait;
 
 use super::access::{self, Order, is_point};
-use super::{conjuncts, filter, for_each_subquery, is_volatile, take};
+use super::{apply_conditions, for_each_subquery, is_volatile, take};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::{Comparison, Expr, ExprKind, JoinKind, KeyValues, LockTarget, Plan, Scan, SortKey};
+use crate::plan::{Comparison, Expr, ExprKind, JoinKind, KeyValues, LockTarget, Plan, Scan, SortKey, conjuncts};
 
 pub(super) struct Planner<'a> {
     pub(super) env: &'a Environment,
@@ -66,7 +66,7 @@ impl Planner<'_> {
 
     /// Adds a filter to a finished plan.
     pub(super) fn filtered(&self, plan: Plan, conditions: Vec<Expr>) -> Result<Plan> {
-        if conditions.is_empty() { Ok(plan) } else { self.plan_subqueries(filter(plan, conditions)) }
+        if conditions.is_empty() { Ok(plan) } else { self.plan_subqueries(apply_conditions(plan, conditions)) }
     }
 
     /// Plans `plan`, and returns whether its rows then have `order` without a sort.

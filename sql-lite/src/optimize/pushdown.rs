@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{VarSet, conjuncts, filter, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
+use super::{VarSet, apply_conditions, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::Volatility;
-use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var};
+use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var, conjuncts};
 
 /// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
 pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
@@ -112,7 +112,7 @@ fn finish(plan: Plan, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> 
         }
     }
     let is_filtered = !rest.is_empty();
-    let mut plan = filter(plan, rest);
+    let mut plan = apply_conditions(plan, rest);
     if is_filtered {
         push_into_subqueries(&mut plan, env)?;
     }

@@ -191,3 +191,12 @@ impl Expr {
         if conditions.len() <= 1 { conditions.pop() } else { Some(Self::new(ExprKind::And(conditions), Type::BOOL)) }
     }
 }
+
+/// Splits conditions at their `AND`s.
+pub(crate) fn conjuncts(conditions: impl IntoIterator<Item = Expr>) -> Vec<Expr> {
+    let split = |expr: Expr| match expr.kind {
+        ExprKind::And(args) => conjuncts(args),
+        _ => vec![expr],
+    };
+    conditions.into_iter().flat_map(split).collect()
+}

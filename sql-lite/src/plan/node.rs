@@ -99,6 +99,14 @@ impl Plan {
     pub(crate) fn one_row() -> Self {
         Self::Values { vars: Vec::new(), rows: vec![Vec::new()] }
     }
+
+    /// Adds a filter on top of the plan, unless `predicate` is `None`.
+    pub(crate) fn filter(self, predicate: Option<Expr>) -> Self {
+        match predicate {
+            Some(predicate) => Self::Filter { input: Box::new(self), predicate },
+            None => self,
+        }
+    }
 }
 
 /// Reads a table through one of its indexes, in the order of that index. If the index does not cover `columns`, the

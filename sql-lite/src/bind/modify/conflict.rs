@@ -13,7 +13,7 @@ use crate::bind::scope::Clause;
 use crate::bind::stored::bind_with_alias;
 use crate::error::{Result, SqlError, error};
 use crate::introspection::check_collation;
-use crate::plan::{ConflictUpdate, Expr, ExprKind, OnConflict, Var};
+use crate::plan::{ConflictUpdate, Expr, OnConflict, Var, conjuncts};
 use crate::schema::{IndexState, Privilege, Table};
 use crate::value::Type;
 
@@ -63,12 +63,12 @@ impl Binder<'_> {
         let condition = ast::optional(&clause.where_clause)
             .map(|node| bind_with_alias(node, table, Some(Type::BOOL), "index predicates", self.env))
             .transpose()?;
-        let given: Vec<_> = condition.iter().flat_map(conjuncts).collect();
+        let given = conjuncts(condition);
         let matches = |position: &usize| {
             let index = &target.bound.indexes[*position];
             index.keys.iter().all(|key| keys.contains(key))
                 && keys.iter().all(|key| index.keys.contains(key))
-                && index.predicate.iter().flat_map(conjuncts).all(|needed| given.contains(&needed))
+                && conjuncts(index.predicate.clone()).iter().all(|needed| given.contains(needed))
         };
         let arbiters: Vec<_> = unique_indexes(target.table()).filter(matches).collect();
         if !arbiters.iter().any(|position| target.table().indexes[*position].state == IndexState::Public) {
@@ -112,11 +112,4 @@ fn constraint(table: &Table, name: &str) -> Result<Vec<usize>> {
         return Err(error!(WRONG_OBJECT_TYPE, "constraint in ON CONFLICT clause has no associated index"));
     }
     Err(error!(UNDEFINED_OBJECT, "constraint \"{name}\" for table \"{}\" does not exist", table.header.name))
-}
-
-fn conjuncts(condition: &Expr) -> Vec<&Expr> {
-    match &condition.kind {
-        ExprKind::And(conditions) => conditions.iter().flat_map(conjuncts).collect(),
-        _ => vec![condition],
-    }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use flotilla_types::{Strength, Wait};
 use pg_query::protobuf::{DeleteStmt, Node, RangeVar, ReturningClause, UpdateStmt};
 
-use super::columns::{compute, filter};
+use super::columns::compute;
 use super::query::{Query, cross_join, full_scan, table_item};
 use super::scope::{Clause, Item, unreachable_item};
 use super::{Binder, ast, bind_table};
@@ -97,7 +97,7 @@ impl Binder<'_> {
             }
             plan = cross_join(plan, others);
         }
-        let plan = filter(plan, self.condition(Clause::Scalar("WHERE"), condition)?);
+        let plan = plan.filter(self.condition(Clause::Scalar("WHERE"), condition)?);
         Ok((Plan::Lock { input: Box::new(plan), targets: vec![lock] }, row))
     }
 

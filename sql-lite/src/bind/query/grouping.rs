@@ -11,7 +11,7 @@ use pg_query::protobuf::{CoercionForm, FuncCall, Node};
 use super::function::{plan_sets, take_needed};
 use super::ordering::Direction;
 use super::{Deferred, Target, WindowGroup};
-use crate::bind::columns::{Projection, filter, free_vars, is_same, is_same_call};
+use crate::bind::columns::{Projection, free_vars, is_same, is_same_call};
 use crate::bind::expr::{check_comparable, is_repeatable};
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Clause, Item, Level};
@@ -145,7 +145,7 @@ impl Binder<'_> {
             (var, AggregateCall { call, distinct, order_by: order_by.into_iter().map(sort_key).collect(), filter })
         });
         let aggregates = aggregates.collect();
-        Ok(filter(Plan::Aggregate { input: Box::new(projection.into_plan()), group_by, aggregates }, having))
+        Ok(Plan::Aggregate { input: Box::new(projection.into_plan()), group_by, aggregates }.filter(having))
     }
 
     /// Checks that `var`, which `expr` uses, has one value in each group because its table's primary key is grouped.

@@ -32,7 +32,7 @@ pub(super) use self::relation::{Relations, full_scan, table_item};
 use self::window::WindowGroup;
 use super::Binder;
 use super::ast::{self, expect_node};
-use super::columns::{Column, Projection, filter};
+use super::columns::{Column, Projection};
 use super::expr::is_star;
 use super::limits::check_list_length;
 use super::scope::{Clause, Item};
@@ -151,7 +151,7 @@ impl Binder<'_> {
     /// Binds the clauses after the select list, leaves the query's level, and builds its plan.
     fn remaining_clauses(&mut self, select: &SelectStmt, input: Plan, mut targets: Vec<Target>) -> Result<Query> {
         let width = targets.len();
-        let mut plan = filter(input, self.condition(Clause::Scalar("WHERE"), &select.where_clause)?);
+        let mut plan = input.filter(self.condition(Clause::Scalar("WHERE"), &select.where_clause)?);
         let having = self.condition(Clause::Having, &select.having_clause)?;
         let ordering = self.ordering(select, &mut targets, width)?;
         let group_by = self.group_by(&select.group_clause, &mut targets, width)?;
