@@ -25,7 +25,7 @@ use crate::error::{Result, SqlError};
 use crate::functions::Effect;
 use crate::plan::{Expr, Inputs, Interrupt, Results, Statement, Var, Work};
 use crate::schema::Privilege;
-use crate::value::Datum;
+use crate::value::{Datum, row_bytes};
 
 /// A batch ends when its rows have this size, so that it needs no memory reservation.
 const BATCH_BYTES: usize = 256 << 10;
@@ -182,7 +182,7 @@ async fn run(
 async fn send(batch: &Mutex<Batch>, row: Vec<Datum>) {
     {
         let mut batch = lock(batch);
-        batch.bytes += size_of::<Vec<Datum>>() + row.iter().map(Datum::size_bytes).sum::<usize>();
+        batch.bytes += row_bytes(&row);
         batch.rows.push(row);
     }
     // No waker is needed, because `next_batch` polls the task after it has emptied the batch.

@@ -12,7 +12,7 @@ use crate::error::{Result, error};
 use crate::exec::{ExecContext, Execution};
 use crate::plan::{Command, Statement};
 use crate::schema::Oid;
-use crate::value::{Datum, Type, write_binary, write_text};
+use crate::value::{Datum, Type, row_bytes, write_binary, write_text};
 
 /// Maximum number of rows that are computed before they are encoded.
 const BATCH_ROWS: usize = 256;
@@ -241,9 +241,4 @@ impl Rows {
         }
         Ok(Output::DataRow { count: column_count(self.columns.len())?, data })
     }
-}
-
-/// Estimates the memory of a row, in bytes.
-pub(super) fn row_bytes(row: &[Datum]) -> usize {
-    size_of::<Vec<Datum>>() + row.iter().map(Datum::size_bytes).sum::<usize>()
 }

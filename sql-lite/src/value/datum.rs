@@ -93,6 +93,11 @@ pub(crate) fn collect_row(values: impl Iterator<Item = Result<Datum>>) -> Result
     values.map(|value| check(value?)).collect()
 }
 
+/// Estimates the memory of a row that is held in a `Vec`, in bytes.
+pub(crate) fn row_bytes(row: &[Datum]) -> usize {
+    size_of::<Vec<Datum>>() + row.iter().map(Datum::size_bytes).sum::<usize>()
+}
+
 /// Defines accessors that fail with an internal error if the value has another variant, which the binder rules out.
 macro_rules! accessors {
     ($($name:ident -> $result:ty { $pattern:pat => $value:expr })*) => {

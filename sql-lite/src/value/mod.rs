@@ -20,7 +20,7 @@ pub(crate) use self::binary::{from_binary, write_binary};
 pub(crate) use self::cast::{CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast};
 pub(crate) use self::datetime::{Interval, TimeZone};
 pub(crate) use self::datum::{
-    Array, Datum, Field, ROW_BYTES_MAX, canonical_float, check_row_size, check_value_size, collect_row,
+    Array, Datum, Field, ROW_BYTES_MAX, canonical_float, check_row_size, check_value_size, collect_row, row_bytes,
 };
 pub(crate) use self::json::Json;
 pub(crate) use self::modifier::with_modifiers;

@@ -9,7 +9,7 @@ use flotilla_kv::KeyWrite;
 use flotilla_types::{Key, Strength, Wait};
 
 use super::row::{Entry, index_codec, unique_violation};
-use super::{ELEMENT_BYTES, row_bytes};
+use super::{ELEMENT_BYTES, element_bytes};
 use crate::codec::storage_span;
 use crate::context::{Environment, Reservation, Transaction};
 use crate::error::{Result, SqlError};
@@ -77,7 +77,7 @@ impl Batch {
         mut positions: impl Iterator<Item = usize>,
         env: &Environment,
     ) -> Result<()> {
-        self.memory.grow(change.old.iter().chain(&change.new).map(|row| row_bytes(row)).sum())?;
+        self.memory.grow(change.old.iter().chain(&change.new).map(|row| element_bytes(row)).sum())?;
         positions.try_for_each(|position| self.add_to_index(&change, position, env))?;
         self.changes.push(change);
         Ok(())

@@ -7,9 +7,9 @@ use flotilla_kv::TxnOptions;
 use flotilla_types::{KeySpan, Timestamp};
 
 use super::batch::{Batch, Change};
+use super::element_bytes;
 use super::foreign_key::Checks;
 use super::reference::Reference;
-use super::row_bytes;
 use super::statement::RowIds;
 use crate::bind::bind_table;
 use crate::codec::load_fence;
@@ -50,7 +50,7 @@ impl BulkLoader {
 
     /// Adds the entries of a complete row. Checks only uniqueness.
     pub(crate) async fn add(&mut self, row: Vec<Datum>) -> Result<()> {
-        self.batch_bytes += row_bytes(&row);
+        self.batch_bytes += element_bytes(&row);
         let change = Change { target: self.target.clone(), old: None, new: Some(row) };
         self.batch.add_to_indexes(change, self.indexes.iter().copied(), &self.context.env)?;
         if self.batch.insertions().len() >= BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {

@@ -12,7 +12,7 @@ use super::batch::{Batch, Change};
 use super::foreign_key::{Checks, first_with_child, without_parent};
 use super::reference::{Reference, Values};
 use super::row::complete_row;
-use super::{YIELD_ROWS, row_bytes};
+use super::{YIELD_ROWS, element_bytes};
 use crate::bind::bind_table;
 use crate::context::yield_now;
 use crate::error::Result;
@@ -80,7 +80,7 @@ impl Cascade<'_> {
         for Change { old, new, .. } in changes {
             let Some(values) = old.as_ref().and_then(|old| reference.parent_values(old)) else { continue };
             if new.as_ref().and_then(|new| reference.parent_values(new)).as_ref() != Some(&values) {
-                memory.grow(row_bytes(&values))?;
+                memory.grow(element_bytes(&values))?;
                 let removed = if new.is_some() { &mut updated } else { &mut deleted };
                 removed.insert(values, new.as_deref());
             }

@@ -12,7 +12,7 @@ use flotilla_types::{Key, Strength};
 
 use super::reference::{Reference, Values};
 use super::row::index_codec;
-use super::{YIELD_ROWS, row_bytes};
+use super::{YIELD_ROWS, element_bytes};
 use crate::context::{Environment, Reservation, yield_now};
 use crate::error::Result;
 use crate::exec::ExecContext;
@@ -55,7 +55,9 @@ impl KeyChecks {
 
     pub(super) fn size_bytes(&self) -> usize {
         let keys: usize = self.referenced.values().map(|key| key.as_bytes().len()).sum();
-        size_of::<Self>() + keys + self.referenced.keys().chain(&self.removed).map(|it| row_bytes(it)).sum::<usize>()
+        size_of::<Self>()
+            + keys
+            + self.referenced.keys().chain(&self.removed).map(|it| element_bytes(it)).sum::<usize>()
     }
 
     pub(super) async fn run(&self, reference: &Reference, context: &ExecContext) -> Result<()> {
@@ -122,7 +124,7 @@ impl Checks {
         let referenced = &mut self.by_key.entry(KeyId::of(reference)).or_default().referenced;
         if let Entry::Vacant(entry) = referenced.entry(values) {
             let key = index_codec(&reference.child, 0).row_key(row)?;
-            self.memory.grow(row_bytes(entry.key()) + key.as_bytes().len())?;
+            self.memory.grow(element_bytes(entry.key()) + key.as_bytes().len())?;
             entry.insert(key);
         }
         Ok(())
@@ -130,7 +132,7 @@ impl Checks {
 
     /// Records that a parent row no longer has `values`.
     pub(super) fn add_removed(&mut self, reference: &Reference, values: Values) -> Result<()> {
-        self.memory.grow(row_bytes(&values))?;
+        self.memory.grow(element_bytes(&values))?;
         self.by_key.entry(KeyId::of(reference)).or_default().removed.insert(values);
         Ok(())
     }

@@ -33,6 +33,7 @@ const ELEMENT_BYTES: usize = 96;
 /// Number of rows after which a loop yields.
 const YIELD_ROWS: usize = 1024;
 
-fn row_bytes(row: &[Datum]) -> usize {
+/// Estimates the memory of a row as an element of a collection, in bytes.
+fn element_bytes(row: &[Datum]) -> usize {
     ELEMENT_BYTES + row.iter().map(Datum::size_bytes).sum::<usize>()
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
-use super::{YIELD_ROWS, row_bytes};
+use super::{YIELD_ROWS, element_bytes};
 use crate::codec::{IndexCodec, storage_span};
 use crate::context::{Environment, Reservation, yield_now};
 use crate::error::{Result, SqlError, error};
@@ -142,7 +142,7 @@ impl Reference {
                     let values = self.child_values(&row, &context.env)?.filter(|values| wanted.contains(values));
                     let Some(values) = values else { continue };
                     let key = codec.primary_key(&entry.key, &entry.value)?.detached();
-                    memory.grow(key.as_bytes().len() + row_bytes(&values))?;
+                    memory.grow(key.as_bytes().len() + element_bytes(&values))?;
                     found.push((key, values));
                     if found.len() == limit {
                         return Ok(found);
