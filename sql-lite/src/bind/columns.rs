@@ -161,7 +161,7 @@ pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeS
     exprs.into_iter().flat_map(|expr| Node::Expr(expr).free_vars()).collect()
 }
 
-/// Returns whether two expressions are interchangeable. Unlike `==`, this tells 1.0 from 1.00.
+/// Returns whether two expressions are interchangeable. Unlike `==`, this distinguishes 1.0 from 1.00.
 pub(super) fn is_same(left: &Expr, right: &Expr) -> bool {
     let numerals = |expr| {
         Node::Expr(expr).descendants().filter_map(|node| match node {

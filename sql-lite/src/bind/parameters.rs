@@ -1,4 +1,4 @@
-//! The types of a statement's parameters. One that was not declared gets the type that its first use asks for.
+//! The types of a statement's parameters. One that was not declared gets the type that its first use requires.
 
 use crate::error::{Result, error};
 use crate::plan::{Expr, ExprKind, Plan};
@@ -49,7 +49,7 @@ impl Parameters {
         Ok(Expr::new(ExprKind::Parameter(index), ty))
     }
 
-    /// Returns the final types, and gives them to the uses that asked for none, such as `$1 IS NULL`.
+    /// Returns the final types, and gives them to the uses that required no type, such as `$1 IS NULL`.
     pub(super) fn finish(self, plan: &mut Plan) -> Result<Vec<Type>> {
         if let Some(index) = self.types.iter().position(|ty| *ty == Type::UNKNOWN) {
             return Err(error!(INDETERMINATE_DATATYPE, "could not determine data type of parameter ${}", index + 1));

@@ -84,7 +84,7 @@ pub enum Output {
 }
 
 /// A session's connection to its client. The futures are dropped when a statement is cancelled, which must not lose or
-/// cut a message.
+/// truncate a message.
 pub trait Client: Send {
     /// Sends messages. The client may buffer them, and waits while its buffer is full. The session itself holds back
     /// the output of a statement for as long as it might retry it.

@@ -66,7 +66,7 @@ pub struct Session {
     shared: Arc<Shared>,
     runner: Runner,
     cache: QueryCache,
-    /// The settings that the client was last told about.
+    /// The settings that were last reported to the client.
     reported: Option<Arc<Settings>>,
 }
 

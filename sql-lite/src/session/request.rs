@@ -1,7 +1,7 @@
 //! The state of one client message while it runs: its output, its time limits and its retries.
 //!
 //! Output is held back up to a limit. As long as none of a statement's output has left, and the statement has had no
-//! side effect, the client cannot tell whether it ran once or several times.
+//! side effect, the client cannot observe whether it ran once or several times.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Type conversion (PostgreSQL manual, chapter 10).
 //!
-//! An unknown literal is parsed as the type that its context asks for, so invalid input fails before execution. An
+//! An unknown literal is parsed as the type that its context requires, so invalid input fails before execution. An
 //! unknown parameter takes that type. Everything else gets a `Cast` node.
 
 use crate::bind::Binder;

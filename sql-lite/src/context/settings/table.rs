@@ -14,7 +14,7 @@ pub(super) struct Definition {
     pub(super) default: &'static str,
     pub(super) kind: Kind,
     pub(super) summary: &'static str,
-    /// Whether a `ParameterStatus` message tells the client of each change.
+    /// Whether a `ParameterStatus` message reports each change to the client.
     pub(super) is_reported: bool,
 }
 
@@ -196,7 +196,7 @@ fn client_encoding(_: &mut Settings, text: &str) -> Result<String> {
     let name: String = text.chars().filter(char::is_ascii_alphanumeric).collect();
     match name.to_ascii_lowercase().as_str() {
         "utf8" | "unicode" => Ok("UTF8".to_owned()),
-        // This asks for no conversion.
+        // This encoding disables conversion.
         "sqlascii" => Ok("SQL_ASCII".to_owned()),
         _ => Err(unsupported_value("client_encoding", text)),
     }

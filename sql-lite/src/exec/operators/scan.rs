@@ -35,7 +35,7 @@ pub(super) struct IndexScan<'p> {
     spans_memory: Reservation,
     entries: std::vec::IntoIter<Entry>,
     entries_memory: Reservation,
-    /// The number of requests that have returned as many rows as they asked for.
+    /// The number of requests that have returned as many rows as their limit allowed.
     full_requests: u32,
     yielded: usize,
 }

@@ -1,6 +1,6 @@
 //! Finds the rows that `INSERT ... ON CONFLICT` conflicts with.
 //!
-//! The arbiters' keys are locked exclusively whether they exist or not, so the answer holds until the transaction ends.
+//! The arbiters' keys are locked exclusively whether they exist or not, so the result holds until the transaction ends.
 
 use std::collections::HashMap;
 

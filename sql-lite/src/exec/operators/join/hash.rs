@@ -1,6 +1,6 @@
 //! The hash join.
 //!
-//! There are no statistics from which the optimizer could tell the smaller side. So an inner join pulls from both sides
+//! The optimizer has no statistics that would identify the smaller side. So an inner join pulls from both sides
 //! in turn, and builds its table on the one that ends first. It holds at most twice the rows of the smaller side. The
 //! other kinds of join build on the right side.
 
