@@ -545,7 +545,7 @@ impl Host {
         self.disk.engine.flush().map_err(|error| error.to_string())?;
         self.compact(env);
         let Some(node) = &self.node else { return Ok(()) };
-        // The flush mark tells the raftstore that all engine changes up to that number are durable. An unfinished
+        // The flush mark reports to the raftstore that all engine changes up to that number are durable. An unfinished
         // ingestion already has a number but is not durable, so the mark must stay below the first one.
         let before_first_ingestion = node.ingesting.values().map(|(number, _, _)| number - 1).min();
         let mark = FlushMark(before_first_ingestion.unwrap_or(node.written));

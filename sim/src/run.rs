@@ -576,7 +576,7 @@ impl Run {
         starts.choose(&mut self.world.random).cloned()
     }
 
-    /// Ends the workload by cutting off a gateway while one of its SQL sessions commits, until that session gives up.
+    /// Ends the workload by isolating a gateway while one of its SQL sessions commits, until that session gives up.
     /// The random faults rarely leave the outcome of a commit unknown.
     fn isolate_committing_gateway(&mut self) {
         // The end of another network fault would also end this partition.
@@ -600,7 +600,7 @@ impl Run {
         {
             self.run_until(self.world.now() + Duration::from_secs(1));
         }
-        // The gateway rejects requests until its pings are answered again, which must happen before the checks.
+        // The gateway rejects requests until its pings succeed again, which must happen before the checks.
         self.world.network.heal();
     }
 

@@ -13,11 +13,11 @@ use futures::future::{self, BoxFuture};
 /// A request to a node.
 pub(crate) enum Call {
     Ping(Responder<()>),
-    /// Asks for the term in which the store leads the system range, if it does.
+    /// Requests the term in which the store leads the system range, if it does.
     Leadership(Responder<Option<Term>>),
     /// A poll of the placement driver.
     Report(ReportCursor, Responder<StoreReport>),
-    /// Asks the node's placement driver what is left on a store.
+    /// Requests what is left on a store from the node's placement driver.
     Remaining(StoreId, Responder<Remaining>),
 }
 

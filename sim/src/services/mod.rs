@@ -123,7 +123,7 @@ impl Host for Peers {
         self.outbox.control(self.store, store, |responder| Call::Report(cursor, responder))
     }
 
-    /// A simulated router asks the reachable stores for this descriptor whenever it needs it.
+    /// A simulated router requests this descriptor from the reachable stores whenever it needs it.
     fn learn_root(&self, _: RangeDescriptor) {}
 
     fn observe(&self, notice: &Notice) {
@@ -132,10 +132,10 @@ impl Host for Peers {
 }
 
 impl DriverProgress for Peers {
-    /// Asks all members, of which only the one with the driver can answer.
+    /// Sends the request to all members, of which only the one with the driver can respond.
     fn remaining(&self, store: StoreId, deadline: Duration) -> BoxFuture<'_, Result<Remaining, String>> {
-        let ask = |(member, _)| self.outbox.control(self.store, member, |responder| Call::Remaining(store, responder));
-        let first = select_ok(Self::members(self).into_iter().map(ask));
+        let send = |(member, _)| self.outbox.control(self.store, member, |responder| Call::Remaining(store, responder));
+        let first = select_ok(Self::members(self).into_iter().map(send));
         let timeout = self.clock.sleep(deadline.saturating_sub(self.clock.mono()));
         let result = select(first, timeout).map(|outcome| match outcome {
             Either::Left((Ok((remaining, _)), _)) => Ok(remaining),

@@ -8,8 +8,8 @@
 //!                                                    constraints on `other`, `tag` and `size`, which writers violate
 //! ```
 //!
-//! Clients record what they were told in a [`Model`]. Audits read all tables and the catalog in one snapshot, and
-//! compare them with it. `checks::sql` has the checks that apply after healing.
+//! Clients record the responses they receive in a [`Model`]. Audits read all tables and the catalog in one snapshot,
+//! and compare them with it. `checks::sql` has the checks that apply after healing.
 
 mod audit;
 mod client;
@@ -48,9 +48,9 @@ enum Role {
     FirstSchemaChanger,
     SchemaChanger,
     Writer,
-    Auditor,
+    Checker,
     /// Runs an audit as soon as a schema change has been acknowledged.
-    SchemaAuditor,
+    SchemaChecker,
 }
 
 const ROLES: [Role; 8] = [
@@ -60,8 +60,8 @@ const ROLES: [Role; 8] = [
     Role::Writer,
     Role::Writer,
     Role::Writer,
-    Role::Auditor,
-    Role::SchemaAuditor,
+    Role::Checker,
+    Role::SchemaChecker,
 ];
 
 /// What the tasks of the workload share with each other and with the run.
@@ -143,7 +143,7 @@ impl SqlWorkload {
         lock(&self.shared).is_ending = is_ending;
         self.collect(world, may_crash);
         for (client, role) in ROLES.into_iter().enumerate() {
-            let pause = Duration::from_millis(if role == Role::SchemaAuditor { 0 } else { 50 });
+            let pause = Duration::from_millis(if role == Role::SchemaChecker { 0 } else { 50 });
             if self.clients[client].is_due(world.now(), pause)
                 && !is_ending
                 && self.has_work(role)
@@ -163,8 +163,8 @@ impl SqlWorkload {
         let mut shared = lock(&self.shared);
         match role {
             Role::FirstSchemaChanger => true,
-            Role::SchemaAuditor => std::mem::take(&mut shared.wants_audit),
-            Role::SchemaChanger | Role::Writer | Role::Auditor => shared.has_tables,
+            Role::SchemaChecker => std::mem::take(&mut shared.wants_audit),
+            Role::SchemaChanger | Role::Writer | Role::Checker => shared.has_tables,
         }
     }
 
@@ -238,11 +238,11 @@ async fn run_session(gateway: Gateway, id: usize, role: Role) {
             }
         }
         Role::Writer => drop(writes::run_several(&mut client).await),
-        Role::Auditor => {
+        Role::Checker => {
             client.pause(2000).await;
             let _ = audit::run(&mut client).await;
         }
-        Role::SchemaAuditor => drop(audit::run(&mut client).await),
+        Role::SchemaChecker => drop(audit::run(&mut client).await),
     }
 }
 

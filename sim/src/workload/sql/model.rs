@@ -1,4 +1,4 @@
-//! What the clients were told, and what a read may therefore return.
+//! The outcomes that were reported to the clients, and the results that a read may therefore return.
 //!
 //! No id or name is used twice, so the presence of a ledger row or a schema object depends only on the outcomes of the
 //! transactions that created and dropped it.
