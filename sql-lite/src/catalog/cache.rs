@@ -77,7 +77,7 @@ impl Catalog {
         let limit = window::now(self.router())?.plus(self.router().clock().max_offset());
         match self.cached() {
             Some(cached) if cached.valid_until >= limit => Ok(cached),
-            _ => self.read(deadline).await,
+            _ => Box::pin(self.read(deadline)).await,
         }
     }
 

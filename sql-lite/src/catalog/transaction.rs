@@ -128,13 +128,13 @@ impl TxnCatalog {
             return self.renew_guards().await;
         }
         let version = match as_of {
-            Some(at) => catalog.version_at(*at, txn.deadline()).await?,
+            Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await?,
             None => catalog.current_version(txn.deadline()).await?,
         };
         txn.begin_statement().await?;
         // Below that timestamp, the data may not match the descriptors: an index may still lack entries.
         if txn.read_timestamp().await < Some(version.valid_from) {
-            txn.forward_to(version.valid_from).await?;
+            Box::pin(txn.forward_to(version.valid_from)).await?;
         }
         lock(view).base = Some(version);
         self.renew_guards().await
@@ -199,7 +199,7 @@ impl TxnCatalog {
         lock(&self.0.view).used.insert(id, used);
         if writes && (may_change || valid_until < window::now(self.router())?) {
             // Wait for a schema change that is scanning the table, instead of failing the guard again and again.
-            table_lock::share_if_requested(&self.0.txn, id).await?;
+            Box::pin(table_lock::share_if_requested(&self.0.txn, id)).await?;
         }
         self.renew_guards().await
     }
@@ -312,7 +312,7 @@ impl TxnCatalog {
             view.changes.clone().zip(view.base.clone())
         };
         if let Some((changes, base)) = changes {
-            self.write_changes(&changes, &base).await?;
+            Box::pin(self.write_changes(&changes, &base)).await?;
         }
         self.0.txn.commit().await
     }

@@ -3,7 +3,7 @@
 //! It adds what SQL needs to [`Txn`]: shared use by several operators, PostgreSQL's timeouts, batches of any size, and
 //! a check of the guards after every read.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -171,7 +171,8 @@ impl Transaction {
     /// Moves the read timestamp, and so the commit timestamp, up to at least `to`. That refreshes the earlier reads.
     pub(crate) async fn forward_to(&self, to: Timestamp) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        self.counted(state.txn()?.forward_to(to, self.limited_deadline())).await.map_err(|error| self.convert(error))
+        let request = pin!(state.txn()?.forward_to(to, self.limited_deadline()));
+        self.counted(request).await.map_err(|error| self.convert(error))
     }
 
     /// Returns the read timestamp, or `None` before the first statement.
@@ -194,13 +195,15 @@ impl Transaction {
     /// Fails with a retryable error if a guarded span has changed before the read timestamp.
     pub(crate) async fn check_guards(&self) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        self.counted(state.txn()?.check_guards(self.limited_deadline())).await.map_err(|error| self.convert(error))
+        let request = pin!(state.txn()?.check_guards(self.limited_deadline()));
+        self.counted(request).await.map_err(|error| self.convert(error))
     }
 
     /// Returns a key in `span` on which another transaction has an intent that would fail a guard on the span.
     pub(crate) async fn find_intent(&self, span: KeySpan) -> Result<Option<Key>> {
         let mut state = self.0.state.lock().await;
-        self.counted(state.txn()?.find_intent(span, self.limited_deadline())).await.map_err(|error| self.convert(error))
+        let request = pin!(state.txn()?.find_intent(span, self.limited_deadline()));
+        self.counted(request).await.map_err(|error| self.convert(error))
     }
 
     /// Makes the commit fail with a retryable error instead of using a timestamp above `deadline`.
@@ -267,7 +270,7 @@ impl Transaction {
             let State { txn: Some(txn), is_writing } = &mut *state else { return Err(mismatch()) };
             *is_writing = step.writes();
             let deadline = self.limited_deadline().min(lock_deadline);
-            let result = self.counted(step.send(txn, policy, deadline)).await;
+            let result = self.counted(pin!(step.send(txn, policy, deadline))).await;
             *is_writing = false;
             match result {
                 Ok(response) => return Ok(response),
@@ -298,8 +301,8 @@ impl Transaction {
     }
 
     /// Runs `request`, and counts it if it sends anything.
-    async fn counted<T>(&self, request: impl Future<Output = T>) -> T {
-        let (result, trace) = Trace::collect(pin!(request)).await;
+    async fn counted<T>(&self, request: Pin<&mut impl Future<Output = T>>) -> T {
+        let (result, trace) = Trace::collect(request).await;
         self.0.round_trips.fetch_add(u64::from(trace.attempts > 0), Ordering::Relaxed);
         result
     }
@@ -326,7 +329,8 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         state.txn()?;
         let txn = state.txn.take().ok_or_else(mismatch)?;
-        match self.counted(txn.commit(self.now() + REQUEST_TIMEOUT)).await {
+        let result = self.counted(pin!(txn.commit(self.now() + REQUEST_TIMEOUT))).await;
+        match result {
             Ok(committed) => Ok(committed.at),
             Err(KvError::CommitUnknown { handle, message }) => {
                 match self.0.router.outcome(&handle, self.now() + REQUEST_TIMEOUT).await {

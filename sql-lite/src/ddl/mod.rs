@@ -141,10 +141,10 @@ impl SchemaChanges {
         if changes.is_empty() && self.allocations.is_empty() {
             return Ok(());
         }
-        garbage::delete_on_commit(&self.services, context, &changes, &self.allocations).await?;
+        Box::pin(garbage::delete_on_commit(&self.services, context, &changes, &self.allocations)).await?;
         for (before, after) in &changes {
             if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
-                self.builds.extend(index_build::start(&self.services, context, before, after).await?);
+                self.builds.extend(Box::pin(index_build::start(&self.services, context, before, after)).await?);
             }
             self.events.extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.user.clone(), event)));
         }
@@ -158,7 +158,7 @@ impl SchemaChanges {
             self.services.events.for_user(Some(&user)).record(event);
         }
         for build in &self.builds {
-            build.wait(&self.services.jobs).await?;
+            Box::pin(build.wait(&self.services.jobs)).await?;
         }
         Ok(())
     }

@@ -168,7 +168,7 @@ async fn run(
         rows.push(runtime.values(&columns))?;
     }
     drop(root);
-    runtime.finish(&statement.plan).await?;
+    Box::pin(runtime.finish(&statement.plan)).await?;
     lock(&batch).row_count = rows.len() as u64;
     if statement.output.is_some() {
         for index in 0..rows.len() {

@@ -104,7 +104,7 @@ impl Executor<'_, '_> {
             }
             NodeEnum::ExecuteStmt(execute) => {
                 let context = self.begin_statement().await?;
-                let invocation = self.plan_prepared(execute, &context).await?;
+                let invocation = Box::pin(self.plan_prepared(execute, &context)).await?;
                 self.execute(invocation, context).await
             }
             NodeEnum::ExplainStmt(explain) => Box::pin(self.explain(explain)).await,

@@ -1,8 +1,10 @@
 //! The ways in which a statement ends early: cancellation, termination, timeouts and panics.
+//!
+//! The functions that wrap a future require it to be pinned. An `async fn` that takes a future by value stores it
+//! twice, and the futures of statements are many kilobytes large.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
@@ -99,12 +101,12 @@ impl CancelHandle {
         &self,
         clock: &dyn Clock,
         deadline: Option<Duration>,
-        work: impl Future<Output = Result<T>>,
+        mut work: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
         *lock(&self.0.deadline) = deadline;
-        let (mut work, mut timer) = (pin!(work), None);
+        let mut timer = None;
         poll_fn(|context| {
-            if let Poll::Ready(result) = work.as_mut().poll(context) {
+            if let Poll::Ready(result) = work.poll_unpin(context) {
                 return Poll::Ready(result);
             }
             self.0.statement.register(context.waker());
@@ -121,7 +123,7 @@ impl CancelHandle {
 }
 
 /// Turns a panic in `work` into an internal error, so that a bug fails one transaction and not the node.
-pub(super) async fn catch_panic<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn catch_panic<T>(work: impl Future<Output = Result<T>> + Unpin) -> Result<T> {
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
         let message = message.unwrap_or("unknown panic");
@@ -139,7 +141,7 @@ mod tests {
     fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {
         let (handle, clock) = (CancelHandle::new(), Environment::for_test().clock);
         let run = |deadline: Option<Duration>| {
-            handle.race(&*clock, deadline, async { handle.check_running(&*clock) }).now_or_never().unwrap()
+            handle.race(&*clock, deadline, Box::pin(async { handle.check_running(&*clock) })).now_or_never().unwrap()
         };
         assert_eq!(run(Some(Duration::ZERO)), Err(statement_timeout()));
         assert_eq!(run(Some(Duration::from_secs(1))), Ok(()));

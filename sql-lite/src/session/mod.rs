@@ -78,14 +78,15 @@ impl Session {
     /// Runs a query string, including the commit of its implicit transaction.
     pub async fn simple_query(&mut self, sql: &str, client: &mut dyn Client) -> Result<(), SqlError> {
         let mut request = Request::new(&self.shared, Some(client));
-        let result = catch_panic(self.run_query_string(sql, &mut request)).await;
+        let result = catch_panic(pin!(self.run_query_string(sql, &mut request))).await;
         self.respond(result, request).await
     }
 
     /// Prepares a statement. A parameter type of 0 is inferred.
     pub async fn parse(&mut self, name: &str, sql: &str, parameter_types: &[u32]) -> Result<(), SqlError> {
         let (shared, deadline) = self.begin_message();
-        let result = catch_panic(shared.interruptible(deadline, self.prepare(name, sql, parameter_types))).await;
+        let work = Box::pin(self.prepare(name, sql, parameter_types));
+        let result = catch_panic(pin!(shared.interruptible(deadline, work))).await;
         self.end_message(result).await
     }
 
@@ -104,7 +105,7 @@ impl Session {
             created.memory.grow(portal.len())?;
             self.runner.portals.insert(portal, created)
         };
-        let result = catch_panic(shared.interruptible(deadline, work)).await;
+        let result = catch_panic(pin!(shared.interruptible(deadline, pin!(work)))).await;
         self.end_message(result).await
     }
 
@@ -138,7 +139,7 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<(), SqlError> {
         let mut request = Request::new(&self.shared, Some(client));
-        let result = catch_panic(self.run_portal(portal, rows_max, sync_follows, &mut request)).await;
+        let result = catch_panic(pin!(self.run_portal(portal, rows_max, sync_follows, &mut request))).await;
         self.respond(result, request).await
     }
 
@@ -155,7 +156,7 @@ impl Session {
     /// Ends the implicit transaction, if there is one.
     pub async fn sync(&mut self) -> Result<(), SqlError> {
         let mut request = Request::new(&self.shared, None);
-        let result = catch_panic(self.runner.commit_implicit(&mut request)).await;
+        let result = catch_panic(pin!(self.runner.commit_implicit(&mut request))).await;
         self.end_message(result).await
     }
 
@@ -265,7 +266,7 @@ impl Session {
         let statement = self.shared.prepared.get(name)?;
         self.check_accepts(&statement)?;
         let env = if statement.parameters.iter().any(|ty| names_objects(*ty)) {
-            describe::current_scope(None, &self.shared, &mut self.runner).await?.env
+            Box::pin(describe::current_scope(None, &self.shared, &mut self.runner)).await?.env
         } else {
             self.shared.environment(Snapshot::default())
         };

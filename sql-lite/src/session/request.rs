@@ -3,6 +3,7 @@
 //! Output is held back up to a limit. As long as none of a statement's output has left, and the statement has had no
 //! side effect, the client cannot observe whether it ran once or several times.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -183,6 +184,6 @@ impl<'a> Request<'a> {
             node.router.back_off(&mut retries.backoff).await;
             Ok(())
         };
-        self.session.interruptible(self.limits.deadline, pause).await
+        self.session.interruptible(self.limits.deadline, pin!(pause)).await
     }
 }

@@ -11,6 +11,7 @@
 //! Either retry also requires that the client cannot notice it (see [`Request::may_retry`]). Otherwise the client gets
 //! the error, SQLSTATE 40001 or 40P01. An ambiguous commit (40003) is never retried.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -132,7 +133,7 @@ impl Runner {
             self.record_statistics(request, false);
             if position + 1 < calls.len() {
                 *rows = None;
-                self.session.interruptible(None, request.outbox.flush_if_full()).await?;
+                self.session.interruptible(None, pin!(request.outbox.flush_if_full())).await?;
                 yield_now().await;
             }
             if self.txn.is_none() {
@@ -275,8 +276,10 @@ impl Runner {
         let mut committed = None;
         if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
             // Only `WITH HOLD` cursors are left. Read their remaining rows while the transaction still exists.
-            session.interruptible(deadline, self.portals.materialize(&session, request.limits())).await?;
-            Box::pin(check_deferred(&session, txn, request)).await?;
+            session.interruptible(deadline, pin!(self.portals.materialize(&session, request.limits()))).await?;
+            if txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
+                Box::pin(check_deferred(&session, txn, request)).await?;
+            }
             committed = Box::pin(commit_work(&session, txn, request)).await?;
         }
         // No retry may go back to a point before the commit.
@@ -287,7 +290,8 @@ impl Runner {
         if changed_roles {
             session.node.roles.refresh(session.node.deadline()).await;
         }
-        match session.interruptible(deadline, Box::pin(schema_changes.after_commit().map(Ok))).await {
+        let result = session.interruptible(deadline, pin!(schema_changes.after_commit().map(Ok))).await;
+        match result {
             Ok(built) => built,
             Err(cause) => Box::pin(schema_changes.interrupt_builds(cause)).await,
         }
@@ -347,13 +351,14 @@ impl Attempt {
 
 /// Runs the deferred constraint checks as a statement of their own, so that READ COMMITTED can repeat them.
 async fn check_deferred(session: &Arc<Shared>, txn: &mut SqlTransaction, request: &mut Request<'_>) -> Result<()> {
-    while txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
+    loop {
         let (attempt, limits) = (Attempt::begin(session, txn, request), request.limits());
         let check = async {
             let context = txn.begin_statement(session, limits).await?.context(session);
             context.deferred.check_all(&context).await
         };
-        match session.interruptible(limits.deadline, check).await {
+        let result = session.interruptible(limits.deadline, pin!(check)).await;
+        match result {
             Ok(()) => break,
             Err(error) => attempt.prepare_retry(error, session, txn, request).await?,
         }
@@ -372,7 +377,7 @@ async fn commit_work(
     let Some(work) = &mut txn.work else { return Ok(None) };
     let (context, limits) = (work.context(session), request.limits());
     context.txn().set_limits(limits);
-    session.interruptible(limits.deadline, work.schema_changes.before_commit(&context)).await?;
+    session.interruptible(limits.deadline, pin!(work.schema_changes.before_commit(&context))).await?;
     session.check_interrupts().await?;
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
     let result = context.catalog.commit().await;

@@ -119,7 +119,7 @@ impl Shared {
     pub(super) async fn interruptible<T>(
         &self,
         deadline: Option<Duration>,
-        work: impl Future<Output = Result<T>>,
+        work: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
         self.cancel.race(&**self.node.router.clock(), deadline, work).await
     }
