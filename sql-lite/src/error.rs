@@ -231,8 +231,11 @@ impl SqlError {
     }
 
     /// Points the error at the `location` of a parse tree node, unless it has a position or `location` is negative.
+    /// As in PostgreSQL, a cancellation or termination gets no position, because no part of the statement caused it.
     pub(crate) fn at(mut self, location: i32) -> Self {
-        self.0.offset = self.0.offset.or(usize::try_from(location).ok());
+        if ![SqlState::QUERY_CANCELED, SqlState::ADMIN_SHUTDOWN].contains(&self.state) {
+            self.0.offset = self.0.offset.or(usize::try_from(location).ok());
+        }
         self
     }
 
