@@ -236,7 +236,7 @@ impl Session {
             self.close_statement(name);
             self.cache.parse(sql, &self.shared.memory)?
         } else {
-            self.cache.parse_anew(sql, &self.shared.memory)?
+            self.cache.parse_uncached(sql, &self.shared.memory)?
         };
         if queries.len() > 1 {
             return Err(error!(SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement"));

@@ -271,7 +271,7 @@ impl QueryCache {
             self.0.push_back(entry);
             return Ok(vec![query]);
         }
-        let queries = self.parse_anew(sql, budget)?;
+        let queries = self.parse_uncached(sql, budget)?;
         if let [query] = &queries[..]
             && sql.len() <= CACHED_TEXT_BYTES_MAX
             && !may_name_current_time(sql)
@@ -285,7 +285,7 @@ impl QueryCache {
     }
 
     /// Parses a query string without caching it. Empties the cache if its memory is needed.
-    pub(super) fn parse_anew(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
+    pub(super) fn parse_uncached(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
         self.0.retain(|(_, query)| !query.has_large_tree());
         let memory = parse::reserve_memory(sql, budget).or_else(|_| {
             self.0.clear();
