@@ -1,10 +1,16 @@
 //! The catalog as one transaction sees it.
 //!
-//! The transaction takes a version from the node's cache, and guards the descriptor of each relation that it uses. It
-//! therefore restarts if that relation changes before it commits, and is not affected by changes to other relations.
+//! There are no descriptor leases. A transaction takes a catalog version from the node's cache, and puts a *guard* on
+//! the descriptor of each relation that it uses. A guard is a key span with a timestamp up to which the span is known
+//! to be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
+//! span since, and fails with a retryable error otherwise. This is like a read refresh, but applies at every isolation
+//! level. Changes to other relations do not affect the transaction.
 //!
-//! Its own schema changes stay in memory, so they block nobody. The commit locks the catalog's state record, checks
-//! them against the changes that others have committed since, and writes them.
+//! The transaction's own descriptor changes stay in memory until the commit. The commit locks the record that holds the
+//! catalog version ([`State`]), checks for conflicts with concurrent schema changes, and writes the descriptors. It
+//! must happen within the *window*: an interval of timestamps that is announced in advance, so that nodes know how long
+//! their caches are valid (see [`window`]). A schema change that scans a table also blocks that table's writers (see
+//! [`table_lock`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -32,35 +38,42 @@ struct Shared {
     view: Mutex<View>,
 }
 
+/// The mutable state of a [`TxnCatalog`]. Unrelated to SQL views.
 #[derive(Default)]
 struct View {
     /// The committed version on which the transaction works. `None` before its first statement.
     base: Option<Version>,
     /// `None` while there are no changes.
     changes: Option<Changes>,
+    /// The relations whose descriptors are guarded.
     used: BTreeMap<Oid, Use>,
     /// The timestamp up to which the guards were last renewed.
     renewed_until: Timestamp,
+    /// Whether the background task that opens the window has been started.
     has_announced: bool,
+    /// Whether `keep_window_open` has been started, which the first table lock does.
     has_table_locks: bool,
 }
 
+/// The transaction's uncommitted schema changes.
 #[derive(Clone)]
 struct Changes {
+    /// All descriptors, with the changes applied.
     snapshot: Snapshot,
+    /// The descriptors that were added, replaced, removed or passed to `touch`.
     ids: BTreeSet<Oid>,
-    /// The tables whose rows are guarded.
+    /// The tables that `lock_table` has locked for a scan.
     scanned: BTreeSet<Oid>,
 }
 
-/// The use of a committed relation.
+/// The descriptor version with which the transaction accessed a relation, and whether it writes to the relation.
 #[derive(Clone, Copy)]
 struct Use {
     version: u64,
     writes: bool,
 }
 
-/// The uncommitted changes and the used relations at one point.
+/// The catalog state that a rollback to a savepoint restores.
 #[derive(Clone)]
 pub(crate) struct CatalogSavepoint {
     changes: Option<Changes>,
@@ -72,7 +85,7 @@ fn version_of(snapshot: &Snapshot, id: Oid) -> Option<u64> {
 }
 
 impl Catalog {
-    /// Returns the catalog for a new transaction. `as_of` is the timestamp of a historical one.
+    /// Returns the catalog for a new transaction. `as_of` is its `AS OF SYSTEM TIME` timestamp, if any.
     pub(crate) fn attach(&self, txn: Transaction, as_of: Option<Timestamp>) -> TxnCatalog {
         TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, view: Mutex::default() }))
     }
@@ -92,7 +105,7 @@ impl View {
     }
 }
 
-/// Returns the spans that the user of a relation guards.
+/// Returns the spans to guard when a relation is used: its descriptor, and for a writer also its table lock key.
 fn spans_of_use(id: Oid, writes: bool) -> impl Iterator<Item = KeySpan> {
     [keys::descriptor(id)].into_iter().chain(writes.then(|| keys::table_lock(id))).map(KeySpan::point)
 }
@@ -114,8 +127,8 @@ impl TxnCatalog {
         self.0.txn.router()
     }
 
-    /// Starts a statement. The first one chooses the descriptors. Under READ COMMITTED every statement does, until the
-    /// transaction changes one.
+    /// Starts a statement. The first statement fixes the transaction's catalog version. Under READ COMMITTED, each
+    /// statement takes the current version instead, until the transaction makes a schema change of its own.
     pub(crate) async fn begin_statement(&self) -> Result<()> {
         let Shared { catalog, txn, as_of, view } = &*self.0;
         let follows_changes = txn.isolation() == Isolation::ReadCommitted && as_of.is_none();
@@ -132,7 +145,7 @@ impl TxnCatalog {
             None => catalog.current_version(txn.deadline()).await?,
         };
         txn.begin_statement().await?;
-        // Below that timestamp, the data may not match the descriptors: an index may still lack entries.
+        // Below `valid_from`, the data may not match the descriptors: an index may still lack entries.
         if txn.read_timestamp().await < Some(version.valid_from) {
             Box::pin(txn.forward_to(version.valid_from)).await?;
         }
@@ -140,7 +153,8 @@ impl TxnCatalog {
         self.renew_guards().await
     }
 
-    /// Extends the guards from the node's cache, so that a long transaction does not have to refresh them.
+    /// Advances the guards' timestamps for the relations that the node's cache shows to be unchanged. This saves a long
+    /// transaction the KV requests that would check those guards.
     async fn renew_guards(&self) -> Result<()> {
         if lock(&self.0.view).used.is_empty() {
             return Ok(());
@@ -175,15 +189,15 @@ impl TxnCatalog {
         view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone())
     }
 
-    /// Returns the catalog version of `snapshot`, by which plans can be cached. `None` if there are own changes.
+    /// Returns the catalog version, for the plan cache. Returns `None` if there are uncommitted schema changes.
     pub(crate) fn version(&self) -> Option<u64> {
         let view = lock(&self.0.view);
         view.base.as_ref().filter(|_| view.changes.is_none()).map(|base| base.number)
     }
 
-    /// Declares that the transaction reads or writes the data of a relation. It then fails with a retryable error if
-    /// the descriptor changes before it commits. This sends a request only around the time of a schema change, or
-    /// if the transaction is older than its cached descriptors are valid.
+    /// Declares that the transaction reads or writes the data of a relation. The transaction then fails with a
+    /// retryable error if the descriptor changes before it commits. Only the first write to a relation can send KV
+    /// requests here: if a window was open or announced, or the catalog version's `valid_until` has passed.
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
         let (used, valid_until, may_change) = {
             let view = lock(&self.0.view);
@@ -198,7 +212,8 @@ impl TxnCatalog {
         self.guard(id, writes, valid_until).await?;
         lock(&self.0.view).used.insert(id, used);
         if writes && (may_change || valid_until < window::now(self.router())?) {
-            // Wait for a schema change that is scanning the table, instead of failing the guard again and again.
+            // Wait for any schema change that holds the table lock. Otherwise the guard on the lock's key would restart
+            // this transaction repeatedly until that schema change ends.
             Box::pin(table_lock::share_if_requested(&self.0.txn, id)).await?;
         }
         self.renew_guards().await
@@ -226,7 +241,8 @@ impl TxnCatalog {
         changes.ids.insert(id);
         change(&mut changes.snapshot);
         if !std::mem::replace(&mut view.has_announced, true) {
-            // The wait for the window then overlaps with the rest of the transaction. The commit reports any error.
+            // A new window starts only after a delay, so announce it now to shorten the wait at the commit. Errors can
+            // be ignored, because the commit calls `window::open` again.
             let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
             self.router().tasks().spawn(Box::pin(async move { drop(window::open(&router, deadline).await) }));
         }
@@ -235,17 +251,18 @@ impl TxnCatalog {
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
     /// committed writes. A schema change calls this before it scans the table.
     ///
-    /// At every isolation level, the commit fails with a retryable error if another transaction has written a row
-    /// after all.
+    /// Not every writer takes the lock, so the table's rows are also guarded: at every isolation level, the commit
+    /// fails with a retryable error if another transaction has written a row since this call.
     pub(crate) async fn lock_table(&self, id: Oid) -> Result<()> {
         let txn = &self.0.txn;
         let Some(table) = lock(&self.0.view).committed().table(id).cloned() else { return Ok(()) };
         if lock(&self.0.view).changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
-            // The lock is held. Raising the guard would hide the writes since the first scan.
+            // The lock is already held. Keep the guard's timestamp: advancing it would hide writes that the first scan
+            // did not see.
             return txn.forward_to(window::now(self.router())?).await;
         }
-        // Writers look for the request only while the window is open. Those that start during the wait for it then
-        // share the lock, and can commit.
+        // Writers check for a lock request once a window is announced. Store the request first, so that writers that
+        // start while we wait for the window take the shared lock, and can commit instead of restarting.
         table_lock::request(txn, id).await?;
         window::open(self.router(), txn.deadline()).await?;
         if !std::mem::replace(&mut lock(&self.0.view).has_table_locks, true) {
@@ -256,6 +273,7 @@ impl TxnCatalog {
         let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
         lock(&self.0.view).changes.iter_mut().for_each(|changes| changes.scanned.extend([id]));
+        // If this transaction has truncated or rewritten the table, it scans new storage, to which no other can write.
         if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
             table_lock::wait_for_intents(txn, storage_span(id, storage)).await?;
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
@@ -279,9 +297,9 @@ impl TxnCatalog {
 
     /// Undoes the changes since `savepoint`.
     ///
-    /// READ COMMITTED also removes the guards since then, because it never validates the reads of earlier statements.
-    /// The other levels keep them: the client may act on the rows that it has seen, which must stay part of one
-    /// snapshot, and a refresh of those rows would not notice a `TRUNCATE` or a dropped column.
+    /// Under READ COMMITTED, this also removes guards added since the savepoint, because that level never validates the
+    /// reads of earlier statements. The other levels keep them: the client may act on rows that it read after the
+    /// savepoint, and a read refresh alone would not detect a `TRUNCATE` or a dropped column.
     pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
         let unneeded = {
             let mut view = lock(&self.0.view);
@@ -290,8 +308,9 @@ impl TxnCatalog {
             if self.0.txn.isolation() != Isolation::ReadCommitted {
                 return Ok(());
             }
-            // A transaction with own changes keeps its descriptors, so a statement that has failed their guard would
-            // fail again. Keeping that guard prevents the retry.
+            // With uncommitted schema changes, the transaction stays on its catalog version, so retrying a statement
+            // that used an outdated descriptor cannot succeed. Keep the descriptor guards: `undo_statement` checks
+            // them, and then does not retry the statement.
             if view.changes.is_none() {
                 view.used.clone_from(&savepoint.used);
             }
@@ -320,13 +339,14 @@ impl TxnCatalog {
     async fn write_changes(&self, changes: &Changes, base: &Version) -> Result<()> {
         let txn = &self.0.txn;
         window::open(self.router(), txn.deadline()).await?;
-        // Under READ COMMITTED this discards the reads of the last statement, which may well have changed since.
+        // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
         txn.begin_statement().await?;
         let now = window::now(self.router())?;
         txn.forward_to(now).await?;
         let state = State::lock(txn).await?;
         let read = txn.read_timestamp().await.unwrap_or(now);
         if read < state.start() {
+            // The window that was opened above has ended, and the next one has not started yet.
             return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
         }
         txn.set_commit_deadline(state.end()).await?;
@@ -339,6 +359,7 @@ impl TxnCatalog {
         next.version += 1;
         let mut ids = changes.ids.clone();
         if state.version == 0 {
+            // The initial descriptors exist only in memory until the cluster's first schema change stores them.
             ids.extend(Snapshot::initial().descriptors().map(|descriptor| descriptor.header().id));
         }
         let mut writes = vec![next.to_write()?];
@@ -355,8 +376,9 @@ impl TxnCatalog {
     }
 }
 
-/// Checks that the roles that `changes` make owners or grantees exist at the commit. A later role of the same name
-/// would otherwise inherit their privileges. `DROP ROLE` in turn fails if the catalog changes before it commits.
+/// Checks that each new owner or grantee in `changes` still exists at the commit. Descriptors refer to roles by name,
+/// so a role created later with a dropped role's name would otherwise inherit its privileges. In the opposite order of
+/// commits, `DROP ROLE` fails, because it has read the catalog version.
 async fn check_roles(txn: &Transaction, changes: &Changes, base: &Snapshot) -> Result<()> {
     let roles_of = |snapshot: &Snapshot, id| -> BTreeSet<String> {
         let header = snapshot.get(id).map(Descriptor::header);
@@ -376,7 +398,7 @@ async fn check_roles(txn: &Transaction, changes: &Changes, base: &Snapshot) -> R
     }
 }
 
-/// Extends the window until the transaction is dropped.
+/// Extends the window periodically until the transaction ends, so that writers keep checking for its table locks.
 async fn keep_window_open(router: Router, owner: Weak<Shared>) {
     loop {
         router.clock().sleep(window::LENGTH / 5).await;
@@ -390,8 +412,9 @@ async fn keep_window_open(router: Router, owner: Weak<Shared>) {
     }
 }
 
-/// Checks that `changes`, which were made to `base`, can also be applied to `latest`. A change that adds a dependency
-/// touches its target, so only names and parents need a check of their own.
+/// Checks that `changes`, which were made to `base`, can also be applied to `latest`: no changed descriptor has a newer
+/// version, no name is taken twice, and no object is left without its parent. Dependencies need no separate check,
+/// because adding one calls `touch` on the referenced descriptor.
 fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> Result<()> {
     for id in &changes.ids {
         if version_of(base, *id) != version_of(&latest, *id) {

@@ -1,6 +1,9 @@
 //! Chooses the index through which a table is read, and derives key ranges from conditions.
 //!
-//! A range may contain more rows than the conditions allow, but never fewer. The caller keeps the conditions.
+//! The key ranges contain every row that satisfies the conditions, and possibly others, so the caller must still apply
+//! the conditions as a filter. Costs come from the constants below, not from table statistics.
+//!
+//! A *key* of an index is one of its key columns or expressions.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,11 +18,14 @@ use crate::plan::{
 use crate::schema::{Index, IndexState, KeyPart, Table};
 use crate::value::{Datum, Type, is_noop_cast};
 
-/// The assumed number of rows of every table, and the shares of them that kinds of condition select.
+/// The assumed number of rows of every table.
 pub(super) const TABLE_ROWS: f64 = 10_000.0;
+/// The fraction of rows that an equality on the first key selects.
 const EQUALITY_SELECTIVITY: f64 = 0.005;
-/// Columns are often correlated, so each equality after the first counts for less. It still outweighs `FETCH_COST`.
+/// The selectivity of an equality on each further key, which is weaker because columns are often correlated. It is
+/// below `1 / FETCH_COST`, so that matching a second key is worth more than being a covering index.
 const FURTHER_EQUALITY_SELECTIVITY: f64 = 0.25;
+/// The selectivity of a lower bound, an upper bound, or the predicate of a partial index.
 const BOUND_SELECTIVITY: f64 = 0.2;
 /// The assumed number of values in an array, if it is not a literal.
 const ARRAY_LENGTH: f64 = 10.0;
@@ -38,8 +44,8 @@ pub(super) struct Order<'a> {
     pub(super) is_limited: bool,
 }
 
-/// A way to read a table.
-pub(super) struct Access {
+/// An access path: an index scan with its estimated cost.
+pub(super) struct AccessPath {
     pub(super) scan: Scan,
     /// The estimated number of index entries in the ranges.
     pub(super) rows: f64,
@@ -49,13 +55,13 @@ pub(super) struct Access {
 }
 
 /// Returns the cheapest way to read the rows of `scan` that satisfy `conditions`.
-pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &Environment) -> Result<Access> {
+pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &Environment) -> Result<AccessPath> {
     let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
-    let mut best = Access { scan: scan.clone(), rows: TABLE_ROWS, is_ordered: false, cost: f64::INFINITY };
+    let mut best = AccessPath { scan: scan.clone(), rows: TABLE_ROWS, is_ordered: false, cost: f64::INFINITY };
     for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
         env.check_canceled()?;
         let keys: Vec<_> = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
-        // A partial index is used only if the query repeats each part of its predicate.
+        // A partial index is used only if each conjunct of its predicate is identical to one of the conditions.
         let is_implied = |part| in_scan(part, scan).is_some_and(|part| conditions.contains(&part));
         if index.state != IndexState::Public || !conjuncts(bound.predicate).into_iter().all(is_implied) {
             continue;
@@ -73,13 +79,14 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
         let cost = rows * if covers { 1.0 } else { FETCH_COST } / gain;
         if cost < best.cost {
             let scan = Scan { index: position, ranges, reverse: reverse == Some(true), ..scan.clone() };
-            best = Access { scan, rows, is_ordered: reverse.is_some(), cost };
+            best = AccessPath { scan, rows, is_ordered: reverse.is_some(), cost };
         }
     }
     Ok(best)
 }
 
-/// Returns the keys and predicates of all indexes. Binding is skipped unless one of them has an expression.
+/// Returns the keys and predicate of each index as expressions. Calls the binder only if the table has an expression
+/// index or a partial index.
 fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex>> {
     let is_plain = |index: &Index| index.predicate.is_none() && index.key_columns().count() == index.keys.len();
     if !table.indexes.iter().all(is_plain) {
@@ -92,7 +99,8 @@ fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex
     table.indexes.iter().map(bind).collect()
 }
 
-/// Rewrites an expression on a table's columns to use the variables of `scan`. Fails if the scan lacks a column.
+/// Rewrites an expression on a table's columns to use the variables of `scan`. Returns `None` if it needs a column that
+/// the scan does not read.
 fn in_scan(mut expr: Expr, scan: &Scan) -> Option<Expr> {
     fn rewrite(expr: &mut Expr, scan: &Scan) -> Option<()> {
         if let ExprKind::Var(var) = &mut expr.kind {
@@ -116,13 +124,14 @@ pub(super) fn without_noop_casts(mut expr: &Expr) -> &Expr {
 /// Matches conditions with the keys of one index.
 struct Matcher<'a> {
     index: &'a Index,
-    /// The expression of each key, or `None` if the query does not use its columns.
+    /// The expression of each key, or `None` if it needs a column that the scan does not read.
     keys: &'a [Option<Expr>],
-    /// The variables of the scan, which a bound must not use.
+    /// The variables that the scan produces. A key range is computed before the scan starts, so it cannot use them.
     own: &'a VarSet,
 }
 
 impl Matcher<'_> {
+    /// Returns one range for all conditions, or one for each branch of an `OR` if that is estimated to read fewer rows.
     fn ranges(&self, conditions: &[Expr], env: &Environment) -> Result<Vec<KeyRange>> {
         let conditions: Vec<_> = conditions.iter().collect();
         let mut best = vec![self.range(&conditions)];
@@ -146,7 +155,8 @@ impl Matcher<'_> {
         Ok(best)
     }
 
-    /// Returns the range for a conjunction.
+    /// Returns the range for a conjunction: equalities on the leading keys, then bounds on the next key. Of several
+    /// bounds on one side, the last is used, even if another is tighter. A `LIKE` prefix overrides them.
     fn range(&self, conditions: &[&Expr]) -> KeyRange {
         let mut range = KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded };
         for key in self.keys.iter().map_while(Option::as_ref) {
@@ -179,7 +189,7 @@ impl Matcher<'_> {
         match &condition.kind {
             ExprKind::IsNull(operand) if is_key(key, operand) => Some(KeyValues::Null),
             ExprKind::Quantified { op: QuantifiedOp::Compare(Comparison::Equal), all: false, left, array }
-                if is_key(key, left) && self.is_bound(array) =>
+                if is_key(key, left) && self.is_known_before_scan(array) =>
             {
                 Some(KeyValues::AnyOf((**array).clone()))
             }
@@ -196,7 +206,7 @@ impl Matcher<'_> {
     /// Returns `op` and `value` if `condition` means `key op value`.
     fn comparison<'e>(&self, key: &Expr, condition: &'e Expr) -> Option<(Comparison, &'e Expr)> {
         let ExprKind::Compare { op, left, right } = &condition.kind else { return None };
-        if is_key(key, left) && self.is_bound(right) {
+        if is_key(key, left) && self.is_known_before_scan(right) {
             return Some((*op, right));
         }
         let mirrored = match op {
@@ -206,15 +216,16 @@ impl Matcher<'_> {
             Comparison::GreaterOrEqual => Comparison::LessOrEqual,
             Comparison::Equal | Comparison::NotEqual => *op,
         };
-        (is_key(key, right) && self.is_bound(left)).then_some((mirrored, left))
+        (is_key(key, right) && self.is_known_before_scan(left)).then_some((mirrored, left))
     }
 
-    /// Returns whether `expr` can be evaluated before the scan starts. A subquery cannot be copied into the range,
-    /// because its variables must stay unique.
-    fn is_bound(&self, expr: &Expr) -> bool {
+    /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts. Subqueries are
+    /// excluded: the condition also stays in the filter, so the plan would define the subquery's variables twice.
+    fn is_known_before_scan(&self, expr: &Expr) -> bool {
         !uses_any(expr, self.own) && !is_volatile(expr) && !has_subquery(expr)
     }
 
+    /// Estimates the number of index entries in `ranges`.
     fn estimate(&self, ranges: &[KeyRange]) -> f64 {
         let estimate = |range: &KeyRange| {
             let count = |values: &KeyValues| match values {
@@ -230,13 +241,14 @@ impl Matcher<'_> {
             };
             let rows = bounds.fold(rows, |rows, _| rows * BOUND_SELECTIVITY);
             let values: f64 = range.prefix.iter().map(count).product();
-            // However many values there are, reading them is better than reading the whole index.
+            // Cap the estimate, so that even a long `IN` list on a non-covering index costs less than a full scan.
             if range.prefix.is_empty() { rows } else { (rows * values).min(TABLE_ROWS / (2.0 * FETCH_COST)) }
         };
         ranges.iter().map(estimate).sum()
     }
 
-    /// Returns whether the scan must be reversed to yield `order`, or `None` if the index does not have that order.
+    /// Returns `Some(false)` if a forward scan yields `order`, `Some(true)` if a reverse scan does, and `None` if
+    /// neither does or `order` is empty. Keys that are restricted to a single value do not affect the order.
     fn direction(&self, ranges: &[KeyRange], order: &[SortKey]) -> Option<bool> {
         let is_fixed = |position: usize| match ranges {
             [range] => matches!(range.prefix.get(position), Some(KeyValues::Equal(_) | KeyValues::Null)),
@@ -262,7 +274,8 @@ impl Matcher<'_> {
     }
 }
 
-/// Returns whether the range consists of single entries of a unique index.
+/// Returns whether the range consists of point lookups: it gives non-NULL values for all keys of a unique index. With
+/// `= ANY`, there can be several lookups.
 pub(super) fn is_point(index: &Index, range: &KeyRange) -> bool {
     index.unique && range.prefix.len() == index.keys.len() && !range.prefix.contains(&KeyValues::Null)
 }
@@ -280,7 +293,8 @@ fn like_prefix(key: &Expr, condition: &Expr) -> Option<String> {
     (applies && !prefix.is_empty()).then(|| prefix.to_owned())
 }
 
-/// Returns a string above all that start with `prefix`. UTF-8 sorts like its code points.
+/// Returns an exclusive upper bound for the strings that start with `prefix`, by incrementing its last character, or
+/// `None` if that gives no valid character. This works because UTF-8 byte order equals code point order.
 fn successor(prefix: &str) -> Option<String> {
     let mut characters = prefix.chars();
     let next = char::from_u32(u32::from(characters.next_back()?) + 1)?;

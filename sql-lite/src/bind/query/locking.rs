@@ -1,7 +1,8 @@
-//! `FOR UPDATE` and `FOR SHARE`.
+//! Binds locking clauses (`FOR UPDATE`, `FOR SHARE`): determines the tables whose rows a query locks.
 //!
-//! A locking clause reaches through views and subqueries in `FROM`, because their rows still carry the keys of their
-//! tables. There are only two lock strengths, so `FOR NO KEY UPDATE` and `FOR KEY SHARE` take the next stronger one.
+//! Rows are locked by primary key. A clause also applies to the tables inside views and subqueries in `FROM`, whose
+//! primary key columns remain available to the outer query. The KV layer has only shared and exclusive locks, so
+//! `FOR NO KEY UPDATE` acts as `FOR UPDATE`, and `FOR KEY SHARE` as `FOR SHARE`.
 
 use std::sync::Arc;
 
@@ -18,18 +19,22 @@ use crate::schema::Table;
 /// What a locking clause does with a `FROM` item.
 #[derive(Clone)]
 pub(crate) enum Lockable {
+    /// The clause locks rows of these tables.
     Tables(Vec<LockableTable>),
-    /// The item is skipped, unless the clause names it. The text says what it is.
+    /// The item has no rows to lock. It is skipped, but naming it in `OF` is an error. The string describes the item in
+    /// that error, such as "a function".
     Not(&'static str),
-    /// The clause fails. The text follows the clause's keywords in the message.
+    /// Locking the item is an error, even without `OF`. The string is the part of the message after `FOR UPDATE`, such
+    /// as "is not allowed with DISTINCT clause".
     Blocked(String),
 }
 
 #[derive(Clone)]
 pub(crate) struct LockableTable {
     pub(super) table: Arc<Table>,
+    /// The variables that hold the primary key columns.
     pub(super) key: Vec<Var>,
-    /// The privileges on the table, and on the views through which it is reached.
+    /// The privileges required to lock rows: `UPDATE` on the table and on each view through which it is accessed.
     pub(super) needs: Vec<Access>,
 }
 
@@ -47,7 +52,8 @@ impl Lockable {
     }
 }
 
-/// Returns what a locking clause without `OF` does with a query, whether it is the query's own or an enclosing one's.
+/// Returns the tables of `select` that a locking clause without `OF` would lock, or why it would be rejected. The
+/// clause may belong to `select` itself, or to an outer query that has `select` in its `FROM` list.
 pub(super) fn lockable(select: &SelectStmt, level: &Level) -> Lockable {
     if let Some(construct) = obstacle(select, level) {
         return Lockable::Blocked(format!("is not allowed with {construct}"));
@@ -63,7 +69,8 @@ pub(super) fn lockable(select: &SelectStmt, level: &Level) -> Lockable {
     Lockable::Tables(tables)
 }
 
-/// Returns a construct because of which a result row does not stand for one row of each table.
+/// Returns the name of a construct, if any, that prevents locking because result rows no longer correspond to
+/// individual table rows.
 fn obstacle(select: &SelectStmt, level: &Level) -> Option<&'static str> {
     let deferred = &level.deferred;
     let obstacles = [
@@ -88,7 +95,8 @@ fn item_lockable(item: &Item) -> Lockable {
 }
 
 impl Binder<'_> {
-    /// Binds the locking clauses of a query. If several name one table, the strictest options apply.
+    /// Binds the locking clauses of a query. If several apply to one table, the strongest lock is taken, and `NOWAIT`
+    /// takes precedence over `SKIP LOCKED`, which takes precedence over waiting.
     pub(super) fn locks(&mut self, select: &SelectStmt, level: &Level) -> Result<Vec<LockTarget>> {
         let mut targets: Vec<LockTarget> = Vec::new();
         for node in &select.locking_clause {
@@ -170,7 +178,8 @@ pub(super) fn lock(mut input: Plan, targets: Vec<LockTarget>) -> Plan {
     Plan::Lock { input: Box::new(input), targets }
 }
 
-/// With `NOWAIT` or `SKIP LOCKED`, the scan of a locked table must not wait for a writer either.
+/// Passes `NOWAIT` or `SKIP LOCKED` down to the scans of the locked tables. A scan could otherwise block on a write
+/// intent before the row reaches the `Lock` operator.
 fn set_wait(plan: &mut Plan, targets: &[LockTarget]) {
     if let Plan::Scan(scan) = plan
         && let Some(target) = targets.iter().find(|target| scan.columns.iter().any(|(_, var)| target.key.contains(var)))

@@ -1,6 +1,10 @@
 //! The steps of a schema change that read all rows: validation, index builds and table rewrites.
 //!
-//! Each first locks the table, so that it sees every row that exists when the transaction commits.
+//! Each step first locks the table against writers until the transaction ends, so that it sees every row that exists at
+//! the commit. Online index builds are in `ddl::jobs::index_build`.
+//!
+//! The *storage* of an index is the key span under its storage id, which is like PostgreSQL's `relfilenode`. New
+//! storage is filled by [`BulkLoader`] in separate transactions, and becomes visible when the descriptor commits.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ use crate::plan::{BoundTable, Expr};
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, Oid, Table};
 use crate::value::Datum;
 
-/// Locks a table and starts a scan. Returns `None` for the table that the statement is creating.
+/// Locks a table and starts a scan. Returns `None` if this statement is creating the table, which then has no rows.
 async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option<Scan<'a>>> {
     if editor.new_table == Some(table.header.id) {
         return Ok(None);
@@ -24,7 +28,7 @@ async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option
     Ok(Some(Scan::new(editor.txn(), table)))
 }
 
-/// Checks all rows against `NOT NULL` and the validated checks.
+/// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.
 pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
     let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
     let target = bind_table(table, editor.env())?;
@@ -59,7 +63,7 @@ fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Re
 
 pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
     let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
-    // Until the commit, a transaction that deletes a referenced row does not know about the key.
+    // Other transactions may not enforce the foreign key until we commit, and could delete a referenced row.
     editor.context.catalog.lock_table(key.referenced_table).await?;
     while let Some(rows) = scan.next_rows().await? {
         check_references(table, key, &rows, &editor.context).await?;
@@ -67,7 +71,7 @@ pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>
     Ok(())
 }
 
-/// Adds a secondary index that has new storage, and fills it.
+/// Adds a secondary index to table `id` and backfills it. `index` must have a newly allocated storage id.
 pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) -> Result<()> {
     let table = editor.edit_table(id, |table| table.indexes.push(index))?;
     let Some(mut scan) = locked_scan(editor, &table).await? else { return Ok(()) };
@@ -85,19 +89,20 @@ pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) ->
     loader.finish().await.map_err(as_build_error)
 }
 
-/// Puts `table` with new, empty storage for all its indexes.
+/// Gives every index of `table` new, empty storage, and records the descriptor as an uncommitted change.
 pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
     for index in &mut table.indexes {
         index.storage = editor.allocate_storage(table.header.id).await?;
-        // An online build has nothing left to do, because every row will be written with its entry.
+        // An index that was being built online needs no more backfill, because the table is now empty.
         index.state = IndexState::Public;
     }
+    // `missing_value` applies to rows written before the column was added. The new storage has no such rows.
     table.columns.iter_mut().for_each(|column| column.missing_value = None);
     Ok(editor.put_table(table))
 }
 
-/// Replaces `old` by `new`, and copies the rows to new storage. Columns that `old` lacks get their default.
-/// `conversion` computes one column from the old row instead.
+/// Replaces the descriptor `old` by `new`, and copies the rows to new storage. Added columns get their defaults. For
+/// `ALTER COLUMN TYPE`, `conversion` gives the column and the expression that computes it from the old row.
 pub(super) async fn rewrite(
     editor: &mut Editor<'_>,
     old: &Table,
@@ -124,6 +129,7 @@ pub(super) async fn rewrite(
         for old_row in rows {
             let mut row = convert(&sources, &old_row, context).await?;
             if let Some(row_id) = row_ids.next() {
+                // `drop_primary_key` has inserted the hidden row id as the first column.
                 row[0] = row_id.into();
             }
             for (position, expr) in &target.generated {

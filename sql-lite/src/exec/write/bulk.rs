@@ -1,4 +1,4 @@
-//! Writes streams of rows in batches, so that memory does not grow with their number.
+//! Writes rows in batches of bounded size, for index builds, table rewrites, `COPY FROM` and `CREATE TABLE AS`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,30 +25,35 @@ const BATCH_KEYS: usize = 1000;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of attempts for one batch. Nothing else writes its keys, so only failures of nodes cause retries.
 const ATTEMPTS_MAX: u32 = 10;
-/// The delay after the first attempt, which doubles with each further one.
+/// The delay before the first retry. It doubles with each further retry.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Fills indexes whose storage ids nothing else uses yet, in small transactions of its own, so that the size limits of
-/// one transaction do not apply. The caller has called `reserve_storage` for them.
+/// Backfills indexes, committing each batch in a separate transaction so that transaction size limits do not apply.
+///
+/// The indexes must have new storage ids (key prefixes), so that the entries are invisible until the user's transaction
+/// commits the descriptor. The caller must first call `Editor::reserve_storage`, which arranges for a cleanup job to
+/// delete the entries if that transaction rolls back.
 pub(crate) struct BulkLoader {
     target: Arc<BoundTable>,
     indexes: Vec<usize>,
     context: ExecContext,
-    /// False if the batches are written in the context's transaction instead.
-    is_detached: bool,
+    /// Whether each batch commits separately. If false, batches are ordinary writes of the user's transaction, and the
+    /// indexes need not be new.
+    commits_each_batch: bool,
     batch: Batch,
     batch_bytes: usize,
     last_commit: Option<Timestamp>,
 }
 
 impl BulkLoader {
-    /// `indexes` are positions in the table's `indexes`.
+    /// Creates a loader for the indexes at the given positions in `Table::indexes`.
     pub(crate) fn new(target: Arc<BoundTable>, indexes: Vec<usize>, context: ExecContext) -> Self {
         let batch = Batch::new(&context);
-        Self { target, indexes, context, is_detached: true, batch, batch_bytes: 0, last_commit: None }
+        Self { target, indexes, context, commits_each_batch: true, batch, batch_bytes: 0, last_commit: None }
     }
 
-    /// Adds the entries of a complete row. Checks only uniqueness.
+    /// Adds the index entries for `row`, which has a value for every column. Only unique constraints are checked, and
+    /// only when the batch is written, so an error may concern an earlier row.
     pub(crate) async fn add(&mut self, row: Vec<Datum>) -> Result<()> {
         self.batch_bytes += element_bytes(&row);
         let change = Change { target: self.target.clone(), old: None, new: Some(row) };
@@ -61,7 +66,8 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// Writes the rest, and moves the timestamps of the context's transaction above all entries.
+    /// Writes the last batch, and advances the user's transaction to the latest commit timestamp of any batch, so that
+    /// it sees all entries and cannot commit below them.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.flush().await?;
         match self.last_commit {
@@ -73,7 +79,7 @@ impl BulkLoader {
     async fn flush(&mut self) -> Result<()> {
         let mut batch = std::mem::replace(&mut self.batch, Batch::new(&self.context));
         self.batch_bytes = 0;
-        if !self.is_detached || batch.insertions().is_empty() {
+        if !self.commits_each_batch || batch.insertions().is_empty() {
             return batch.write(&self.context).await;
         }
         let mut attempts = 1;
@@ -93,7 +99,9 @@ impl BulkLoader {
         let outer = self.context.txn();
         let txn = Transaction::begin(outer.router(), TxnOptions::default())?;
         txn.set_limits(outer.limits());
-        // If the outer transaction was aborted, a job may have deleted the storage already, and never does so again.
+        // If the user's transaction was aborted, the cleanup job may already have run, and this batch would never be
+        // deleted. The job first writes a tombstone to the fence key. The guard makes this commit fail if that key has
+        // been written since the user's transaction began.
         let table = &self.target.table;
         let fence = load_fence(table.header.id, table.indexes[self.indexes[0]].storage);
         txn.guard(KeySpan::point(fence), outer.began()).await?;
@@ -105,20 +113,20 @@ impl BulkLoader {
 /// Inserts a stream of rows, for `COPY FROM` and `CREATE TABLE AS`.
 pub(crate) struct RowInserter {
     loader: BulkLoader,
-    /// The positions for which rows have values.
+    /// The position in the table of each input column.
     given: Vec<usize>,
-    /// The positions that get their defaults.
+    /// The positions of the columns that get their default values.
     omitted: Vec<usize>,
     row_ids: RowIds,
     references: Vec<Reference>,
-    /// These wait for the end, because a row may refer to a later one.
+    /// The pending foreign key checks. They run in `finish` at the earliest, because a row may refer to a later one.
     checks: Checks,
     count: u64,
 }
 
 impl RowInserter {
-    /// `columns` are the positions for which rows have values. The others get their defaults. With `bulk`, all indexes
-    /// of the table are empty and reserved, and a [`BulkLoader`] fills them.
+    /// Creates an inserter for rows with values for the column positions `columns`. Other columns get their defaults.
+    /// With `bulk`, batches commit separately, and all indexes must meet the requirements of [`BulkLoader`].
     pub(crate) async fn new(table: Arc<Table>, columns: Vec<usize>, bulk: bool, context: ExecContext) -> Result<Self> {
         context.catalog.use_relation(table.header.id, true).await?;
         let target = Arc::new(bind_table(&table, &context.env)?);
@@ -136,7 +144,7 @@ impl RowInserter {
             checks: Checks::new(&context),
             count: 0,
             loader: BulkLoader {
-                is_detached: bulk,
+                commits_each_batch: bulk,
                 ..BulkLoader::new(target, (0..table.indexes.len()).collect(), context)
             },
         })
@@ -159,7 +167,7 @@ impl RowInserter {
         self.loader.add(row).await
     }
 
-    /// Writes the rest, checks the foreign keys, and returns the number of rows.
+    /// Writes the last batch, checks the foreign keys that are not deferred, and returns the number of rows.
     pub(crate) async fn finish(self) -> Result<u64> {
         let context = self.loader.context.clone();
         self.loader.finish().await?;
