@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `operations` | sends single operations and scans of a [`Txn`], range by range |
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
+//! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
 //! | `writes`, `buffer` | keep writes at the gateway until the commit, or send them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
@@ -34,6 +35,7 @@ mod parallel;
 mod push;
 mod refresh;
 pub(crate) mod registry;
+mod skip_locked;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -253,7 +255,7 @@ struct Timestamps {
 }
 
 /// The spans that the transaction has read. They must be refreshed if it commits above its read timestamp.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Reads {
     spans: Vec<KeySpan>,
     /// The total size of the start and end keys of `spans`.

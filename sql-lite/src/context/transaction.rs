@@ -94,8 +94,14 @@ impl Step {
     async fn send(&self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
             Self::Get(request) => {
-                let rows = txn.get_many(request.clone(), wait, deadline).await?;
+                let rows = match (request.lock, wait) {
+                    (None, Wait::Skip) => txn.get_candidates(request, deadline).await?,
+                    _ => txn.get_many(request.clone(), wait, deadline).await?,
+                };
                 Response::Values(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+            }
+            Self::Scan(request) if wait == Wait::Skip => {
+                Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?)
             }
             Self::Scan(request) => Response::Chunk(txn.scan(request.clone(), wait, deadline).await?),
             Self::Write(writes) => match txn.write_many(writes.clone(), wait, deadline).await {
@@ -211,7 +217,8 @@ impl Transaction {
         self.0.state.lock().await.txn().map(|txn| txn.set_commit_deadline(deadline))
     }
 
-    /// Reads, and optionally locks, any number of keys. With `Wait::Skip`, a locked key is reported as absent.
+    /// Reads, and optionally locks, any number of keys. With `Wait::Skip`, a locked key is reported as absent,
+    /// and a read without a lock is not validated (see [`Txn::get_candidates`]).
     pub(crate) async fn get_many(
         &self,
         keys: Vec<Key>,
@@ -229,7 +236,7 @@ impl Transaction {
     }
 
     /// Reads the next chunk, at most about 1 MiB, of a span that is not empty. `rows_max` is 0 for no limit. Continue
-    /// at `resume` until that is `None`, even if the chunk is empty.
+    /// at `resume` until that is `None`, even if the chunk is empty. For `Wait::Skip`, see [`Txn::scan_candidates`].
     pub(crate) async fn scan(&self, span: KeySpan, reverse: bool, rows_max: u64, wait: Wait) -> Result<ScanChunk> {
         [&span.start, &span.end].into_iter().try_for_each(check_key_size)?;
         let request = ScanRequest { span: span.clone(), reverse, rows_max, bytes_max: CHUNK_BYTES, at: None };

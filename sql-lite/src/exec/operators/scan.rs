@@ -1,6 +1,6 @@
 //! Reads tables: stored ones through an index, and virtual ones from the catalog.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Wait};
@@ -32,6 +32,9 @@ pub(super) struct IndexScan<'p> {
     demand: Demand,
     /// What remains to be read, or `None` if the ranges have not been evaluated.
     spans: Option<VecDeque<KeySpan>>,
+    /// The primary keys of the rows that a scan with `SKIP LOCKED` has fetched.
+    fetched: BTreeSet<Key>,
+    /// The memory of `spans` and `fetched`.
     spans_memory: Reservation,
     entries: std::vec::IntoIter<Entry>,
     entries_memory: Reservation,
@@ -53,6 +56,7 @@ impl<'p> IndexScan<'p> {
             decoder: IndexCodec::new(table, decoded).decoder(&positions)?,
             demand: Demand::All,
             spans: None,
+            fetched: BTreeSet::new(),
             spans_memory: runtime.memory().reserve(),
             entries: Vec::new().into_iter(),
             entries_memory: runtime.memory().reserve(),
@@ -152,6 +156,11 @@ impl<'p> IndexScan<'p> {
         let mut entries = Vec::new();
         while entries.is_empty() && !spans.is_empty() {
             entries.extend(self.read(&mut spans, runtime).await?.into_iter().flatten());
+            if self.scan.wait == Wait::Skip && !self.is_covering {
+                // These reads are not validated, so they can see both the old and the new index entry of a row.
+                entries.retain(|(key, _): &Entry| self.fetched.insert(key.clone()));
+                self.spans_memory.grow(entries.iter().map(|(key, _)| size_of::<Key>() + key.as_bytes().len()).sum())?;
+            }
             runtime.tick().await;
         }
         self.entries_memory.clear();
@@ -165,6 +174,7 @@ impl<'p> Operator<'p> for IndexScan<'p> {
     fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
         (self.demand, self.spans, self.entries) = (demand, None, Vec::new().into_iter());
         (self.full_requests, self.yielded) = (0, 0);
+        self.fetched.clear();
         self.spans_memory.clear();
     }
 

@@ -1,0 +1,70 @@
+//! Reads that find the candidate rows for SQL's `SKIP LOCKED` (docs/design/transactions.md, "Skipping locked keys").
+//!
+//! They omit each key whose intent would make a reader wait, and no refresh validates them. The workers of a queue all
+//! read its first rows, so validating those reads would make each worker conflict with all others. The results are
+//! therefore only hints: before the caller relies on a row, it must lock the row and compare the value.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flotilla_types::{Row, Wait};
+
+use super::{GetManyRequest, Txn};
+use crate::{KvError, ScanChunk, ScanRequest};
+
+impl Txn {
+    /// Reads the next chunk of a scan without waiting for intents, and without adding it to the transaction's read
+    /// set. The chunk ends at the first key that is skipped, so it may be empty although it has a resume key.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn scan_candidates(
+        &mut self,
+        mut request: ScanRequest,
+        deadline: Duration,
+    ) -> Result<ScanChunk, KvError> {
+        let mut past_skipped = None;
+        while request.span.start < request.span.end {
+            let reads = self.reads.clone();
+            let result = self.scan(request.clone(), Wait::Error, deadline).await;
+            self.reads = reads;
+            let locked = match result {
+                Err(KvError::Locked(by)) if request.span.contains(&by.key) => by.key,
+                result => return result.map(|chunk| ScanChunk { resume: chunk.resume.or(past_skipped), ..chunk }),
+            };
+            if request.reverse {
+                (request.span.start, past_skipped) = (locked.next(), Some(locked));
+            } else {
+                (past_skipped, request.span.end) = (Some(locked.next()), locked);
+            }
+        }
+        Ok(ScanChunk { rows: Vec::new(), resume: past_skipped, timestamp: self.timestamps()?.read })
+    }
+
+    /// Reads several keys without waiting for intents, and without adding them to the transaction's read set. Returns
+    /// one entry for each key of the request, which is `None` if the key is absent or skipped. Takes no locks.
+    ///
+    /// # Errors
+    /// See [`Txn::get_many`].
+    pub async fn get_candidates(
+        &mut self,
+        request: &GetManyRequest,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let mut skipped = BTreeSet::new();
+        loop {
+            let keys = request.keys.iter().filter(|key| !skipped.contains(*key)).cloned().collect();
+            let reads = self.reads.clone();
+            let result = self.get_many(GetManyRequest { keys, lock: None, ..*request }, Wait::Error, deadline).await;
+            self.reads = reads;
+            match result {
+                Err(KvError::Locked(by)) if !skipped.contains(&by.key) => drop(skipped.insert(by.key)),
+                result => {
+                    let mut rows = result?.into_iter();
+                    let row = |key| if skipped.contains(key) { None } else { rows.next().flatten() };
+                    return Ok(request.keys.iter().map(row).collect());
+                }
+            }
+        }
+    }
+}
