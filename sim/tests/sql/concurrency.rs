@@ -73,6 +73,68 @@ fn row_locks_and_advisory_locks_exclude_other_nodes() {
 }
 
 #[test]
+fn workers_that_claim_jobs_with_skip_locked_neither_wait_nor_conflict() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(3);
+        let (a, b, c) = (sql.connect(1), sql.connect(2), sql.connect(3));
+        sql.run(&a, "CREATE TABLE jobs (id int PRIMARY KEY, done bool)");
+        sql.run(&a, "INSERT INTO jobs SELECT g, false FROM generate_series(1, 30) g");
+        let next = "(SELECT id FROM jobs WHERE NOT done ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED)";
+        let mut ids = (1..).map(|id| [id.to_string()]);
+        for level in ["READ COMMITTED", "SERIALIZABLE"] {
+            for claim in [
+                format!("UPDATE jobs SET done = true WHERE id = {next}"),
+                format!("UPDATE jobs SET done = true WHERE id IN {next}"),
+                format!("UPDATE jobs SET done = true FROM {next} n WHERE jobs.id = n.id"),
+                format!("WITH n AS {next} DELETE FROM jobs USING n WHERE jobs.id = n.id"),
+            ] {
+                let claim = format!("BEGIN ISOLATION LEVEL {level}; {claim} RETURNING jobs.id");
+                for worker in [&a, &b, &c] {
+                    assert_eq!(sql.run(worker, &claim), ids.next().unwrap(), "{claim}");
+                }
+                for worker in [&a, &b, &c] {
+                    assert_eq!(sql.try_run(worker, "COMMIT").err(), None, "{claim}");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn skip_locked_skips_the_intents_of_a_transaction_that_cannot_be_pushed() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(3);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE q (k int PRIMARY KEY, due int, body text); CREATE INDEX ON q (due)");
+        sql.run(&a, "INSERT INTO q SELECT g, g, 'old' FROM generate_series(1, 6) g");
+        sql.run(&a, "BEGIN; DELETE FROM q WHERE k IN (1, 6); UPDATE q SET body = 'new' WHERE k = 3");
+        // This row does not fit in the write buffer, so all writes become intents.
+        sql.run(&a, "INSERT INTO q VALUES (7, 7, repeat('x', 1100000))");
+        assert_eq!(sql.error(&b, "SET LOCAL lock_timeout = '1s'; SELECT body FROM q WHERE k = 3"), "55P03");
+        for order in ["k", "k DESC", "due", "due DESC"] {
+            let query = format!("SELECT k, body FROM q ORDER BY {order} LIMIT 9 FOR UPDATE SKIP LOCKED");
+            let mut rows = sql.run(&b, &query);
+            rows.sort();
+            assert_eq!(rows, ["2 old", "4 old", "5 old"], "{query}");
+        }
+    });
+}
+
+#[test]
+fn skip_locked_skips_a_row_that_changes_between_the_scan_and_the_lock() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(3);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE q (k int PRIMARY KEY, done bool); INSERT INTO q VALUES (1, false), (2, false)");
+        let query = "SELECT k FROM q WHERE NOT done AND pg_sleep(2) IS NOT NULL LIMIT 1 FOR UPDATE SKIP LOCKED";
+        let claim = sql.start(&b, query, Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(1));
+        sql.run(&a, "UPDATE q SET done = true WHERE k = 1");
+        assert_eq!(sql.wait(&claim).unwrap().rows().concat(), ["2"]);
+    });
+}
+
+#[test]
 fn shared_locks_exclude_only_exclusive_ones() {
     with_stack(|| {
         let mut sql = SqlCluster::new(3);

@@ -1,4 +1,4 @@
-//! The plans that the optimizer chooses, as `EXPLAIN` shows them.
+//! The plans that the optimizer chooses, and their results.
 
 use super::harness::{SqlCluster, with_stack};
 
@@ -47,5 +47,90 @@ fn explain_analyze_shows_that_a_lookup_join_reads_all_its_keys_in_one_round_trip
         let round_trips: Vec<_> = plan.iter().filter_map(|line| line.trim().strip_prefix("Round Trips: ")).collect();
         // The scan of the orders, the lookups of the customers, and the total.
         assert_eq!(round_trips, ["1", "1", "2"], "{text}");
+    });
+}
+
+/// Tables with NULLs, duplicates, and references that match no row.
+const BLOG: &str = "
+    CREATE TABLE authors (id int PRIMARY KEY, name text UNIQUE, team int);
+    CREATE TABLE posts (id int PRIMARY KEY, author int, day int, done bool, views int);
+    CREATE INDEX ON posts (author);
+    CREATE INDEX ON posts (day DESC);
+    CREATE INDEX ON posts (done);
+    INSERT INTO authors SELECT g, 'a' || nullif(g, 7), nullif(g % 4, 0) FROM generate_series(1, 30) g;
+    INSERT INTO posts SELECT g, nullif(g * 7 % 33, 0), nullif(g * 5 % 31, 1), g > 3, g % 9
+        FROM generate_series(1, 90) g";
+
+#[test]
+fn statements_about_a_few_rows_read_only_a_few() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, BLOG);
+        for statement in [
+            "SELECT * FROM posts WHERE author = (SELECT id FROM authors WHERE name = 'a3')",
+            "SELECT * FROM posts WHERE author IN (SELECT id FROM authors WHERE name = 'a3')",
+            "SELECT * FROM authors a WHERE EXISTS (SELECT FROM posts WHERE author = a.id AND day = 3)",
+            "SELECT * FROM authors a JOIN posts p ON p.id = (SELECT max(id) FROM posts WHERE author = a.id) \
+             WHERE a.id = 3",
+            "SELECT min(id), max(id), min(day), max(day) FROM posts",
+            "SELECT * FROM posts ORDER BY author, id LIMIT 3",
+            "SELECT * FROM authors a JOIN posts p ON a.id = author ORDER BY p.id DESC LIMIT 3",
+            "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author ORDER BY day DESC, p.id LIMIT 3",
+            "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author WHERE name = 'a3'",
+            "SELECT * FROM posts WHERE id > 87 AND id > 0",
+            "SELECT * FROM authors WHERE name > 'a8' AND name LIKE 'a%'",
+            "SELECT * FROM posts WHERE NOT done",
+            "DELETE FROM posts WHERE id IN (SELECT id FROM posts ORDER BY day LIMIT 3)",
+        ] {
+            let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, TIMING off) {statement}")).join("\n");
+            let counts = plan.split("rows=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u32>());
+            assert!(counts.map(Result::unwrap).max().unwrap() <= 10, "{statement}:\n{plan}");
+        }
+    });
+}
+
+#[test]
+fn optimized_plans_return_the_rows_of_unoptimized_ones() {
+    let sources = [
+        "posts p JOIN authors a ON a.id = author",
+        "posts p LEFT JOIN authors a ON a.id = author",
+        "authors a LEFT JOIN posts p ON a.id = author",
+        "posts p FULL JOIN authors a ON a.id = author",
+        "posts p JOIN authors a ON team = day",
+    ];
+    let conditions = [
+        "true",
+        "author IS NULL",
+        "author IN (7, 14, 32)",
+        "author <> ALL ('{}')",
+        "NOT done",
+        "day > 3 AND day >= 5 AND day < 9 AND day <= 9",
+        "author = (SELECT max(team) FROM authors) OR author = (SELECT id FROM authors WHERE id < 0)",
+        "p.id > (SELECT max(id) FROM authors) AND p.id > 50",
+        "p.id IN (SELECT team FROM authors ORDER BY id LIMIT 9)",
+        "(author, views) IN (SELECT team, id % 9 FROM authors ORDER BY id LIMIT 30)",
+        "EXISTS (SELECT FROM (VALUES (7, 1), (7, 2)) v (x, y) WHERE x = author AND y < p.id)",
+    ];
+    // Only the sort keys are selected, so that the order of ties does not matter.
+    let orders = [("p.id, a.id", "1, 2 DESC"), ("author, p.id", "1 DESC, 2 DESC"), ("day, p.id", "1, 2")];
+    let mut queries = Vec::new();
+    for condition in conditions {
+        queries.push(format!("SELECT min(id), max(id), max(author) FROM posts p WHERE {condition}"));
+        queries.push(format!("SELECT min(day), max(day) FROM posts p WHERE {condition}"));
+        for source in sources {
+            for (keys, order) in orders {
+                queries.push(format!("SELECT {keys} FROM {source} WHERE {condition} ORDER BY {order} LIMIT 12"));
+            }
+        }
+    }
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (optimized, reference) = (sql.connect(1), sql.connect(1));
+        sql.run(&optimized, BLOG);
+        sql.run(&reference, "SET enable_optimizer = off");
+        for query in &queries {
+            assert_eq!(sql.run(&optimized, query), sql.run(&reference, query), "{query}");
+        }
     });
 }

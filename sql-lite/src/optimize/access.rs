@@ -5,6 +5,7 @@
 //!
 //! A *key* of an index is one of its key columns or expressions.
 
+use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ const ARRAY_LENGTH: f64 = 10.0;
 /// The cost of fetching a row from the primary index, relative to scanning an entry.
 const FETCH_COST: f64 = 3.0;
 /// The factor by which the cost falls if the index has the wanted order, with and without a `LIMIT`.
-const LIMITED_ORDER_GAIN: f64 = 20.0;
+pub(super) const LIMITED_ORDER_GAIN: f64 = 20.0;
 const ORDER_GAIN: f64 = 1.5;
 /// Maximum number of branches of an `OR` that become ranges.
 const BRANCHES_MAX: usize = 256;
@@ -41,6 +42,7 @@ const BRANCHES_MAX: usize = 256;
 #[derive(Clone, Copy, Default)]
 pub(super) struct Order<'a> {
     pub(super) keys: &'a [SortKey],
+    /// Whether a `LIMIT` may stop the reading early.
     pub(super) is_limited: bool,
 }
 
@@ -52,6 +54,13 @@ pub(super) struct AccessPath {
     /// Whether the scan yields the wanted order.
     pub(super) is_ordered: bool,
     cost: f64,
+}
+
+impl AccessPath {
+    /// Returns whether the scan consists of lookups of unique keys.
+    pub(super) fn is_point(&self) -> bool {
+        self.scan.ranges.iter().all(|range| is_point(&self.scan.table.indexes[self.scan.index], range))
+    }
 }
 
 /// Returns the cheapest way to read the rows of `scan` that satisfy `conditions`.
@@ -69,7 +78,7 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
         let matcher = Matcher { index, keys: &keys, own: &own };
         let ranges = matcher.ranges(conditions, env)?;
         let rows = matcher.estimate(&ranges) * if index.predicate.is_some() { BOUND_SELECTIVITY } else { 1.0 };
-        let reverse = matcher.direction(&ranges, order.keys);
+        let reverse = direction(scan, index, &ranges, order.keys);
         let covers = scan.columns.iter().all(|(column, _)| scan.table.covers(index, scan.table.columns[*column].id));
         let gain = match reverse {
             Some(_) if order.is_limited => LIMITED_ORDER_GAIN,
@@ -155,8 +164,7 @@ impl Matcher<'_> {
         Ok(best)
     }
 
-    /// Returns the range for a conjunction: equalities on the leading keys, then bounds on the next key. Of several
-    /// bounds on one side, the last is used, even if another is tighter. A `LIKE` prefix overrides them.
+    /// Returns the range for a conjunction: equalities on the leading keys, then bounds on the next key.
     fn range(&self, conditions: &[&Expr]) -> KeyRange {
         let mut range = KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded };
         for key in self.keys.iter().map_while(Option::as_ref) {
@@ -165,20 +173,19 @@ impl Matcher<'_> {
                 range.prefix.push(values);
                 continue;
             }
+            let (mut lower, mut upper) = (Vec::new(), Vec::new());
             for (op, value) in conditions.iter().filter_map(|condition| self.comparison(key, condition)) {
                 match op {
-                    Comparison::Greater => range.lower = Bound::Excluded(value.clone()),
-                    Comparison::GreaterOrEqual => range.lower = Bound::Included(value.clone()),
-                    Comparison::Less => range.upper = Bound::Excluded(value.clone()),
-                    Comparison::LessOrEqual => range.upper = Bound::Included(value.clone()),
+                    Comparison::Greater | Comparison::GreaterOrEqual => lower.push((op, value.clone())),
+                    Comparison::Less | Comparison::LessOrEqual => upper.push((op, value.clone())),
                     Comparison::Equal | Comparison::NotEqual => {}
                 }
             }
             if let Some(prefix) = conditions.iter().find_map(|condition| like_prefix(key, condition)) {
-                range.upper =
-                    successor(&prefix).map_or(range.upper, |end| Bound::Excluded(Expr::constant(end, Type::TEXT)));
-                range.lower = Bound::Included(Expr::constant(prefix, Type::TEXT));
+                upper.extend(successor(&prefix).map(|end| (Comparison::Less, Expr::constant(end, Type::TEXT))));
+                lower.push((Comparison::GreaterOrEqual, Expr::constant(prefix, Type::TEXT)));
             }
+            (range.lower, range.upper) = (tightest(lower), tightest(upper));
             break;
         }
         range
@@ -193,6 +200,7 @@ impl Matcher<'_> {
             {
                 Some(KeyValues::AnyOf((**array).clone()))
             }
+            ExprKind::Not(operand) if is_key(key, operand) => Some(KeyValues::Equal(Expr::constant(false, Type::BOOL))),
             _ if key.ty == Type::BOOL && is_key(key, condition) => {
                 Some(KeyValues::Equal(Expr::constant(true, Type::BOOL)))
             }
@@ -219,10 +227,9 @@ impl Matcher<'_> {
         (is_key(key, right) && self.is_known_before_scan(left)).then_some((mirrored, left))
     }
 
-    /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts. Subqueries are
-    /// excluded: the condition also stays in the filter, so the plan would define the subquery's variables twice.
+    /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts.
     fn is_known_before_scan(&self, expr: &Expr) -> bool {
-        !uses_any(expr, self.own) && !is_volatile(expr) && !has_subquery(expr)
+        !uses_any(expr, self.own) && !is_volatile(expr)
     }
 
     /// Estimates the number of index entries in `ranges`.
@@ -246,32 +253,48 @@ impl Matcher<'_> {
         };
         ranges.iter().map(estimate).sum()
     }
+}
 
-    /// Returns `Some(false)` if a forward scan yields `order`, `Some(true)` if a reverse scan does, and `None` if
-    /// neither does or `order` is empty. Keys that are restricted to a single value do not affect the order.
-    fn direction(&self, ranges: &[KeyRange], order: &[SortKey]) -> Option<bool> {
-        let is_fixed = |position: usize| match ranges {
-            [range] => matches!(range.prefix.get(position), Some(KeyValues::Equal(_) | KeyValues::Null)),
-            _ => false,
-        };
-        let is_var =
-            |position: usize, var| self.keys[position].as_ref().is_some_and(|key| key.kind == ExprKind::Var(var));
-        let (fixed, varying): (Vec<_>, Vec<_>) = (0..self.keys.len()).partition(|position| is_fixed(*position));
-        let (mut varying, mut reverse) = (varying.into_iter(), None);
-        order.first()?;
-        for wanted in order.iter().filter(|wanted| !fixed.iter().any(|position| is_var(*position, wanted.var))) {
-            let key = &self.index.keys[varying.next().filter(|position| is_var(*position, wanted.var))?];
-            let is_reversed = key.descending != wanted.descending;
-            let has_null_order = (key.nulls_first != wanted.nulls_first) == is_reversed;
-            if !has_null_order
-                || *reverse.get_or_insert(is_reversed) != is_reversed
-                || !matches!(key.part, KeyPart::Column(_))
-            {
-                return None;
-            }
-        }
-        Some(reverse.unwrap_or(false))
+/// Combines comparisons that limit a key from the same side. Their values may be parameters, so the tightest one is
+/// chosen when the scan starts.
+fn tightest(mut limits: Vec<(Comparison, Expr)>) -> Bound<Expr> {
+    // `Planner::extract_subqueries` finds a subquery in the conditions only if it makes up a whole bound.
+    if let Some(position) = limits.iter().position(|(_, value)| has_subquery(value)) {
+        limits = vec![limits.swap_remove(position)];
     }
+    let Some((op, first)) = limits.first() else { return Bound::Unbounded };
+    let (greatest, ty) = (op.holds(Ordering::Greater), first.ty);
+    let is_included = limits.iter().any(|(op, _)| op.holds(Ordering::Equal));
+    let mut args: Vec<_> = limits.into_iter().map(|(_, value)| value).collect();
+    let value = if args.len() == 1 { args.remove(0) } else { Expr::new(ExprKind::Extreme { greatest, args }, ty) };
+    if is_included { Bound::Included(value) } else { Bound::Excluded(value) }
+}
+
+/// Returns `Some(false)` if a forward scan of `index` yields `order`, `Some(true)` if a reverse scan does, and `None`
+/// if neither does or `order` is empty. Entries with equal keys are sorted by the primary key.
+fn direction(scan: &Scan, index: &Index, ranges: &[KeyRange], order: &[SortKey]) -> Option<bool> {
+    order.first()?;
+    let prefix = if let [range] = ranges { &range.prefix[..] } else { &[] };
+    // The keys that cannot affect the order any further: those with a single value, and those already matched.
+    let fixed = index.keys.iter().zip(prefix).filter(|(_, values)| !matches!(values, KeyValues::AnyOf(_)));
+    let mut settled: Vec<_> = fixed.map(|(key, _)| &key.part).collect();
+    let (mut keys, mut reverse) = (index.keys.iter().chain(&scan.table.primary_index().keys), None);
+    for wanted in order {
+        let (position, _) = scan.columns.iter().find(|(_, var)| *var == wanted.var)?;
+        let column = &scan.table.columns[*position];
+        let part = KeyPart::Column(column.id);
+        if settled.contains(&&part) {
+            continue;
+        }
+        let key = keys.find(|key| !settled.contains(&&key.part)).filter(|key| key.part == part)?;
+        let is_reversed = key.descending != wanted.descending;
+        let has_null_order = column.not_null || (key.nulls_first != wanted.nulls_first) == is_reversed;
+        if !has_null_order || *reverse.get_or_insert(is_reversed) != is_reversed {
+            return None;
+        }
+        settled.push(&key.part);
+    }
+    Some(reverse.unwrap_or(false))
 }
 
 /// Returns whether the range consists of point lookups: it gives non-NULL values for all keys of a unique index. With

@@ -13,10 +13,12 @@
 
 mod access;
 mod joins;
+mod min_max;
 mod physical;
 mod prune;
 mod pushdown;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use crate::context::Environment;
@@ -29,7 +31,7 @@ use crate::plan::{Expr, ExprKind, Node, Plan, Statement, Var};
 pub(crate) fn optimize(mut statement: Statement, env: &Environment) -> Result<Statement> {
     let mut plan = pushdown::push_down(statement.plan, Vec::new(), env)?;
     prune::prune(&mut plan, statement.output.iter().flatten().map(|column| column.var), env)?;
-    statement.plan = physical::Planner { env }.plan(plan)?;
+    statement.plan = physical::Planner { env, vars: RefCell::new(&mut statement.vars) }.plan(plan)?;
     Ok(statement)
 }
 
@@ -47,8 +49,20 @@ fn uses_any(expr: &Expr, vars: &VarSet) -> bool {
     !Node::Expr(expr).free_vars().is_disjoint(vars)
 }
 
+/// Returns whether it matters how often `expr` is evaluated. An uncorrelated subquery runs only once, so this does not
+/// hold for it even if it locks rows or calls a volatile function.
 fn is_volatile(expr: &Expr) -> bool {
-    Node::Expr(expr).volatility() == Volatility::Volatile
+    let volatility = match &expr.kind {
+        ExprKind::Call(call) => call.function.volatility,
+        ExprKind::Subquery(subquery) if subquery.is_correlated() => Node::Plan(&subquery.plan).volatility(),
+        _ => Volatility::Stable,
+    };
+    volatility == Volatility::Volatile || expr.operands().into_iter().any(is_volatile)
+}
+
+/// Returns the variable that `expr` is, apart from casts that change no value.
+fn as_var(expr: &Expr) -> Option<Var> {
+    if let ExprKind::Var(var) = access::without_noop_casts(expr).kind { Some(var) } else { None }
 }
 
 fn has_subquery(expr: &Expr) -> bool {

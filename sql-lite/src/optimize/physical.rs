@@ -1,15 +1,26 @@
 //! Walks a plan and makes the choices that determine how it runs.
 
+use std::cell::RefCell;
+
 use flotilla_types::Wait;
 
 use super::access::{self, Order, is_point};
-use super::{apply_conditions, for_each_subquery, is_volatile, take};
+use super::joins::{cross_join, is_join_group};
+use super::{apply_conditions, for_each_subquery, has_subquery, is_volatile, take};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::{Comparison, Expr, ExprKind, JoinKind, KeyValues, LockTarget, Plan, Scan, SortKey, conjuncts};
+use crate::plan::{Comparison, Expr, ExprKind, KeyValues, LockTarget, Plan, Scan, SortKey, Vars, conjuncts};
 
 pub(super) struct Planner<'a> {
     pub(super) env: &'a Environment,
+    pub(super) vars: RefCell<&'a mut Vars>,
+}
+
+/// A finished plan.
+pub(super) struct Planned {
+    pub(super) plan: Plan,
+    /// Whether its rows have the requested order without a sort.
+    pub(super) is_ordered: bool,
 }
 
 /// Returns the scan and its conditions, if `plan` is a scan with at most a filter above it.
@@ -26,33 +37,62 @@ pub(super) fn as_scan(plan: &Plan) -> Option<(&Scan, Vec<Expr>)> {
 
 impl Planner<'_> {
     pub(super) fn plan(&self, plan: Plan) -> Result<Plan> {
-        self.plan_limited(plan, false)
+        Ok(self.plan_ordered(plan, Order::default())?.plan)
     }
 
-    /// `is_limited` is set if a `LIMIT` may stop reading early.
-    fn plan_limited(&self, mut plan: Plan, is_limited: bool) -> Result<Plan> {
+    /// Plans `plan`, and prefers the indexes and join methods that yield its rows in `order`.
+    pub(super) fn plan_ordered(&self, plan: Plan, order: Order<'_>) -> Result<Planned> {
         self.env.check_canceled()?;
-        if as_scan(&plan).is_some() {
-            return self.plan_ordered(plan, Order::default()).map(|(plan, _)| plan);
+        if let Some((scan, conditions)) = as_scan(&plan) {
+            let path = access::choose(scan, &conditions, order, self.env)?;
+            return Ok(Planned { plan: self.filtered_scan(path.scan, conditions)?, is_ordered: path.is_ordered });
         }
-        let is_inner_join = |plan: &Plan| matches!(plan, Plan::Join(join) if join.kind == JoinKind::Inner);
-        plan = match plan {
-            Plan::Filter { ref input, .. } if is_inner_join(input) => return self.plan_joins(plan),
-            Plan::Join(_) => return self.plan_joins(plan),
+        match plan {
+            plan if is_join_group(&plan) => self.plan_join_group(plan, order),
+            Plan::Join(join) => self.plan_single_join(*join, order),
+            Plan::Filter { input, predicate } => {
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, order)?;
+                Ok(Planned { plan: self.filtered(plan, vec![predicate])?, is_ordered })
+            }
+            Plan::Compute { input, exprs } => {
+                let source = |key: &SortKey| match exprs.iter().find(|(var, _)| *var == key.var) {
+                    Some((_, Expr { kind: ExprKind::Var(var), .. })) => SortKey { var: *var, ..*key },
+                    _ => *key,
+                };
+                let keys: Vec<_> = order.keys.iter().map(source).collect();
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { keys: &keys, ..order })?;
+                Ok(Planned { plan: self.plan_subqueries(Plan::Compute { input: Box::new(plan), exprs })?, is_ordered })
+            }
+            // If an order is requested, a sort above this node will read all rows before the `LIMIT` applies.
+            plan => Ok(Planned {
+                plan: self.plan_other(plan, order.is_limited && order.keys.is_empty())?,
+                is_ordered: false,
+            }),
+        }
+    }
+
+    /// Plans a node that passes no requested order on to its inputs. `is_limited` is set if a `LIMIT` may stop reading
+    /// its rows early.
+    fn plan_other(&self, plan: Plan, is_limited: bool) -> Result<Plan> {
+        if let Some(plan) = self.plan_min_max(&plan)? {
+            return Ok(plan);
+        }
+        match plan {
             Plan::Sort { input, keys } => {
-                let (input, is_ordered) = self.plan_ordered(*input, Order { keys: &keys, is_limited })?;
-                return Ok(if is_ordered { input } else { Plan::Sort { input: Box::new(input), keys } });
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { keys: &keys, is_limited })?;
+                Ok(if is_ordered { plan } else { Plan::Sort { input: Box::new(plan), keys } })
             }
             Plan::Lock { input, targets } => {
-                return Ok(lock(self.plan_limited(*input, is_limited)?, targets, is_limited));
+                Ok(lock(self.plan_ordered(*input, Order { keys: &[], is_limited })?.plan, targets, is_limited))
             }
-            plan => plan,
-        };
-        let is_limited = matches!(plan, Plan::Limit { .. }) || (is_limited && matches!(plan, Plan::Compute { .. }));
-        for input in plan.inputs_mut() {
-            *input = self.plan_limited(take(input), is_limited)?;
+            mut plan => {
+                let order = Order { keys: &[], is_limited: matches!(plan, Plan::Limit { .. }) };
+                for input in plan.inputs_mut() {
+                    *input = self.plan_ordered(take(input), order)?.plan;
+                }
+                self.plan_subqueries(plan)
+            }
         }
-        self.plan_subqueries(plan)
     }
 
     /// Plans the subqueries in the expressions of `plan` itself.
@@ -69,21 +109,36 @@ impl Planner<'_> {
         if conditions.is_empty() { Ok(plan) } else { self.plan_subqueries(apply_conditions(plan, conditions)) }
     }
 
-    /// Plans `plan`, and returns whether its rows then have `order` without a sort.
-    fn plan_ordered(&self, plan: Plan, order: Order<'_>) -> Result<(Plan, bool)> {
-        self.env.check_canceled()?;
-        if let Some((scan, conditions)) = as_scan(&plan) {
-            let access = access::choose(scan, &conditions, order, self.env)?;
-            return Ok((self.filtered(Plan::Scan(Box::new(access.scan)), conditions)?, access.is_ordered));
+    /// Finishes a scan whose key ranges were derived from `conditions`.
+    pub(super) fn filtered_scan(&self, scan: Scan, mut conditions: Vec<Expr>) -> Result<Plan> {
+        let mut scan = Plan::Scan(Box::new(scan));
+        if !scan.exprs().into_iter().any(has_subquery) {
+            return self.filtered(scan, conditions);
         }
-        let Plan::Compute { input, exprs } = plan else { return Ok((self.plan(plan)?, false)) };
-        let source = |key: &SortKey| match exprs.iter().find(|(var, _)| *var == key.var) {
-            Some((_, Expr { kind: ExprKind::Var(var), .. })) => SortKey { var: *var, ..*key },
-            _ => *key,
-        };
-        let keys: Vec<_> = order.keys.iter().map(source).collect();
-        let (input, is_ordered) = self.plan_ordered(*input, Order { keys: &keys, ..order })?;
-        Ok((self.plan_subqueries(Plan::Compute { input: Box::new(input), exprs })?, is_ordered))
+        let values = self.extract_subqueries(Plan::one_row(), &mut scan, &mut conditions)?;
+        Ok(cross_join(values, self.filtered(scan, conditions)?))
+    }
+
+    /// Replaces each value with a subquery in the key ranges of `scan`, and its original in `conditions`, with a new
+    /// variable. Returns `outer` with those variables added. The subquery would otherwise run twice, and one with
+    /// `SKIP LOCKED` could return two different rows.
+    pub(super) fn extract_subqueries(&self, outer: Plan, scan: &mut Plan, conditions: &mut [Expr]) -> Result<Plan> {
+        fn replace(expr: &mut Expr, old: &Expr, new: &Expr) {
+            if expr == old {
+                *expr = new.clone();
+            }
+            expr.operands_mut().into_iter().for_each(|operand| replace(operand, old, new));
+        }
+        let mut exprs = Vec::new();
+        while let Some(value) = scan.exprs().into_iter().find(|value| has_subquery(value)).cloned() {
+            self.env.check_canceled()?;
+            let var = self.vars.borrow_mut().add("subquery", value.ty);
+            for expr in scan.exprs_mut().into_iter().chain(&mut *conditions) {
+                replace(expr, &value, &Expr::var(var, value.ty));
+            }
+            exprs.push((var, value));
+        }
+        if exprs.is_empty() { Ok(outer) } else { self.plan_subqueries(Plan::Compute { input: Box::new(outer), exprs }) }
     }
 }
 

@@ -1,9 +1,10 @@
 //! Removes the columns and expressions that nothing uses. Variables are unique in a statement, so one set of all used
 //! variables is enough.
 
-use super::{VarSet, for_each_subquery, is_volatile, take};
+use super::{VarSet, for_each_subquery, take};
 use crate::context::Environment;
 use crate::error::Result;
+use crate::functions::Volatility;
 use crate::plan::{ExprKind, Node, Plan, SubqueryKind, Var};
 
 /// Maximum number of rounds. Removing an expression can make its inputs unused, which the next round finds.
@@ -41,7 +42,7 @@ fn remove_unused(plan: &mut Plan, used: &VarSet) -> Result<()> {
         Plan::Scan(scan) => scan.columns.retain(|(_, var)| used.contains(var)),
         Plan::VirtualScan { columns, .. } => columns.retain(|(_, var)| used.contains(var)),
         Plan::Compute { input, exprs } => {
-            exprs.retain(|(var, expr)| used.contains(var) || is_volatile(expr));
+            exprs.retain(|(var, expr)| used.contains(var) || Node::Expr(expr).volatility() == Volatility::Volatile);
             if exprs.is_empty() {
                 *plan = take(input);
                 return remove_unused(plan, used);

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{VarSet, apply_conditions, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
+use super::{VarSet, apply_conditions, as_var, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::functions::Volatility;
-use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var, conjuncts};
+use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, QuantifiedOp, SubqueryKind, Var, conjuncts};
 
 /// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
 pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
@@ -75,6 +74,9 @@ fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
 
 fn push_into_join(mut join: Join, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> {
     let (left_vars, right_vars) = (outputs(&join.left), outputs(&join.right));
+    if join.kind == JoinKind::Left && conditions.iter().any(|condition| rejects_null(condition, &right_vars)) {
+        join.kind = JoinKind::Inner;
+    }
     let (mut left, mut right, mut above) = (Vec::new(), Vec::new(), Vec::new());
     let (mut on, movable): (Vec<_>, Vec<_>) = conjuncts(join.condition.take()).into_iter().partition(is_volatile);
     let mut conditions = conditions;
@@ -99,6 +101,17 @@ fn push_into_join(mut join: Join, conditions: Vec<Expr>, env: &Environment) -> R
     let mut plan = Plan::Join(Box::new(Join { left, right, condition: Expr::and(on), ..join }));
     push_into_subqueries(&mut plan, env)?;
     finish(plan, above, env)
+}
+
+/// Returns whether `condition` cannot be true when all of `vars` are NULL. It then removes the rows that an outer join
+/// adds, so an inner join has the same result, and that can start with either side.
+fn rejects_null(condition: &Expr, vars: &VarSet) -> bool {
+    let is_null = |expr: &Expr| as_var(expr).is_some_and(|var| vars.contains(&var));
+    match &condition.kind {
+        ExprKind::Compare { left, right, .. } => is_null(left) || is_null(right),
+        ExprKind::Quantified { op: QuantifiedOp::Compare(_), all: false, left, .. } => is_null(left),
+        _ => is_null(condition),
+    }
 }
 
 /// Applies conditions that cannot move below `plan`, whose own conditions have been moved.
@@ -133,7 +146,7 @@ fn semi_join(condition: &Expr, outer: &Plan) -> Option<(Join, Vec<Expr>)> {
     };
     let outer_vars = outputs(outer);
     let is_correlated = |plan: &Plan| !Node::Plan(plan).free_vars().is_disjoint(&outer_vars);
-    if Node::Expr(condition).volatility() == Volatility::Volatile {
+    if is_volatile(condition) {
         return None;
     }
     let (right, on) = match &subquery.kind {

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::{
-    Action, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, SubqueryKind, Var,
+    Action, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Subquery, SubqueryKind,
+    Var,
 };
 use crate::functions::Volatility;
 use crate::value::is_stable_cast;
@@ -222,6 +223,18 @@ impl<'a> Node<'a> {
             },
         };
         self.descendants().map(of_node).fold(Volatility::Immutable, Ord::max)
+    }
+}
+
+impl Subquery {
+    /// Returns whether the subquery's rows depend on the enclosing query. The test of an `ANY` does not count, because
+    /// it is applied to those rows afterwards.
+    pub(crate) fn is_correlated(&self) -> bool {
+        let selects_outer_column = match self.kind {
+            SubqueryKind::Scalar(var) | SubqueryKind::Array(var) => !self.plan.output_vars().contains(&var),
+            SubqueryKind::Exists | SubqueryKind::Any(_) => false,
+        };
+        selects_outer_column || !Node::Plan(&self.plan).free_vars().is_empty()
     }
 }
 

@@ -179,7 +179,7 @@ impl<'p> Runtime<'p> {
             self.set(var, value);
         }
         match request.work {
-            Work::Subquery(subquery) => Box::pin(subquery::evaluate(request.node, subquery, self)),
+            Work::Subquery(subquery) => Box::pin(subquery::evaluate(subquery, self)),
             Work::Effect(effect, args) => self.context.effects.call(effect, args, self.context),
         }
     }

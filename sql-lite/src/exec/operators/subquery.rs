@@ -36,12 +36,12 @@ struct HashedTest<'p> {
     values: KeyTable,
 }
 
-/// Returns the value of `subquery`, which is the content of `node`.
-pub(super) async fn evaluate<'p>(node: &'p Expr, subquery: &'p Subquery, runtime: &mut Runtime<'p>) -> Result<Datum> {
+/// Returns the value of `subquery`.
+pub(super) async fn evaluate<'p>(subquery: &'p Subquery, runtime: &mut Runtime<'p>) -> Result<Datum> {
     let address = std::ptr::from_ref(subquery).addr();
     let mut state = match runtime.subqueries.0.remove(&address) {
         Some(state) => state,
-        None => Box::new(State::new(node, subquery, runtime)?),
+        None => Box::new(State::new(subquery, runtime)?),
     };
     let result = state.evaluate(&subquery.kind, runtime).await;
     runtime.subqueries.0.insert(address, state);
@@ -49,15 +49,13 @@ pub(super) async fn evaluate<'p>(node: &'p Expr, subquery: &'p Subquery, runtime
 }
 
 impl<'p> State<'p> {
-    fn new(node: &'p Expr, subquery: &'p Subquery, runtime: &Runtime<'p>) -> Result<Self> {
+    fn new(subquery: &'p Subquery, runtime: &Runtime<'p>) -> Result<Self> {
         let rows = Buffer::new(&subquery.plan, runtime)?;
-        // The test of an `ANY` is evaluated every time, so it does not make the rows depend on the enclosing query.
-        let (cached, test) = match &subquery.kind {
-            SubqueryKind::Any(test) => (Node::Plan(&subquery.plan), Some(test)),
-            _ => (Node::Expr(node), None),
+        let is_correlated = subquery.is_correlated();
+        let hashed = match &subquery.kind {
+            SubqueryKind::Any(test) if !is_correlated => HashedTest::new(test, &rows.vars, runtime),
+            _ => None,
         };
-        let is_correlated = !cached.free_vars().is_empty();
-        let hashed = test.filter(|_| !is_correlated).and_then(|test| HashedTest::new(test, &rows.vars, runtime));
         Ok(Self { rows, is_correlated, ctes: outer_ctes(&subquery.plan), started_at: None, value: Datum::Null, hashed })
     }
 
