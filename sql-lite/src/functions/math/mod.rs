@@ -5,11 +5,12 @@
 
 mod bucket;
 mod float;
+mod format;
 mod integer;
 
 use std::f64::consts::PI;
 
-use super::declared::{FLOAT4, FLOAT8, INT2, INT4, INT8, NUMERIC};
+use super::declared::{FLOAT4, FLOAT8, INT2, INT4, INT8, NUMERIC, TEXT};
 use super::{Args, Function};
 use crate::error::Result;
 use crate::value::{Datum, Numeric, Rounding};
@@ -183,7 +184,12 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "acosh": [FLOAT8] -> FLOAT8 = |args| float::inverse_hyperbolic(args, f64::acosh);
     "atanh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::atanh);
 
-    + Function::scalar("random", &[], FLOAT8, float::random).volatile()
+    + Function::scalar("random", &[], FLOAT8, float::random).volatile(),
+    Function::scalar("to_char", &[INT4, TEXT], TEXT, format::to_char).stable(),
+    Function::scalar("to_char", &[INT8, TEXT], TEXT, format::to_char).stable(),
+    Function::scalar("to_char", &[FLOAT4, TEXT], TEXT, format::to_char).stable(),
+    Function::scalar("to_char", &[FLOAT8, TEXT], TEXT, format::to_char).stable(),
+    Function::scalar("to_char", &[NUMERIC, TEXT], TEXT, format::to_char).stable()
 };
 
 fn identity(args: Args<'_>) -> Result<Datum> {
