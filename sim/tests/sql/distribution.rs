@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_system::events::EventLog;
-use flotilla_system::jobs::Jobs;
-use flotilla_types::{RangeId, StoreId};
+use flotilla_types::RangeId;
 
 use super::harness::{Recorder, SqlCluster, with_stack};
 
@@ -35,11 +33,7 @@ fn an_index_build_reports_its_rows() {
         sql.run(&a, "INSERT INTO t SELECT k, -k FROM generate_series(1, 600) AS k");
         sql.run(&a, "ALTER TABLE t SPLIT AT VALUES (300)");
         sql.run(&a, "CREATE INDEX ON t (v)");
-        let listed = sql.cluster.call(1, Duration::from_secs(60), |router, deadline| async move {
-            let (events, _) = EventLog::new(router.clone(), StoreId(1).into());
-            Ok(Jobs::new(router, events).list(10, deadline).await.unwrap())
-        });
-        let jobs = listed.unwrap().result.unwrap();
+        let jobs = sql.jobs(1);
         assert_eq!(jobs.last().unwrap().progress.status, "indexed 600 rows", "{jobs:?}");
     });
 }

@@ -7,6 +7,9 @@ use std::time::Duration;
 use flotilla_sim::{Cluster, Pending};
 pub(crate) use flotilla_sim::{Recorder, with_stack};
 use flotilla_sql_lite::{ConnectOptions, Engine, Session, SqlError};
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{Job, Jobs};
+use flotilla_types::StoreId;
 use futures::lock::Mutex;
 
 /// Virtual time after which a statement counts as hung.
@@ -71,6 +74,15 @@ impl SqlCluster {
     pub(crate) fn call<T: Send + 'static>(&mut self, node: u64, task: impl Future<Output = T> + Send + 'static) -> T {
         let pending = self.spawn(node, task);
         self.wait(&pending)
+    }
+
+    /// Lists the unfinished jobs and the last ten finished ones, through `node`.
+    pub(crate) fn jobs(&mut self, node: u64) -> Vec<Job> {
+        let listed = self.cluster.call(node, TIMEOUT, move |router, deadline| async move {
+            let (events, _) = EventLog::new(router.clone(), StoreId(node).into());
+            Ok(Jobs::new(router, events).list(10, deadline).await.unwrap())
+        });
+        listed.unwrap().result.unwrap()
     }
 
     /// Starts a simple query without advancing time.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flotilla_kv::ScanRequest;
 use flotilla_sql_lite::data_span;
+use flotilla_system::jobs::JobState;
 use flotilla_types::{Key, KeySpan, keys};
 
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
@@ -153,6 +154,21 @@ fn an_index_build_survives_the_node_that_started_it() {
         sql.cluster.crash(1, Duration::from_secs(1));
         sql.run(&b, "ROLLBACK");
         wait_until(&mut sql, |sql| sql.run(&b, "CHECK TABLE t") == ["t_pkey 2 0 0", "by_v 2 0 0"]);
+    });
+}
+
+#[test]
+fn the_job_of_an_index_that_was_never_committed_fails() {
+    with_stack(|| {
+        let (mut sql, a, b) = with_table();
+        sql.cluster.run_for(WINDOW_CLOSED);
+        // The statement has created its job, and waits for the next schema change window.
+        sql.start(&a, "CREATE UNIQUE INDEX by_v ON t (v)", Recorder::default());
+        sql.cluster.run_for(Duration::from_millis(400));
+        sql.cluster.crash(1, Duration::from_secs(1));
+        wait_until(&mut sql, |sql| sql.jobs(2).iter().all(|job| job.state.is_finished()));
+        assert_eq!(sql.jobs(2).iter().map(|job| job.state).collect::<Vec<_>>(), [JobState::Failed]);
+        assert_eq!(sql.run(&b, "SELECT to_regclass('by_v')"), ["NULL"]);
     });
 }
 

@@ -185,7 +185,7 @@ impl JobKind for BuildIndex {
             let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
             // The job is created before `CREATE INDEX` commits. If that commit failed, there is no index to build.
             if !checkpoint.committed {
-                return Ok(());
+                return Err(SystemError::Rejected("the statement that created the index did not commit".to_owned()));
             }
             let build = Build { catalog: &self.catalog, router: context.router(), work };
             let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
