@@ -1,5 +1,7 @@
 //! `ALTER TABLE`, except for renames. The subcommands run one after the other, each with its own scan if it needs one.
+//! Only the type changes run together, because each `USING` clause must see the original row.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
@@ -17,7 +19,7 @@ use crate::functions::Volatility;
 use crate::introspection::{check_collation, resolve_type};
 use crate::parse::parse_expr;
 use crate::plan::{Expr, ExprKind, Var, to_stored};
-use crate::schema::{Column, ColumnDefault, Descriptor, KeyPart, Oid, StoredExpr, Table, quote_identifier};
+use crate::schema::{Column, ColumnDefault, ColumnId, Descriptor, KeyPart, Oid, StoredExpr, Table, quote_identifier};
 use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTableStmt) -> Result<String> {
@@ -25,8 +27,11 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
     let Some(id) = editor.altered_relation(name, statement.objtype(), statement.missing_ok)? else { return Ok(tag) };
     let mut commands = nodes!(statement.cmds, AlterTableCmd)?;
     commands.sort_by_key(|command| phase(command));
-    for command in commands {
+    let changes_type = |command: &AlterTableCmd| command.subtype() == AlterTableType::AtAlterColumnType;
+    for group in commands.chunk_by(|a, b| changes_type(a) && changes_type(b)) {
+        let command = group[0];
         match command.subtype() {
+            AlterTableType::AtAlterColumnType => change_types(editor, &*editor.named_table(name)?, group).await?,
             AlterTableType::AtChangeOwner => privileges::set_owner(editor, id, required(&command.newowner)?).await?,
             AlterTableType::AtSetRelOptions | AlterTableType::AtResetRelOptions => {
                 let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
@@ -70,9 +75,6 @@ async fn apply(editor: &mut Editor<'_>, table: &Arc<Table>, command: &AlterTable
             Ok(position) => drop::objects(editor, vec![Object::Column(id, table.columns[position].id)], cascades).await,
             Err(error) => editor.skip_or_fail(command.missing_ok, error),
         },
-        (Kind::AtAlterColumnType, Some(NodeEnum::ColumnDef(definition))) => {
-            change_type(editor, table, position()?, definition).await
-        }
         (Kind::AtColumnDefault, ast) => set_default(editor, table, position()?, ast),
         (Kind::AtSetNotNull, _) => set_not_null(editor, table, position()?).await,
         (Kind::AtDropNotNull, _) => drop_not_null(editor, table, position()?),
@@ -137,7 +139,7 @@ async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef
     if matches!(column.default, Some(ColumnDefault::Generated(_) | ColumnDefault::Identity { .. }))
         || column::volatility(&default) == Volatility::Volatile
     {
-        rewrite::rewrite(editor, old, Table::clone(&table), None).await?;
+        rewrite::rewrite(editor, old, Table::clone(&table), &[]).await?;
     } else {
         let value = editor.context.evaluate_on_row(&default, &[]).await?;
         if !value.is_null() {
@@ -226,25 +228,35 @@ async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, o
     store_default(editor, table.header.id, position, Some(ColumnDefault::Identity { sequence, always }))
 }
 
-/// Changes the type of a column. The rows are rewritten unless the stored values and index entries stay valid.
-async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, definition: &ColumnDef) -> Result<()> {
-    definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
-    let (column, ty) = (&old.columns[position], resolve_type(required(&definition.type_name)?)?);
-    column::check_type(&column.name, ty)?;
-    let conversion = bind_conversion(editor, old, column, ty, definition)?;
-    check_type_is_free(editor, old, column)?;
-    if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {
-        column::check_identity_type(ty)?;
-        sequence::change(editor, sequence, Some(ty), &[]).await?;
+/// Changes the types of columns. The rows are rewritten unless the stored values and index entries stay valid.
+async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTableCmd]) -> Result<()> {
+    let (mut typed, mut conversions, mut changed, mut rewrites) = (old.clone(), Vec::new(), BTreeSet::new(), false);
+    for command in commands {
+        let NodeEnum::ColumnDef(definition) = tree::child(&command.def)? else { return Err(tree::malformed()) };
+        let position = column::position(old, &command.name)?;
+        definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
+        let (column, ty) = (&old.columns[position], resolve_type(required(&definition.type_name)?)?);
+        if !changed.insert(column.id) {
+            return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of column \"{}\" twice", column.name));
+        }
+        column::check_type(&column.name, ty)?;
+        let conversion = bind_conversion(editor, old, column, ty, definition)?;
+        check_type_is_free(editor, old, column)?;
+        if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {
+            column::check_identity_type(ty)?;
+            sequence::change(editor, sequence, Some(ty), &[]).await?;
+        }
+        // The value for older rows is stored as text, which another type may read differently.
+        let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
+        rewrites |= changes_missing_value || !preserves(&conversion, Var(position));
+        typed.columns[position].ty = ty;
+        conversions.push((column.id, conversion));
     }
-    let new = with_type(editor, old, position, ty)?;
-    let is_computed_from =
-        old.indexes.iter().flat_map(index_expressions).flat_map(StoredExpr::columns).any(|used| used == column.id);
-    // The value for older rows is stored as text, which another type may read differently.
-    let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
-    let rewrites = is_computed_from || changes_missing_value || !preserves(&conversion, Var(position));
+    let new = rebind_expressions(editor, &typed, &changed)?;
+    rewrites |=
+        old.indexes.iter().flat_map(index_expressions).flat_map(StoredExpr::columns).any(|id| changed.contains(&id));
     if rewrites {
-        rewrite::rewrite(editor, old, new, Some((column.id, &conversion))).await?;
+        rewrite::rewrite(editor, old, new, &conversions).await?;
     } else {
         let new = editor.put_table(new);
         if new.checks != old.checks {
@@ -253,10 +265,10 @@ async fn change_type(editor: &mut Editor<'_>, old: &Table, position: usize, defi
     }
 
     let table = editor.table(old.header.id)?;
-    let outgoing = table.foreign_keys.iter().filter(|key| key.columns.contains(&column.id)).map(|key| (&table, key));
+    let has_changed = |columns: &[ColumnId]| columns.iter().any(|id| changed.contains(id));
+    let outgoing = table.foreign_keys.iter().filter(|key| has_changed(&key.columns)).map(|key| (&table, key));
     let incoming = editor.snapshot().foreign_keys_to(old.header.id);
-    let keys: Vec<_> =
-        outgoing.chain(incoming.filter(|(_, key)| key.referenced_columns.contains(&column.id))).collect();
+    let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| has_changed(&key.referenced_columns))).collect();
     for (child, key) in keys {
         constraint::check_no_pending(editor, old, key)?;
         constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key)?;
@@ -310,36 +322,34 @@ fn check_type_is_free(editor: &Editor<'_>, table: &Table, column: &Column) -> Re
     Ok(())
 }
 
-/// Returns `old` with another type for a column, and with the expressions that depend on it bound again.
-fn with_type(editor: &Editor<'_>, old: &Table, position: usize, ty: Type) -> Result<Table> {
-    let env = editor.env();
-    let mut typed = old.clone();
-    typed.columns[position].ty = ty;
-    let (mut new, Column { id, name, .. }) = (typed.clone(), &old.columns[position]);
-    let parse = |expr: &StoredExpr| parse_expr(&expr.to_sql(old, |relation| relation.to_string())?);
-    let depends = |expr: &StoredExpr| expr.columns().any(|used| used == *id);
-    if let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = &mut new.columns[position].default {
-        let bound = column::bind_assignment(editor, &typed, &parse(expr)?, ty, "DEFAULT expressions", |_| {
+/// Returns `typed` with its expressions bound again, after the columns in `changed` have got new types.
+fn rebind_expressions(editor: &Editor<'_>, typed: &Table, changed: &BTreeSet<ColumnId>) -> Result<Table> {
+    let (mut new, env) = (typed.clone(), editor.env());
+    let parse = |expr: &StoredExpr| parse_expr(&expr.to_sql(typed, |relation| relation.to_string())?);
+    let depends = |expr: &StoredExpr| expr.columns().any(|used| changed.contains(&used));
+    for Column { name, ty, default, .. } in new.columns.iter_mut().filter(|column| changed.contains(&column.id)) {
+        let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = default else { continue };
+        let bound = column::bind_assignment(editor, typed, &parse(expr)?, *ty, "DEFAULT expressions", |_| {
             let ty = ty.without_modifier();
             error!(DATATYPE_MISMATCH, "default for column \"{name}\" cannot be cast automatically to type {ty}")
         })?;
-        *expr = to_stored(&bound, &typed)?;
+        *expr = to_stored(&bound, typed)?;
     }
     for check in new.checks.iter_mut().filter(|check| depends(&check.expr)) {
-        let bound = bind_standalone(&parse(&check.expr)?, Some(&typed), Some(Type::BOOL), "check constraints", env)?;
-        check.expr = to_stored(&bound, &typed)?;
+        let bound = bind_standalone(&parse(&check.expr)?, Some(typed), Some(Type::BOOL), "check constraints", env)?;
+        check.expr = to_stored(&bound, typed)?;
     }
     for index in &mut new.indexes {
         for key in &mut index.keys {
             if let KeyPart::Expression(expr, _) = &key.part {
-                let bound = index::bind_immutable(&parse(expr)?, &typed, false, env)?;
-                key.part = KeyPart::Expression(to_stored(&bound, &typed)?, bound.ty);
+                let bound = index::bind_immutable(&parse(expr)?, typed, false, env)?;
+                key.part = KeyPart::Expression(to_stored(&bound, typed)?, bound.ty);
             }
         }
         if let Some(predicate) = &mut index.predicate {
-            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?, &typed, true, env)?, &typed)?;
+            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?, typed, true, env)?, typed)?;
         }
-        index::check_keys(&typed, index)?;
+        index::check_keys(typed, index)?;
     }
     Ok(new)
 }

@@ -232,7 +232,7 @@ async fn set_primary_key(editor: &mut Editor<'_>, table: &Table, index: Index) -
     new.columns.retain(|column| column.id != ColumnId::ROW_ID);
     new.columns.iter_mut().for_each(|column| column.not_null |= index.key_columns().any(|key| key == column.id));
     new.indexes[0] = index;
-    rewrite::rewrite(editor, table, new, None).await
+    rewrite::rewrite(editor, table, new, &[]).await
 }
 
 /// Replaces the primary key by a hidden row id.
@@ -240,7 +240,7 @@ pub(in crate::ddl) async fn drop_primary_key(editor: &mut Editor<'_>, table: &Ar
     let mut new = Table::clone(table);
     new.columns.insert(0, column::row_id_column());
     new.indexes[0] = index::row_id_index(editor.allocate_oid().await?, table.primary_index().storage);
-    rewrite::rewrite(editor, table, new, None).await
+    rewrite::rewrite(editor, table, new, &[]).await
 }
 
 fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &Constraint) -> Result<ForeignKey> {

@@ -102,12 +102,12 @@ pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: 
 }
 
 /// Replaces the descriptor `old` by `new`, and copies the rows to new storage. Added columns get their defaults. For
-/// `ALTER COLUMN TYPE`, `conversion` gives the column and the expression that computes it from the old row.
+/// `ALTER COLUMN TYPE`, `conversions` gives each column and the expression that computes it from the old row.
 pub(super) async fn rewrite(
     editor: &mut Editor<'_>,
     old: &Table,
     new: Table,
-    conversion: Option<(ColumnId, &Expr)>,
+    conversions: &[(ColumnId, Expr)],
 ) -> Result<()> {
     let Some(mut scan) = locked_scan(editor, old).await? else {
         editor.put_table(new);
@@ -118,7 +118,7 @@ pub(super) async fn rewrite(
     let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
     editor.reserve_storage(&new, &new.indexes).await?;
     let context = &editor.context;
-    let sources = sources(old, &target, conversion);
+    let sources = sources(old, &target, conversions);
     let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
     let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
     while !rows.is_empty() {
@@ -151,11 +151,11 @@ enum Source<'a> {
     Compute(&'a Expr),
 }
 
-fn sources<'a>(old: &Table, target: &'a BoundTable, conversion: Option<(ColumnId, &'a Expr)>) -> Vec<Source<'a>> {
+fn sources<'a>(old: &Table, target: &'a BoundTable, conversions: &'a [(ColumnId, Expr)]) -> Vec<Source<'a>> {
     let columns = target.table.columns.iter().zip(&target.defaults);
-    let sources = columns.map(|(column, default)| match conversion {
-        Some((converted, expr)) if converted == column.id => Source::Compute(expr),
-        _ => old.position(column.id).map_or(Source::Compute(default), Source::Copy),
+    let sources = columns.map(|(column, default)| match conversions.iter().find(|(id, _)| *id == column.id) {
+        Some((_, expr)) => Source::Compute(expr),
+        None => old.position(column.id).map_or(Source::Compute(default), Source::Copy),
     });
     sources.collect()
 }
