@@ -99,6 +99,7 @@ pub(super) fn statement_name(statement: &NodeEnum) -> String {
         NodeEnum::CreateTrigStmt(_) => "CREATE TRIGGER".to_owned(),
         NodeEnum::CreateEnumStmt(_) | NodeEnum::CompositeTypeStmt(_) => "CREATE TYPE".to_owned(),
         NodeEnum::DefineStmt(define) => format!("CREATE {}", object_keyword(define.kind())),
+        NodeEnum::CheckPointStmt(_) => "CHECKPOINT".to_owned(),
         NodeEnum::RuleStmt(_) => "CREATE RULE".to_owned(),
         other => keywords(other, "").trim_end_matches(" STMT").to_owned(),
     }
@@ -126,5 +127,5 @@ pub(super) fn keywords(variant: &impl Debug, prefix: &str) -> String {
         }
         words.push(letter.to_ascii_uppercase());
     }
-    words
+    words.split(' ').map(|word| if word == "TRIG" { "TRIGGER" } else { word }).collect::<Vec<_>>().join(" ")
 }

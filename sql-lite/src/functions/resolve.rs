@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::{Declared, Function};
-use crate::error::{Result, SqlError, error};
+use crate::error::{BuiltIn, Result, SqlError, error};
 use crate::value::{BaseType, CastContext, Category, Type, cast_context, common_type};
 
 /// The syntax of a call, which affects the rules for unknown literals and the wording of errors.
@@ -36,25 +36,14 @@ static OVERLOADS: LazyLock<BTreeMap<&str, Vec<&Function>>> = LazyLock::new(|| {
     overloads
 });
 
-/// Well-known functions of PostgreSQL. A call to one that has no overloads here is a missing feature and not a typo.
-const WELL_KNOWN: &str = "\
-    array_fill corr covar_pop covar_samp crypt current_query cursor_to_xml daterange digest enum_first \
-    enum_last enum_range gen_salt inet_client_addr inet_server_addr int4range int8range json_populate_record \
-    json_populate_recordset json_to_record json_to_recordset jsonb_path_exists jsonb_path_match jsonb_path_query \
-    jsonb_path_query_array jsonb_path_query_first jsonb_populate_record jsonb_populate_recordset jsonb_to_record \
-    jsonb_to_recordset lo_create lo_export lo_import lo_open lo_unlink mode normalize numrange percentile_cont \
-    percentile_disc pg_column_size pg_current_wal_lsn pg_current_xact_id pg_database_size pg_export_snapshot \
-    pg_indexes_size pg_notify pg_read_file pg_relation_size pg_reload_conf pg_table_size pg_total_relation_size \
-    phraseto_tsquery plainto_tsquery point query_to_xml range_agg regr_intercept regr_r2 regr_slope setweight \
-    timeofday to_ascii to_number to_tsquery to_tsvector ts_headline ts_rank ts_rank_cd tsrange tstzrange txid_current \
-    websearch_to_tsquery xmlagg xpath";
-
 /// Chooses the overload. Fails with 42883 or 42725, or with 0A000 for a well-known PostgreSQL function that Flotilla
 /// lacks. `count(*)` is `count` with no arguments.
 pub(crate) fn resolve(name: &str, arguments: &[Type], kind: CallKind) -> Result<Resolved> {
     let overloads = OVERLOADS.get(name).map_or(&[][..], Vec::as_slice);
-    if overloads.is_empty() && WELL_KNOWN.split(' ').any(|known| known == name) {
-        return Err(SqlError::unsupported(format_args!("the function {name}")));
+    if overloads.is_empty()
+        && let Some(error) = BuiltIn::Function.unsupported(name)
+    {
+        return Err(error);
     }
     let types: Vec<Type> = arguments.iter().map(|ty| ty.without_modifier()).collect();
     match choose(overloads, &types, kind)[..] {

@@ -5,7 +5,8 @@ use rand::RngCore;
 use super::declared::*;
 use super::{Args, Body, Declared, Effect, Function};
 use crate::context::lock;
-use crate::error::{Result, error};
+use crate::context::unknown_setting;
+use crate::error::Result;
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
 
@@ -97,9 +98,7 @@ fn current_schemas(args: Args<'_>) -> Result<Datum> {
 fn current_setting(args: Args<'_>) -> Result<Datum> {
     let name = args[0].as_str()?;
     match args.env.settings.get(name) {
-        None if !args.values.get(1).is_some_and(Datum::is_true) => {
-            Err(error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\""))
-        }
+        None if !args.values.get(1).is_some_and(Datum::is_true) => Err(unknown_setting(name)),
         value => Ok(value.into()),
     }
 }

@@ -5,15 +5,10 @@ use pg_query::protobuf::{AConst, Node, RangeVar, TypeName, a_const};
 
 use super::VirtualTable;
 use crate::context::Environment;
-use crate::error::{Result, SqlError, error};
+use crate::error::{BuiltIn, Result, SqlError, error};
 use crate::parse::strings;
 use crate::schema::{Oid, Privilege};
 use crate::value::{Type, with_modifiers};
-
-/// The built-in types of PostgreSQL that Flotilla lacks.
-const UNSUPPORTED_TYPES: &str = "aclitem bit box cid cidr circle daterange inet int4range int8range jsonpath line lseg \
-    macaddr macaddr8 money numrange path pg_lsn point polygon regconfig regoper regoperator regprocedure tid timetz \
-    tsquery tsrange tstzrange tsvector varbit xid xid8 xml";
 
 /// Resolves the name of a table, view, sequence, index or virtual table through the search path. Returns `None` if the
 /// relation or its schema does not exist. Fails for another database, or a schema that the user may not use.
@@ -37,11 +32,18 @@ pub(crate) fn find_relation(name: &RangeVar, env: &Environment) -> Result<Option
     Ok(find(schema))
 }
 
-/// Like [`find_relation`], but fails with SQLSTATE 42P01 if there is no such relation.
+/// Like [`find_relation`], but fails with SQLSTATE 42P01 if there is no such relation, or with 0A000 if it is a system
+/// catalog that Flotilla lacks.
 pub(crate) fn resolve_relation(name: &RangeVar, env: &Environment) -> Result<Oid> {
     find_relation(name, env)?.ok_or_else(|| {
         let (schema, dot) = (&name.schemaname, if name.schemaname.is_empty() { "" } else { "." });
-        error!(UNDEFINED_TABLE, "relation \"{schema}{dot}{}\" does not exist", name.relname).at(name.location)
+        let unsupported = match schema.as_str() {
+            "" | "pg_catalog" => BuiltIn::Catalog.unsupported(&name.relname),
+            "information_schema" => Some(SqlError::unsupported(format_args!("the view {schema}.{}", name.relname))),
+            _ => None,
+        };
+        let undefined = || error!(UNDEFINED_TABLE, "relation \"{schema}{dot}{}\" does not exist", name.relname);
+        unsupported.unwrap_or_else(undefined).at(name.location)
     })
 }
 
@@ -57,8 +59,8 @@ fn try_resolve_type(name: &TypeName) -> Result<Type> {
     let parts = strings(&name.names);
     let undefined = || error!(UNDEFINED_OBJECT, "type \"{}\" does not exist", parts.join("."));
     let (["pg_catalog", base] | [base]) = parts[..] else { return Err(undefined()) };
-    if UNSUPPORTED_TYPES.split(' ').any(|unsupported| unsupported == base) {
-        return Err(SqlError::unsupported(format!("type {base}")));
+    if let Some(error) = BuiltIn::Type.unsupported(base) {
+        return Err(error);
     }
     let modifiers = name.typmods.iter().map(|modifier| match &modifier.node {
         Some(NodeEnum::AConst(AConst { val: Some(a_const::Val::Ival(value)), .. })) => Ok(value.ival),

@@ -13,7 +13,7 @@ use rpds::RedBlackTreeMapSync;
 
 use self::kind::Kind;
 use self::table::{DEFINITIONS, Definition, isolation_name};
-use crate::error::{Result, Severity, SqlError, error};
+use crate::error::{BuiltIn, Result, Severity, SqlError, error};
 use crate::value::{Datum, TimeZone};
 
 /// Maximum number of settings that a session can change or define.
@@ -160,7 +160,8 @@ impl Settings {
 
 /// Returns the error for a name that is not a setting.
 pub(crate) fn unknown_setting(name: &str) -> SqlError {
-    error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\"")
+    let unsupported = BuiltIn::Setting.unsupported(&name.to_ascii_lowercase()).filter(|_| !name.contains('.'));
+    unsupported.unwrap_or_else(|| error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\""))
 }
 
 #[cfg(test)]
@@ -198,6 +199,7 @@ mod tests {
             ("search_path", "a,\"b", "22023"),
             ("server_version", "9", "55P02"),
             ("App.User", "x", "x"),
+            ("work_mem", "1MB", "0A000"),
             ("nothing", "x", "42704"),
         ] {
             assert_eq!(shown(name, value), expected, "{name} = {value}");

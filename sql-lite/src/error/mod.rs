@@ -1,11 +1,15 @@
 //! Errors and notices, with PostgreSQL's SQLSTATE codes (PostgreSQL manual, appendix A).
 
+mod unsupported;
+
 use std::fmt;
 use std::ops::Deref;
 
 use flotilla_kv::{KvError, RetryReason};
 use flotilla_system::SystemError;
 use flotilla_types::Key;
+
+pub(crate) use self::unsupported::BuiltIn;
 
 pub(crate) type Result<T, E = SqlError> = std::result::Result<T, E>;
 
