@@ -52,11 +52,12 @@ fn explain_analyze_shows_that_a_lookup_join_reads_all_its_keys_in_one_round_trip
 
 /// Tables with NULLs, duplicates, and references that match no row.
 const BLOG: &str = "
-    CREATE TABLE authors (id int PRIMARY KEY, name text UNIQUE, team int);
+    CREATE TABLE authors (id int PRIMARY KEY, name varchar(9) UNIQUE, team int);
     CREATE TABLE posts (id int PRIMARY KEY, author int, day int, done bool, views int);
-    CREATE INDEX ON posts (author);
     CREATE INDEX ON posts (day DESC);
     CREATE INDEX ON posts (done);
+    CREATE INDEX ON posts (author);
+    CREATE INDEX ON authors (upper(name)) WHERE upper(name) IS NOT NULL;
     INSERT INTO authors SELECT g, 'a' || nullif(g, 7), nullif(g % 4, 0) FROM generate_series(1, 30) g;
     INSERT INTO posts SELECT g, nullif(g * 7 % 33, 0), nullif(g * 5 % 31, 1), g > 3, g % 9
         FROM generate_series(1, 90) g";
@@ -70,7 +71,7 @@ fn statements_about_a_few_rows_read_only_a_few() {
         for statement in [
             "SELECT * FROM posts WHERE author = (SELECT id FROM authors WHERE name = 'a3')",
             "SELECT * FROM posts WHERE author IN (SELECT id FROM authors WHERE name = 'a3')",
-            "SELECT * FROM authors a WHERE EXISTS (SELECT FROM posts WHERE author = a.id AND day = 3)",
+            "SELECT * FROM authors a WHERE EXISTS (SELECT FROM posts WHERE author = a.id AND day = 3 LIMIT 1)",
             "SELECT * FROM authors a JOIN posts p ON p.id = (SELECT max(id) FROM posts WHERE author = a.id) \
              WHERE a.id = 3",
             "SELECT min(id), max(id), min(day), max(day) FROM posts",
@@ -81,6 +82,9 @@ fn statements_about_a_few_rows_read_only_a_few() {
             "SELECT * FROM posts WHERE id > 87 AND id > 0",
             "SELECT * FROM authors WHERE name > 'a8' AND name LIKE 'a%'",
             "SELECT * FROM posts WHERE NOT done",
+            "SELECT * FROM posts WHERE done AND author = 7",
+            "SELECT * FROM authors WHERE upper(name) = 'A3'",
+            "SELECT * FROM generate_series(3, 4) g LEFT JOIN posts ON day >= g AND day < g + 1",
             "DELETE FROM posts WHERE id IN (SELECT id FROM posts ORDER BY day LIMIT 3)",
         ] {
             let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, TIMING off) {statement}")).join("\n");

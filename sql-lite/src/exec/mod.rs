@@ -50,7 +50,9 @@ impl ExecContext {
         self.env.work.yield_if_due().await;
         let mut results = Results::default();
         loop {
-            let request = match expr.evaluate(Inputs { slots: row, parameters: &[], env: &self.env }, &mut results) {
+            let request = match expr
+                .evaluate(Inputs { slots: row, parameters: &[], env: &self.env, in_lists: None }, &mut results)
+            {
                 Ok(value) => return Ok(value),
                 Err(Interrupt::Error(error)) => return Err(error),
                 Err(Interrupt::Request(request)) => request,

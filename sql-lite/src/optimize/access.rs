@@ -17,12 +17,16 @@ use crate::plan::{
     BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, QuantifiedOp, Scan, SortKey, Var, conjuncts,
 };
 use crate::schema::{Index, IndexState, KeyPart, Table};
-use crate::value::{Datum, Type, is_noop_cast};
+use crate::value::{BaseType, Datum, Type, is_noop_cast};
 
 /// The assumed number of rows of every table.
 pub(super) const TABLE_ROWS: f64 = 10_000.0;
 /// The fraction of rows that an equality on the first key selects.
 const EQUALITY_SELECTIVITY: f64 = 0.005;
+/// The same for a type that often holds a flag or a status. An index on an id then wins over an index on a status.
+const STATUS_SELECTIVITY: f64 = 0.0075;
+const STATUS_TYPES: [BaseType; 5] =
+    [BaseType::Bool, BaseType::Int2, BaseType::Text, BaseType::Varchar, BaseType::Bpchar];
 /// The selectivity of an equality on each further key, which is weaker because columns are often correlated. It is
 /// below `1 / FETCH_COST`, so that matching a second key is worth more than being a covering index.
 const FURTHER_EQUALITY_SELECTIVITY: f64 = 0.25;
@@ -70,8 +74,9 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
     for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
         env.check_canceled()?;
         let keys: Vec<_> = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
-        // A partial index is used only if each conjunct of its predicate is identical to one of the conditions.
-        let is_implied = |part| in_scan(part, scan).is_some_and(|part| conditions.contains(&part));
+        // A partial index is used only if each conjunct of its predicate follows from one of the conditions.
+        let is_implied =
+            |part| in_scan(part, scan).is_some_and(|part| conditions.iter().any(|given| implies(given, &part)));
         if index.state != IndexState::Public || !conjuncts(bound.predicate).into_iter().all(is_implied) {
             continue;
         }
@@ -244,6 +249,9 @@ impl Matcher<'_> {
             let rows = match range.prefix.len() {
                 _ if is_point(self.index, range) => 1.0,
                 0 => TABLE_ROWS,
+                1 if self.keys[0].as_ref().is_some_and(|key| STATUS_TYPES.contains(&key.ty.base)) => {
+                    TABLE_ROWS * STATUS_SELECTIVITY
+                }
                 keys => 1.0 + TABLE_ROWS * EQUALITY_SELECTIVITY * FURTHER_EQUALITY_SELECTIVITY.powi(keys as i32 - 1),
             };
             let rows = bounds.fold(rows, |rows, _| rows * BOUND_SELECTIVITY);
@@ -303,8 +311,18 @@ pub(super) fn is_point(index: &Index, range: &KeyRange) -> bool {
     index.unique && range.prefix.len() == index.keys.len() && !range.prefix.contains(&KeyValues::Null)
 }
 
+/// Returns whether `needed` is the same as `given`, or says that an operand which `given` compares is not NULL.
+fn implies(given: &Expr, needed: &Expr) -> bool {
+    if let (ExprKind::Compare { left, right, .. }, ExprKind::Not(test)) = (&given.kind, &needed.kind)
+        && let ExprKind::IsNull(operand) = &test.kind
+    {
+        return is_key(operand, left) || is_key(operand, right);
+    }
+    needed.matches(given)
+}
+
 fn is_key(key: &Expr, operand: &Expr) -> bool {
-    without_noop_casts(key).kind == without_noop_casts(operand).kind
+    without_noop_casts(key).matches(without_noop_casts(operand))
 }
 
 /// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'`.

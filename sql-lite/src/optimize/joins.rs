@@ -6,14 +6,13 @@
 //! Under `ORDER BY` with `LIMIT`, an input whose index has that order counts as smaller. Lookup joins keep its order,
 //! so that such a query reads only the rows that it returns.
 
-use super::access::{self, AccessPath, LIMITED_ORDER_GAIN, Order, TABLE_ROWS, without_noop_casts};
+use super::access::{self, AccessPath, LIMITED_ORDER_GAIN, Order, TABLE_ROWS};
 use super::physical::{Planned, Planner, as_scan};
-use super::{VarSet, as_var, has_subquery, is_volatile, outputs, uses_any};
+use super::{VarSet, as_integer, as_var, has_subquery, is_volatile, outputs, uses_any};
 use crate::context::Environment;
 use crate::error::{Result, SqlError};
 use crate::functions::Volatility;
 use crate::plan::{Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, Var, conjuncts};
-use crate::value::Datum;
 
 /// The assumed share of rows that pass a condition which no index serves.
 const FILTER_SELECTIVITY: f64 = 0.3;
@@ -161,7 +160,9 @@ impl Planner<'_> {
             // A `LIMIT` may not be reached after all. Lookups of unique keys are batched, so they then cost little more
             // than a hash join. Other lookups would cost a round trip for every left row.
             let ends_early = order.is_limited && (is_ordered || order.keys.is_empty());
-            if rows <= left_rows_max || (ends_early && path.is_point()) {
+            // Without an equality there is no hash join, and the alternative compares all pairs of rows.
+            let has_equality = on.iter().any(|it| matches!(it.kind, ExprKind::Compare { op: Comparison::Equal, .. }));
+            if rows <= left_rows_max || (ends_early && path.is_point()) || (!has_equality && rows <= UNKNOWN_ROWS) {
                 let mut right = Plan::Scan(Box::new(path.scan));
                 let left = self.extract_subqueries(left, &mut right, &mut conditions)?;
                 return finish(left, right, conditions, JoinMethod::Lookup);
@@ -206,10 +207,9 @@ impl Planner<'_> {
             Plan::ProjectSet { .. } => largest * UNKNOWN_ROWS,
             Plan::Filter { .. } => (largest * FILTER_SELECTIVITY).max(1.0),
             Plan::Aggregate { group_by, .. } if group_by.is_empty() => 1.0,
-            Plan::Limit { count: Some(count), .. } => match without_noop_casts(count).kind {
-                ExprKind::Constant(Datum::Int(count)) => largest.min((count as f64).clamp(1.0, UNKNOWN_ROWS)),
-                _ => largest.min(UNKNOWN_ROWS),
-            },
+            Plan::Limit { count: Some(count), .. } => {
+                largest.min(as_integer(count).map_or(UNKNOWN_ROWS, |count| (count as f64).clamp(1.0, UNKNOWN_ROWS)))
+            }
             Plan::Join(join) if join.kind == JoinKind::Semi => {
                 self.reverse_semi_join(join, inputs[1])?.map_or(inputs[0], |(_, rows)| rows)
             }

@@ -65,6 +65,11 @@ fn as_var(expr: &Expr) -> Option<Var> {
     if let ExprKind::Var(var) = access::without_noop_casts(expr).kind { Some(var) } else { None }
 }
 
+/// Returns the value of `expr` if it is an integer constant.
+fn as_integer(expr: &Expr) -> Option<i64> {
+    if let ExprKind::Constant(value) = &access::without_noop_casts(expr).kind { value.as_int().ok() } else { None }
+}
+
 fn has_subquery(expr: &Expr) -> bool {
     Node::Expr(expr).descendants().any(|node| matches!(node, Node::Plan(_)))
 }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{VarSet, apply_conditions, as_var, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
+use super::{
+    VarSet, apply_conditions, as_integer, as_var, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any,
+};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, QuantifiedOp, SubqueryKind, Var, conjuncts};
@@ -152,11 +154,7 @@ fn semi_join(condition: &Expr, outer: &Plan) -> Option<(Join, Vec<Expr>)> {
     let (right, on) = match &subquery.kind {
         SubqueryKind::Any(test) if !is_correlated(&subquery.plan) => (&subquery.plan, vec![test.clone()]),
         SubqueryKind::Exists if is_correlated(&subquery.plan) => {
-            let mut plan = &subquery.plan;
-            while let Plan::Compute { input, .. } = plan {
-                plan = input;
-            }
-            let Plan::Filter { input, predicate } = plan else { return None };
+            let Plan::Filter { input, predicate } = existence_test(&subquery.plan) else { return None };
             (&**input, conjuncts([predicate.clone()]))
         }
         _ => return None,
@@ -167,4 +165,15 @@ fn semi_join(condition: &Expr, outer: &Plan) -> Option<(Join, Vec<Expr>)> {
     let (on, own): (Vec<_>, _) = on.into_iter().partition(|condition| uses_any(condition, &outer_vars));
     let (left, right) = (Plan::one_row(), right.clone());
     Some((Join { kind, left, right, condition: Expr::and(on), method: JoinMethod::NestedLoop }, own))
+}
+
+/// Skips the nodes at the top of `plan` that do not affect whether it has a row. ORMs add `LIMIT 1` inside `EXISTS`.
+fn existence_test(plan: &Plan) -> &Plan {
+    match plan {
+        Plan::Compute { input, .. } | Plan::Sort { input, .. } | Plan::Distinct { input, .. } => existence_test(input),
+        Plan::Limit { input, offset: None, count: Some(count), .. } if as_integer(count) > Some(0) => {
+            existence_test(input)
+        }
+        plan => plan,
+    }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::{Call, Expr, ExprKind, QuantifiedOp, Subquery, Var};
+use super::{Call, Comparison, Expr, ExprKind, InLists, QuantifiedOp, Subquery, Var};
 use crate::context::{Environment, WorkMeter};
 use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, Effect, Volatility};
@@ -66,6 +66,8 @@ pub(crate) struct Inputs<'a> {
     pub(crate) slots: &'a [Datum],
     pub(crate) parameters: &'a [Datum],
     pub(crate) env: &'a Environment,
+    /// `None` outside the plan of a statement.
+    pub(crate) in_lists: Option<&'a InLists>,
 }
 
 impl Expr {
@@ -77,7 +79,7 @@ impl Expr {
 
     /// Evaluates an expression that has no parameters, subqueries or effects. `Var(i)` is `row[i]`.
     pub(crate) fn evaluate_on_row(&self, row: &[Datum], env: &Environment) -> Result<Datum> {
-        match self.evaluate(Inputs { slots: row, parameters: &[], env }, &mut Results::default()) {
+        match self.evaluate(Inputs { slots: row, parameters: &[], env, in_lists: None }, &mut Results::default()) {
             Ok(value) => Ok(value),
             Err(Interrupt::Error(error)) => Err(error),
             Err(Interrupt::Request(_)) => Err(SqlError::unsupported("a subquery or a function with side effects here")),
@@ -221,7 +223,13 @@ impl Evaluator<'_> {
     }
 
     fn quantified<'p>(&mut self, op: QuantifiedOp, all: bool, left: &'p Expr, array: &'p Expr) -> Evaluated<'p> {
-        let (value, elements) = (self.eval(left)?, self.eval(array)?);
+        let value = self.eval(left)?;
+        if op == QuantifiedOp::Compare(if all { Comparison::NotEqual } else { Comparison::Equal })
+            && let Some(found) = self.inputs.in_lists.and_then(|lists| lists.contains(array, &value, self.inputs))
+        {
+            return Ok(if found.is_null() { found } else { (found.is_true() != all).into() });
+        }
+        let elements = self.eval(array)?;
         if elements.is_null() {
             return Ok(Datum::Null);
         }

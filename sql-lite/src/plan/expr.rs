@@ -186,6 +186,23 @@ impl Expr {
         Self::new(ExprKind::Not(Box::new(self)), Type::BOOL)
     }
 
+    /// Returns whether `other` is the same expression as this key or predicate of an index. The stored form of an index
+    /// spells out the casts that a query leaves implicit, which matters only where a cast could truncate a string.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        fn normalize(expr: &mut Expr) {
+            if let ExprKind::Cast { explicit, .. } = &mut expr.kind {
+                *explicit &= expr.ty != expr.ty.without_modifier();
+            }
+            expr.operands_mut().into_iter().for_each(normalize);
+        }
+        if std::mem::discriminant(&self.kind) != std::mem::discriminant(&other.kind) {
+            return false;
+        }
+        let mut pair = [self.clone(), other.clone()];
+        pair.iter_mut().for_each(normalize);
+        pair[0].kind == pair[1].kind && (self.ty == other.ty || !matches!(self.kind, ExprKind::Cast { .. }))
+    }
+
     /// Returns the conjunction of `conditions`, or `None` if there are none.
     pub(crate) fn and(mut conditions: Vec<Self>) -> Option<Self> {
         if conditions.len() <= 1 { conditions.pop() } else { Some(Self::new(ExprKind::And(conditions), Type::BOOL)) }

@@ -12,6 +12,7 @@
 mod display;
 mod eval;
 mod expr;
+mod in_list;
 mod modify;
 mod node;
 mod visit;
@@ -19,6 +20,7 @@ mod visit;
 pub(crate) use self::display::*;
 pub(crate) use self::eval::*;
 pub(crate) use self::expr::*;
+pub(crate) use self::in_list::InLists;
 pub(crate) use self::modify::*;
 pub(crate) use self::node::*;
 pub(crate) use self::visit::Node;

@@ -8,7 +8,7 @@ use super::{
     Var,
 };
 use crate::functions::Volatility;
-use crate::value::is_stable_cast;
+use crate::value::{Type, is_stable_cast};
 
 /// Defines the accessors for direct children, once for shared and once for mutable references.
 macro_rules! children {
@@ -215,6 +215,12 @@ impl<'a> Node<'a> {
             }
             Self::Plan(_) => Volatility::Stable,
             Self::Expr(expr) => match &expr.kind {
+                // `text || anynonarray` depends on the session only if the cast of its operand to text does.
+                ExprKind::Call(call)
+                    if call.function.name == "||" && !call.types.iter().any(|ty| is_stable_cast(*ty, Type::TEXT)) =>
+                {
+                    Volatility::Immutable
+                }
                 ExprKind::Call(call) => call.function.volatility,
                 ExprKind::Quantified { op: QuantifiedOp::Call(function), .. } => function.volatility,
                 ExprKind::Cast { input, .. } if is_stable_cast(input.ty, expr.ty) => Volatility::Stable,

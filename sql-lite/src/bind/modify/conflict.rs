@@ -66,9 +66,9 @@ impl Binder<'_> {
         let given = conjuncts(condition);
         let matches = |position: &usize| {
             let index = &target.bound.indexes[*position];
-            index.keys.iter().all(|key| keys.contains(key))
-                && keys.iter().all(|key| index.keys.contains(key))
-                && conjuncts(index.predicate.clone()).iter().all(|needed| given.contains(needed))
+            contains_all(&keys, &index.keys)
+                && contains_all(&index.keys, &keys)
+                && contains_all(&given, &conjuncts(index.predicate.clone()))
         };
         let arbiters: Vec<_> = unique_indexes(target.table()).filter(matches).collect();
         if !arbiters.iter().any(|position| target.table().indexes[*position].state == IndexState::Public) {
@@ -97,6 +97,10 @@ impl Binder<'_> {
         let position = table.position_by_name(&key.name).ok_or_else(missing)?;
         Ok(Expr::var(Var(position), table.columns[position].ty))
     }
+}
+
+fn contains_all(exprs: &[Expr], needed: &[Expr]) -> bool {
+    needed.iter().all(|needed| exprs.iter().any(|expr| needed.matches(expr)))
 }
 
 /// Returns the positions of the unique indexes, without the one on a hidden row id.

@@ -12,7 +12,7 @@ use crate::context::{Environment, MemoryBudget};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
-use crate::plan::{Expr, ExprKind, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
+use crate::plan::{Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
 use crate::schema::{Oid, Table};
 use crate::value::{Datum, check_row_size};
 
@@ -23,6 +23,7 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
+    in_lists: InLists,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables that have been computed.
@@ -61,6 +62,7 @@ impl<'p> Runtime<'p> {
             context,
             parameters,
             slots: vec![Datum::Null; statement.vars.count()],
+            in_lists: InLists::default(),
             subqueries: Subqueries::default(),
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
@@ -141,7 +143,12 @@ impl<'p> Runtime<'p> {
         let mut results = Results::default();
         loop {
             self.env().work.yield_if_due().await;
-            let inputs = Inputs { slots: &self.slots, parameters: self.parameters, env: self.env() };
+            let inputs = Inputs {
+                slots: &self.slots,
+                parameters: self.parameters,
+                env: self.env(),
+                in_lists: Some(&self.in_lists),
+            };
             let request = match expr.evaluate(inputs, &mut results) {
                 Ok(value) => return Ok(value),
                 Err(Interrupt::Error(error)) => return Err(error),
