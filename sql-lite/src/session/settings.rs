@@ -57,6 +57,9 @@ impl SessionSettings {
         }
         if !is_local && !is_transaction_mode(name) {
             Arc::make_mut(&mut self.lasting).set(name, &value)?;
+        } else if self.lasting.get(name).is_none() {
+            // As in PostgreSQL, a custom setting remains defined after the transaction that introduced it commits.
+            Arc::make_mut(&mut self.lasting).set(name, "")?;
         }
         self.current = Arc::new(current);
         Ok(())
