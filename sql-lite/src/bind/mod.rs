@@ -34,7 +34,7 @@ pub(crate) use self::stored::{bind_standalone, bind_table};
 use crate::context::Environment;
 use crate::error::{Result, error};
 use crate::plan::{Command, Node, OutputColumn, Plan, Statement};
-use crate::schema::{ViewColumn, ViewSource};
+use crate::schema::{ViewColumn, ViewLiterals, ViewSource};
 use crate::value::Type;
 
 /// The state of binding one statement or one standalone expression. It is not used again after an error.
@@ -48,6 +48,8 @@ struct Binder<'a> {
     limits: Limits,
     /// Whether the plan modifies or locks rows.
     writes: bool,
+    /// Set if the statement is the query of a new view.
+    view_literals: Option<ViewLiterals>,
 }
 
 impl<'a> Binder<'a> {
@@ -61,6 +63,7 @@ impl<'a> Binder<'a> {
             relations: Relations::default(),
             limits: Limits::default(),
             writes: false,
+            view_literals: None,
         }
     }
 
@@ -105,9 +108,12 @@ pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &
     })
 }
 
-/// Binds the query of a new view, and returns its columns and the relations that it names.
-pub(crate) fn bind_view(query: &NodeEnum, env: &Environment) -> Result<(Vec<ViewColumn>, Vec<ViewSource>)> {
-    let mut binder = Binder::new(None, env);
+/// Binds the query of a new view, and returns its columns, the relations that it names, and its literals.
+pub(crate) fn bind_view(
+    query: &NodeEnum,
+    env: &Environment,
+) -> Result<(Vec<ViewColumn>, Vec<ViewSource>, ViewLiterals)> {
+    let mut binder = Binder { view_literals: Some(ViewLiterals::new()), ..Binder::new(None, env) };
     let query = binder.statement(query)?;
     let (plan, columns) = binder.finish(query)?;
     if Node::Plan(&plan).descendants().any(|node| matches!(node, Node::Plan(Plan::Modify(_)))) {
@@ -115,5 +121,5 @@ pub(crate) fn bind_view(query: &NodeEnum, env: &Environment) -> Result<(Vec<View
     }
     let columns = columns.into_iter().map(|column| ViewColumn { name: column.name, ty: binder.vars.ty(column.var) });
     let used: BTreeSet<_> = binder.scope.referenced_vars().collect();
-    Ok((columns.collect(), binder.relations.view_sources(&used)))
+    Ok((columns.collect(), binder.relations.view_sources(&used), binder.view_literals.unwrap_or_default()))
 }

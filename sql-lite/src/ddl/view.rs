@@ -18,7 +18,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
         (!statement.options.is_empty(), "a view option"),
     ])?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
-    let (mut columns, sources) = bind_view(ast, editor.env())?;
+    let (mut columns, sources, literals) = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases))?;
     let query = ast.deparse(DeparseOptions::default());
     let query =
@@ -40,7 +40,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
         }
         None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
     };
-    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources })));
+    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources, literals })));
     Ok(())
 }
 

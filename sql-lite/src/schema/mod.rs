@@ -13,7 +13,7 @@ pub(crate) use self::expression::{Fragment, StoredExpr};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
     Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId, View,
-    ViewColumn, ViewSource,
+    ViewColumn, ViewLiterals, ViewSource,
 };
 pub(crate) use self::snapshot::{Relation, Snapshot};
 pub(crate) use self::table::{

@@ -89,6 +89,10 @@ pub(crate) struct Schema {
     pub(crate) header: Header,
 }
 
+/// The values that a view's date and time literals had when it was created, so that they depend neither on the reader's
+/// time zone nor on the current time. A key is a literal's type and text, and a value is text in `DefaultFormat`.
+pub(crate) type ViewLiterals = BTreeMap<String, String>;
+
 /// A stored query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct View {
@@ -97,6 +101,8 @@ pub(crate) struct View {
     /// The text of the `SELECT`. Its names are resolved through `sources`.
     pub(crate) query: String,
     pub(crate) sources: Vec<ViewSource>,
+    #[serde(default)]
+    pub(crate) literals: ViewLiterals,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use crate::bind::Binder;
 use crate::error::{Result, error};
 use crate::plan::{Expr, ExprKind};
-use crate::value::{BaseType, CastContext, Datum, Type, cast_context, common_type, from_text};
+use crate::value::{BaseType, CastContext, Datum, DefaultFormat, Type, cast_context, common_type, from_text, to_text};
 
 impl Binder<'_> {
     /// Converts `expr` to `to`, or returns `None` if `context` allows no such cast. Unless the cast is explicit, a
@@ -51,7 +51,16 @@ impl Binder<'_> {
     }
 
     pub(super) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Expr> {
-        let value = from_text(text, ty, self.env)?;
+        let (view, key) = (self.relations.current_view(), || format!("{ty} {text}"));
+        let value = match view.and_then(|view| view.literals.get(&key())) {
+            Some(stored) => from_text(stored, ty, &DefaultFormat)?,
+            None => from_text(text, ty, self.env)?,
+        };
+        if let (None, Some(literals)) = (view, &mut self.view_literals)
+            && matches!(ty.base, BaseType::Date | BaseType::Time | BaseType::Timestamp | BaseType::Timestamptz)
+        {
+            literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
+        }
         self.limits.add_constant(&value)?;
         Ok(Expr::constant(value, ty))
     }

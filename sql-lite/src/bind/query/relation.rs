@@ -45,6 +45,11 @@ impl Relations {
         Access { relation, privilege, role: self.views.last().map(|view| view.header.owner.clone()) }
     }
 
+    /// Returns the view whose query is being bound, or `None` within the statement's own text.
+    pub(crate) fn current_view(&self) -> Option<&Arc<View>> {
+        self.views.last()
+    }
+
     pub(crate) fn require(&mut self, relation: Oid, privilege: Privilege) {
         self.add(self.access(relation, privilege));
     }
