@@ -99,6 +99,22 @@ async fn assert_conflicts_name_their_table(client: &Client, other: &Client) {
 }
 
 #[tokio::test]
+async fn drivers_can_move_a_new_portal_and_recognize_a_stale_statement() {
+    let server = cluster(enable_sql).await;
+    let messages = [
+        (b'Q', "BEGIN; CREATE TABLE t AS SELECT 'row ' || g FROM generate_series(1, 3) g\0"),
+        (b'P', "s\0SELECT * FROM t\0\0\0"),
+        (b'B', "p\0s\0\0\0\0\0\0\0"),
+        (b'S', ""),
+        (b'Q', "MOVE 2 p; FETCH ALL p; CLOSE p; ALTER TABLE t ADD z int; EXECUTE s\0"),
+        (b'X', ""),
+    ];
+    let output = exchange(&server, STARTUP, &messages).await;
+    assert!(output.contains("row 3") && !output.contains("row 2"), "{output:?}");
+    assert!(output.contains("\0RRevalidateCachedQuery\0"), "{output:?}");
+}
+
+#[tokio::test]
 async fn a_cancel_request_ends_a_statement_that_only_computes() {
     let server = cluster(enable_sql).await;
     let (client, observer) = (connect(&server).await, connect(&server).await);

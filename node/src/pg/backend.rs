@@ -126,6 +126,7 @@ fn fields(severity: &str, error: &SqlError, sql: &str) -> Vec<(u8, String)> {
         (b't', error.table.as_deref()),
         (b'c', error.column.as_deref()),
         (b'n', error.constraint.as_deref()),
+        (b'R', error.routine),
     ];
     let shorten = |text: &str| {
         let kept = text.char_indices().take_while(|(offset, _)| *offset < FIELD_BYTES_MAX);

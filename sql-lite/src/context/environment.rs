@@ -140,6 +140,10 @@ impl FormatContext for Environment {
         &self.settings.time_zone
     }
 
+    fn has_iso_intervals(&self) -> bool {
+        self.settings.has_iso_intervals
+    }
+
     fn extra_float_digits(&self) -> i32 {
         self.settings.extra_float_digits
     }

@@ -187,6 +187,8 @@ pub struct ErrorFields {
     pub column: Option<String>,
     /// The violated constraint.
     pub constraint: Option<String>,
+    /// The function in PostgreSQL that reports this error. It is set only where drivers act on it.
+    pub routine: Option<&'static str>,
     /// The key of a conflict. It is not sent. The session turns it into a detail that names the table.
     pub(crate) conflict_key: Option<Key>,
 }
@@ -206,6 +208,7 @@ impl SqlError {
             table: None,
             column: None,
             constraint: None,
+            routine: None,
             conflict_key: None,
         }))
     }

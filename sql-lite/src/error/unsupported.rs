@@ -50,11 +50,11 @@ const FUNCTIONS: &str = "\
 const TYPES: &str = "\
     aclitem bit box cid cidr circle datemultirange daterange inet int4multirange int4range int8multirange int8range \
     jsonpath line lseg macaddr macaddr8 money nummultirange numrange path pg_lsn pg_snapshot point polygon refcursor \
-    regcollation regconfig regdictionary regoper regoperator regprocedure tid timetz tsmultirange tsquery tsrange \
+    regcollation regconfig regdictionary regoper regoperator tid timetz tsmultirange tsquery tsrange \
     tstzmultirange tstzrange tsvector txid_snapshot varbit xid xid8 xml";
 
 const CATALOGS: &str = "\
-    pg_aggregate pg_amop pg_amproc pg_authid pg_available_extension* pg_backend_memory_contexts pg_cast pg_config \
+    pg_aggregate pg_amop pg_amproc pg_authid pg_available_extension* pg_backend_memory_contexts pg_config \
     pg_conversion pg_event_trigger pg_file_settings pg_foreign_data_wrapper pg_group pg_hba_file_rules \
     pg_ident_file_mappings pg_init_privs pg_language pg_largeobject* pg_locks pg_operator pg_opfamily \
     pg_parameter_acl pg_policies pg_prepared_xacts pg_replication_* pg_rules pg_seclabel* pg_shadow pg_shdepend \

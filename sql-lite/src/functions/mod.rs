@@ -21,7 +21,7 @@ mod tests;
 
 use std::fmt;
 
-pub(crate) use self::catalog::{definitions, function_by_oid, functions_with_oids, role_name};
+pub(crate) use self::catalog::{declared_name, definitions, function_by_oid, functions_with_oids, role_name};
 pub(crate) use self::resolve::{CallKind, resolve};
 pub use self::signature::{Signature, SignatureKind, signatures};
 use crate::context::Environment;

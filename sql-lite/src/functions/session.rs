@@ -35,6 +35,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("pg_is_in_recovery", &[], BOOL, |_| Ok(false.into())).stable(),
     Function::scalar("pg_client_encoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
     Function::scalar("getdatabaseencoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
+    Function::scalar("uuid_generate_v4", &[], UUID, random_uuid).volatile(),
     Function::scalar("gen_random_uuid", &[], UUID, random_uuid).volatile(),
     Function::scalar("pg_typeof", &[ANY], REGTYPE, |args| Ok(args.types[0].oid().into())).stable().called_on_null(),
     Function::scalar("num_nulls", &[ANY, ANY], INT4, |args| Ok(count_nulls(args, true))).variadic().called_on_null(),

@@ -9,7 +9,7 @@ use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::{Body, Declared, Function, Volatility, functions_with_oids};
 use crate::schema::{Oid, role_oid};
-use crate::value::{BaseType, Category, Type};
+use crate::value::{BaseType, CastContext, Category, Type, listed_context};
 
 pub(super) const HEAP: u32 = 2;
 pub(super) const BTREE: u32 = 403;
@@ -143,6 +143,19 @@ fn type_row(ty: Type) -> Row {
 pub(super) fn pg_proc(_: &Environment) -> Result<Vec<Row>> {
     let owner = role_oid(BUILT_IN_OWNER);
     Ok(functions_with_oids().map(|(oid, function)| function_row(oid, function, owner)).collect())
+}
+
+pub(super) fn pg_cast(_: &Environment) -> Result<Vec<Row>> {
+    let pairs = BaseType::ALL.iter().flat_map(|from| BaseType::ALL.iter().map(move |to| (*from, *to)));
+    let rows = pairs.filter(|(from, to)| from != to).filter_map(|(from, to)| {
+        let context = match listed_context(from, to)? {
+            CastContext::Implicit => "i",
+            CastContext::Assignment => "a",
+            CastContext::Explicit => "e",
+        };
+        Some(row! { castsource: from.info().oid, casttarget: to.info().oid, castcontext: context, })
+    });
+    Ok(rows.collect())
 }
 
 fn function_row(oid: u32, function: &Function, owner: u32) -> Row {

@@ -1,4 +1,4 @@
-//! The input and output of `regclass`, `regtype`, `regproc`, `regnamespace` and `regrole`.
+//! The input and output of `regclass`, `regtype`, `regproc`, `regprocedure`, `regnamespace` and `regrole`.
 //!
 //! Output is quoted and qualified just enough to be read back as the same object under the current search path.
 
@@ -9,7 +9,7 @@ use super::built_in::ARRAY_IO_FUNCTIONS;
 use super::{VirtualTable, find_relation, resolve_relation, resolve_type};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::functions::{function_by_oid, functions_with_oids, role_name};
+use crate::functions::{declared_name, function_by_oid, functions_with_oids, role_name};
 use crate::parse::parse_expr;
 use crate::schema::{Descriptor, Oid, quote_identifier, role_oid, split_qualified_name};
 use crate::value::{BaseType, Type};
@@ -20,6 +20,7 @@ pub(crate) fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Resul
         BaseType::Regclass => relation_oid(name, env),
         BaseType::Regtype => type_oid(name),
         BaseType::Regproc => function_oid(name),
+        BaseType::Regprocedure => overload_oid(name),
         BaseType::Regnamespace => Ok(schema_oid(&unqualified(name)?, env)?.0),
         BaseType::Regrole => match unqualified(name)? {
             name if env.roles.roles().contains_key(&name) => Ok(role_oid(&name)),
@@ -34,10 +35,10 @@ pub(crate) fn object_name(kind: BaseType, oid: u32, env: &Environment) -> Option
     let name = match kind {
         BaseType::Regclass => return relation_name(Oid(oid), env),
         BaseType::Regtype => return Type::from_oid(oid).map(|ty| ty.to_string()),
-        BaseType::Regproc => match ARRAY_IO_FUNCTIONS.iter().find(|(id, _)| *id == oid) {
-            Some((_, name)) => name,
-            None => function_by_oid(oid)?.name,
-        },
+        BaseType::Regproc => function_name(oid)?,
+        BaseType::Regprocedure => {
+            return Some(format!("{}({})", quote_identifier(function_name(oid)?), parameter_list(oid)?));
+        }
         BaseType::Regnamespace => match env.snapshot.get(Oid(oid)) {
             Some(Descriptor::Schema(_)) | None => env.schema_name(Oid(oid))?,
             Some(_) => return None,
@@ -95,7 +96,23 @@ fn type_oid(text: &str) -> Result<u32> {
     Ok(resolve_type(&name)?.oid())
 }
 
-fn function_oid(text: &str) -> Result<u32> {
+fn function_name(oid: u32) -> Option<&'static str> {
+    let array_io = ARRAY_IO_FUNCTIONS.into_iter().find_map(|(id, name)| (id == oid).then_some(name));
+    array_io.or_else(|| Some(function_by_oid(oid)?.name))
+}
+
+/// Returns the parameter types of a function as `regprocedure` shows them.
+fn parameter_list(oid: u32) -> Option<String> {
+    Some(match function_name(oid)? {
+        "array_in" => "cstring,oid,integer".to_owned(),
+        "array_recv" => "internal,oid,integer".to_owned(),
+        "array_out" | "array_send" => "anyarray".to_owned(),
+        _ => function_by_oid(oid)?.parameters.iter().copied().map(declared_name).collect::<Vec<_>>().join(","),
+    })
+}
+
+/// Returns the OIDs of all functions with a name, which may be qualified.
+fn overloads(text: &str) -> Result<Vec<u32>> {
     let parts = split_qualified_name(text)?;
     let wanted = match &parts[..] {
         [name] => Some(name.as_str()),
@@ -103,10 +120,36 @@ fn function_oid(text: &str) -> Result<u32> {
         _ => None,
     };
     let all = functions_with_oids().map(|(oid, function)| (oid, function.name)).chain(ARRAY_IO_FUNCTIONS);
-    let mut matches = all.filter(|(_, name)| Some(*name) == wanted);
-    match (matches.next(), matches.next()) {
-        (Some((oid, _)), None) => Ok(oid),
-        (Some(_), Some(_)) => Err(error!(AMBIGUOUS_FUNCTION, "more than one function named \"{text}\"")),
-        (None, _) => Err(error!(UNDEFINED_FUNCTION, "function \"{text}\" does not exist")),
+    Ok(all.filter_map(|(oid, name)| (Some(name) == wanted).then_some(oid)).collect())
+}
+
+fn function_oid(text: &str) -> Result<u32> {
+    match overloads(text)?[..] {
+        [oid] => Ok(oid),
+        [] => Err(undefined_function(text)),
+        _ => Err(error!(AMBIGUOUS_FUNCTION, "more than one function named \"{text}\"")),
     }
+}
+
+/// Resolves `name(type, ...)`.
+fn overload_oid(text: &str) -> Result<u32> {
+    // No function has more, and each type name has to be parsed.
+    const PARAMETERS_MAX: usize = 8;
+    let Some((name, types)) = text.trim_end().strip_suffix(')').and_then(|text| text.split_once('(')) else {
+        return Err(error!(
+            INVALID_TEXT_REPRESENTATION,
+            "expected a function name with its argument types in parentheses"
+        ));
+    };
+    // Pseudo-types such as `cstring` have no `Type`, and are compared by name.
+    let canonical = |name: &str| match type_oid(name).ok().and_then(Type::from_oid) {
+        Some(ty) => ty.to_string(),
+        None => name.trim().to_ascii_lowercase(),
+    };
+    let wanted = Some(types.splitn(PARAMETERS_MAX, ',').map(canonical).collect::<Vec<_>>().join(","));
+    overloads(name)?.into_iter().find(|oid| parameter_list(*oid) == wanted).ok_or_else(|| undefined_function(text))
+}
+
+fn undefined_function(text: &str) -> SqlError {
+    error!(UNDEFINED_FUNCTION, "function \"{text}\" does not exist")
 }

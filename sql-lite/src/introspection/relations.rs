@@ -217,6 +217,14 @@ pub(super) fn pg_tables(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
+/// The counters are NULL. ORMs use this view only to find a table's OID.
+pub(super) fn pg_statio_all_tables(env: &Environment) -> Result<Vec<Row>> {
+    let rows = classes(env).filter(|class| class.kind() == "r").map(|class| {
+        row! { relid: class.id(), schemaname: env.schema_name(class.schema()), relname: class.name(), }
+    });
+    Ok(rows.collect())
+}
+
 pub(super) fn pg_views(env: &Environment) -> Result<Vec<Row>> {
     let rows = views(env).map(|view| {
         row! {

@@ -78,6 +78,13 @@ const POPULATED: &[VirtualTable] = tables! {
         schemaname: NAME, tablename: NAME, tableowner: NAME, tablespace: NAME, hasindexes: BOOL, hasrules: BOOL,
         hastriggers: BOOL, rowsecurity: BOOL,
     }
+    12164 pg_statio_all_tables = relations::pg_statio_all_tables {
+        relid: OID, schemaname: NAME, relname: NAME, heap_blks_read: INT8, heap_blks_hit: INT8, idx_blks_read: INT8,
+        idx_blks_hit: INT8, toast_blks_read: INT8, toast_blks_hit: INT8, tidx_blks_read: INT8, tidx_blks_hit: INT8,
+    }
+    2605 pg_cast = built_in::pg_cast {
+        oid: OID, castsource: OID, casttarget: OID, castfunc: OID, castcontext: CHAR, castmethod: CHAR,
+    }
     12028 pg_views = relations::pg_views {
         schemaname: NAME, viewname: NAME, viewowner: NAME, definition: TEXT,
     }

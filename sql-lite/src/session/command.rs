@@ -323,7 +323,7 @@ impl Executor<'_, '_> {
     }
 }
 
-fn scope(context: &ExecContext) -> Scope {
+pub(super) fn scope(context: &ExecContext) -> Scope {
     Scope { env: context.env.clone(), version: context.catalog.version() }
 }
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DeclareCursorStmt, FetchDirection, FetchStmt};
 
-use super::command::{Executor, Invocation, Outcome};
+use super::command::{Executor, Invocation, Outcome, scope};
 use super::portal::{Cursor, Portal, missing, not_runnable};
 use super::prepared::Prepared;
+use super::query::has_plan;
 use super::rows::{Rows, Tag, describe};
 use super::transaction::needs_block;
 use super::{Format, Output};
@@ -75,6 +76,7 @@ fn modifies_in_with(query: &NodeEnum) -> bool {
 /// Implements `FETCH` and `MOVE`.
 pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt) -> Result<Outcome> {
     let (session, call, name) = (executor.session, executor.call, &statement.portalname);
+    start_portal(executor, name).await?;
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
     let rows = portal.rows.as_mut().ok_or_else(|| not_runnable(name))?;
     let Some((skipped, count)) = forward_distance(statement, rows.position()) else {
@@ -103,6 +105,24 @@ pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt
         executor.request.outbox.push(Output::RowDescription(describe(&rows.columns, formats)));
     }
     Ok(Outcome::Done(format!("FETCH {}", rows.send(count, formats, executor.request).await?)))
+}
+
+/// Starts the query of a portal that a `Bind` message has created, if no `Execute` message has done so yet.
+async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<()> {
+    let Some(portal) = executor.portals.get_mut(name).filter(|portal| !portal.has_started) else { return Ok(()) };
+    let (prepared, parameters) = (Arc::clone(&portal.statement), portal.parameters.clone());
+    let unsupported = || SqlError::unsupported("FETCH or MOVE as the first use of this kind of portal");
+    let query = prepared.query.as_ref();
+    let query = query.filter(|query| query.node().is_some_and(has_plan) && query.parsed.as_of.is_none());
+    let context = executor.begin_statement().await?;
+    let plan = prepared.plan(query.ok_or_else(unsupported)?, &scope(&context))?;
+    if plan.writes {
+        return Err(unsupported());
+    }
+    let rows = Rows::lazy(plan, parameters, context).await?;
+    let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
+    (portal.rows, portal.has_started) = (Some(rows), true);
+    Ok(())
 }
 
 /// Returns how many rows to skip and how many to return, or `None` if that needs a row before `position`.

@@ -58,7 +58,7 @@ pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 use crate::context::{Settings, lock};
 use crate::error::{Result, SqlError, error};
 use crate::schema::Snapshot;
-use crate::value::{BaseType, Datum, Type};
+use crate::value::{Datum, Type};
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
@@ -265,7 +265,7 @@ impl Session {
     ) -> Result<Portal> {
         let statement = self.shared.prepared.get(name)?;
         self.check_accepts(&statement)?;
-        let env = if statement.parameters.iter().any(|ty| names_objects(*ty)) {
+        let env = if statement.parameters.iter().any(|ty| ty.base.is_reg()) {
             Box::pin(describe::current_scope(None, &self.shared, &mut self.runner)).await?.env
         } else {
             self.shared.environment(Snapshot::default())
@@ -381,10 +381,4 @@ impl Drop for Session {
 fn parameter_type(oid: u32) -> Result<Type> {
     let ty = if oid == 0 { Some(Type::UNKNOWN) } else { Type::from_oid(oid) };
     ty.ok_or_else(|| SqlError::unsupported(format_args!("a parameter of the type with OID {oid}")))
-}
-
-/// Returns whether the input of `ty` is looked up in the catalog.
-const fn names_objects(ty: Type) -> bool {
-    use BaseType::{Regclass, Regnamespace, Regproc, Regrole, Regtype};
-    matches!(ty.base, Regclass | Regtype | Regproc | Regnamespace | Regrole)
 }

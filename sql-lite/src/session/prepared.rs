@@ -34,7 +34,9 @@ impl Prepared {
             let planned = statement.output.iter().flatten().map(|column| (&column.name, column.ty));
             let described = self.columns.iter().flat_map(|columns| columns.iter());
             if !planned.eq(described.map(|column| (&column.name, column.ty))) {
-                return Err(error!(FEATURE_NOT_SUPPORTED, "cached plan must not change result type"));
+                // JDBC, asyncpg and others prepare the statement again when they see this routine.
+                return Err(error!(FEATURE_NOT_SUPPORTED, "cached plan must not change result type")
+                    .with(|fields| fields.routine = Some("RevalidateCachedQuery")));
             }
         }
         Ok(statement)

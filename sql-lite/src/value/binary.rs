@@ -65,7 +65,7 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         B::Int2 => i16::from_be_bytes(reader.array()?).into(),
         B::Int4 => reader.int()?.into(),
         B::Int8 => i64::from_be_bytes(reader.array()?).into(),
-        B::Oid | B::Regclass | B::Regtype | B::Regproc | B::Regnamespace | B::Regrole => {
+        B::Oid | B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => {
             u32::from_be_bytes(reader.array()?).into()
         }
         B::Float4 => f64::from(f32::from_be_bytes(reader.array()?)).into(),

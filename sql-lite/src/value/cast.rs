@@ -24,6 +24,9 @@ pub(crate) fn cast_context(from: Type, to: Type) -> Option<CastContext> {
     if let Some((from, to)) = element_types(from, to) {
         return cast_context(from, to);
     }
+    if is_vector_of_oids(from, to) {
+        return Some(CastContext::Explicit);
+    }
     let listed = if from.is_array || to.is_array { None } else { listed_context(from.base, to.base) };
     listed.or(match (from.category(), to.category()) {
         (_, Category::String) => Some(CastContext::Assignment),
@@ -32,13 +35,18 @@ pub(crate) fn cast_context(from: Type, to: Type) -> Option<CastContext> {
     })
 }
 
+/// Returns whether the cast is `ARRAY[...]::oidvector`, with which clients search `pg_proc` by argument types.
+fn is_vector_of_oids(from: Type, to: Type) -> bool {
+    from.is_array && from.base.is_oid() && to == Type::OIDVECTOR
+}
+
 /// Returns the types of the elements if the cast converts one element at a time.
 fn element_types(from: Type, to: Type) -> Option<(Type, Type)> {
     from.element().zip(to.element()).filter(|_| to.is_array)
 }
 
 /// Returns the context of a cast between two different types that has an entry in `pg_cast`.
-fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext> {
+pub(crate) fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext> {
     use BaseType::*;
     use CastContext::{Assignment, Explicit, Implicit};
     if let (Some(from), Some(to)) = (number_rank(from), number_rank(to)) {
@@ -122,6 +130,12 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
         return map_elements(value.as_array()?, |element| convert(element, from, to, context));
     }
     match (&value, to.base) {
+        (Datum::Array(array), _) if is_vector_of_oids(from, to) => {
+            if array.elements.iter().any(Datum::is_null) {
+                return Err(error!(DATATYPE_MISMATCH, "array is not a valid oidvector"));
+            }
+            Ok(Datum::Array(super::Array { elements: array.elements.clone(), lower_bound: 0 }.into()))
+        }
         (Datum::Bool(value), B::Text | B::Varchar | B::Bpchar) => text::parse(&value.to_string(), to, context),
         (Datum::Bpchar(text), _) if is_textual(to) => text::parse(text.trim_end_matches(' '), to, context),
         (Datum::Text(text), B::Int4) if from.base == B::Char => Ok(i64::from(char_to_byte(text).cast_signed()).into()),

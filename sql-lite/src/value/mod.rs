@@ -17,7 +17,9 @@ mod text;
 mod types;
 
 pub(crate) use self::binary::{from_binary, write_binary};
-pub(crate) use self::cast::{CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast};
+pub(crate) use self::cast::{
+    CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast, listed_context,
+};
 pub(crate) use self::datetime::{Interval, TimeZone};
 pub(crate) use self::datum::{
     Array, Datum, Field, ROW_BYTES_MAX, canonical_float, check_row_size, check_value_size, collect_row, row_bytes,
@@ -36,6 +38,8 @@ pub(crate) trait FormatContext {
     fn time_zone(&self) -> &TimeZone;
     /// Returns the setting `extra_float_digits`. Above zero, floats are written in their shortest exact form.
     fn extra_float_digits(&self) -> i32;
+    /// Returns whether the setting `IntervalStyle` is `iso_8601`.
+    fn has_iso_intervals(&self) -> bool;
     /// Returns the start of the transaction as a `timestamptz`, for inputs such as `'now'` and `'today'`.
     fn transaction_time(&self) -> i64;
     /// Returns the name of an object for output as the `reg` type `kind`, or `None` if there is no such object.
@@ -50,6 +54,10 @@ pub(crate) struct DefaultFormat;
 impl FormatContext for DefaultFormat {
     fn time_zone(&self) -> &TimeZone {
         TimeZone::utc()
+    }
+
+    fn has_iso_intervals(&self) -> bool {
+        false
     }
 
     fn extra_float_digits(&self) -> i32 {

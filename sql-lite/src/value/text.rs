@@ -37,7 +37,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Json => Json::validate(text).map(|()| text.into())?,
         B::Jsonb => Json::parse(text)?.into(),
         B::Oid => parse_oid(text)?.into(),
-        B::Regclass | B::Regtype | B::Regproc | B::Regnamespace | B::Regrole => match text {
+        B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => match text {
             "-" => Datum::Int(0),
             _ if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) => parse_oid(text)?.into(),
             _ => context.object_oid(ty.base, text)?.into(),

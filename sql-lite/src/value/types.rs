@@ -93,6 +93,7 @@ base_types! {
     Regclass REGCLASS = 2205, 2210, "regclass", "regclass", 4, Numeric;
     Regtype REGTYPE = 2206, 2211, "regtype", "regtype", 4, Numeric;
     Regproc REGPROC = 24, 1008, "regproc", "regproc", 4, Numeric;
+    Regprocedure REGPROCEDURE = 2202, 2207, "regprocedure", "regprocedure", 4, Numeric;
     Regnamespace REGNAMESPACE = 4089, 4090, "regnamespace", "regnamespace", 4, Numeric;
     Regrole REGROLE = 4096, 4097, "regrole", "regrole", 4, Numeric;
     Int2Vector INT2VECTOR = 22, 1006, "int2vector", "int2vector", -1, Array;
@@ -105,7 +106,10 @@ base_types! {
 impl BaseType {
     /// Returns whether this is one of the aliases of `oid` that are shown as the name of an object.
     pub(crate) const fn is_reg(self) -> bool {
-        matches!(self, Self::Regclass | Self::Regtype | Self::Regproc | Self::Regnamespace | Self::Regrole)
+        matches!(
+            self,
+            Self::Regclass | Self::Regtype | Self::Regproc | Self::Regprocedure | Self::Regnamespace | Self::Regrole
+        )
     }
 
     /// Returns whether this is `oid` or one of its aliases.

@@ -26,6 +26,7 @@ const SETTING_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct Settings {
     pub(crate) time_zone: TimeZone,
     pub(crate) extra_float_digits: i32,
+    pub(crate) has_iso_intervals: bool,
     /// Schema names, unquoted. `$user` stands for the user's name.
     pub(crate) search_path: Vec<String>,
     pub(crate) statement_timeout: Option<Duration>,
@@ -56,6 +57,7 @@ impl Default for Settings {
         Self {
             time_zone: TimeZone::utc().clone(),
             extra_float_digits: 1,
+            has_iso_intervals: false,
             search_path: vec!["$user".into(), "public".into()],
             statement_timeout: None,
             lock_timeout: None,

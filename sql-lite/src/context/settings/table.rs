@@ -95,7 +95,7 @@ pub(super) static DEFINITIONS: &[Definition] = &[
     ),
     reported("in_hot_standby", "off", Kind::Fixed, "Whether the server is a read-only standby."),
     reported("integer_datetimes", "on", Kind::Fixed, "Whether times are stored as integers."),
-    reported("IntervalStyle", "postgres", Kind::Only, "The format of intervals."),
+    reported("IntervalStyle", "postgres", Kind::Text(interval_style), "The format of intervals."),
     reported("is_superuser", "off", Kind::Fixed, "Whether the user is an administrator."),
     setting("jit", "off", NO_EFFECT, "Has no effect, because statements are not compiled."),
     setting("lc_collate", "C", Kind::Fixed, "The locale that orders text."),
@@ -231,4 +231,15 @@ fn search_path(settings: &mut Settings, text: &str) -> Result<String> {
     }
     settings.search_path = names;
     Ok(text.to_owned())
+}
+
+fn interval_style(settings: &mut Settings, text: &str) -> Result<String> {
+    let style = text.to_ascii_lowercase();
+    settings.has_iso_intervals = match style.as_str() {
+        "postgres" => false,
+        "iso_8601" => true,
+        "postgres_verbose" | "sql_standard" => return Err(unsupported_value("IntervalStyle", text)),
+        _ => return Err(invalid_value("IntervalStyle", text)),
+    };
+    Ok(style)
 }

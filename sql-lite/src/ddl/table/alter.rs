@@ -25,7 +25,7 @@ use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTableStmt) -> Result<String> {
     let (name, tag) = (required(&statement.relation)?, format!("ALTER {}", tree::object_keyword(statement.objtype())));
     let Some(id) = editor.altered_relation(name, statement.objtype(), statement.missing_ok)? else { return Ok(tag) };
-    let mut commands = nodes!(statement.cmds, AlterTableCmd)?;
+    let mut commands: Vec<_> = nodes!(statement.cmds, AlterTableCmd)?.into_iter().map(Box::as_ref).collect();
     commands.sort_by_key(|command| phase(command));
     let changes_type = |command: &AlterTableCmd| command.subtype() == AlterTableType::AtAlterColumnType;
     for group in commands.chunk_by(|a, b| changes_type(a) && changes_type(b)) {

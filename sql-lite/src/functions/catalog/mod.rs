@@ -17,6 +17,7 @@ use crate::schema::{Descriptor, Oid, Relation, SequenceOwner, role_oid, split_qu
 use crate::value::{BaseType, Datum, FormatContext, Type};
 
 const REGPROC: Declared = Declared::Exact(Type::REGPROC);
+const REGPROCEDURE: Declared = Declared::Exact(Type::REGPROCEDURE);
 const REGNAMESPACE: Declared = Declared::Exact(Type::REGNAMESPACE);
 const REGROLE: Declared = Declared::Exact(Type::REGROLE);
 
@@ -53,6 +54,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     stable("to_regclass", &[TEXT], REGCLASS, |args| find_object(BaseType::Regclass, args)),
     stable("to_regtype", &[TEXT], REGTYPE, |args| find_object(BaseType::Regtype, args)),
     stable("to_regproc", &[TEXT], REGPROC, |args| find_object(BaseType::Regproc, args)),
+    stable("to_regprocedure", &[TEXT], REGPROCEDURE, |args| find_object(BaseType::Regprocedure, args)),
     stable("to_regnamespace", &[TEXT], REGNAMESPACE, |args| find_object(BaseType::Regnamespace, args)),
     stable("to_regrole", &[TEXT], REGROLE, |args| find_object(BaseType::Regrole, args)),
     stable("pg_encoding_to_char", &[INT4], NAME, |args| Ok(if args[0] == UTF8.into() { "UTF8" } else { "" }.into())),
@@ -167,7 +169,7 @@ fn view_definition(args: Args<'_>) -> Result<Datum> {
     }
 }
 
-fn declared_name(declared: Declared) -> String {
+pub(crate) fn declared_name(declared: Declared) -> String {
     match declared {
         Declared::Exact(ty) => ty.to_string(),
         Declared::Any => "\"any\"".to_owned(),

@@ -32,6 +32,7 @@ fn write_value(value: &Datum, ty: BaseType, context: &dyn FormatContext, iso: bo
                 }
             });
         }
+        Datum::Interval(interval) if context.has_iso_intervals() => write_iso_interval(interval, out),
         Datum::Interval(interval) => write_interval(interval, out),
         _ => return Err(not_temporal()),
     }
@@ -91,5 +92,24 @@ fn write_interval(interval: Interval, out: &mut String) {
             out.push('-');
         }
         write_time(interval.micros, out);
+    }
+}
+
+/// Appends ISO 8601's "format with designators", such as `P1Y2DT3.5S`. Each part has its own sign.
+fn write_iso_interval(Interval { months, days, micros }: Interval, out: &mut String) {
+    let write_parts = |parts: &[(i64, char)], out: &mut String| {
+        out.extend(parts.iter().filter(|(count, _)| *count != 0).map(|(count, unit)| format!("{count}{unit}")));
+    };
+    out.push('P');
+    write_parts(&[((months / 12).into(), 'Y'), ((months % 12).into(), 'M'), (days.into(), 'D')], out);
+    if micros == 0 && (months, days) != (0, 0) {
+        return;
+    }
+    out.push('T');
+    let (minutes, rest) = (micros / 60_000_000, micros % 60_000_000);
+    write_parts(&[(minutes / 60, 'H'), (minutes % 60, 'M')], out);
+    if rest != 0 || minutes == 0 {
+        // A number with eight digits is printed exactly.
+        let _ = write!(out, "{}S", rest as f64 / 1e6);
     }
 }
