@@ -121,7 +121,7 @@ fn skip_locked_skips_the_intents_of_a_transaction_that_cannot_be_pushed() {
 }
 
 #[test]
-fn skip_locked_skips_a_row_that_changes_between_the_scan_and_the_lock() {
+fn skip_locked_starts_again_if_a_row_changes_between_the_scan_and_the_lock() {
     with_stack(|| {
         let mut sql = SqlCluster::new(3);
         let (a, b) = (sql.connect(1), sql.connect(2));

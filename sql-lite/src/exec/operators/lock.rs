@@ -2,14 +2,14 @@
 //!
 //! The values need not be read again: if a row has changed since it was read, locking it fails with a retryable error.
 //! `SKIP LOCKED` is the exception, because the transaction does not validate its scans. Each locked row is compared
-//! with what the scan read. If they differ, another transaction has had the row locked in between, so it is skipped.
+//! with what the scan read. A difference is reported as a retryable error too.
 
 use flotilla_types::{Key, Wait};
 
 use super::rows::Buffer;
 use super::{Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, error};
 use crate::plan::{LockTarget, Node, Plan, Scan};
 use crate::value::Datum;
 
@@ -100,7 +100,10 @@ impl<'p> Lock<'p> {
                 if let Some(recheck) = &self.rechecks[position] {
                     self.input.load(row, runtime);
                     if !recheck.is_unchanged(&key, &value, runtime)? {
-                        continue;
+                        return Err(error!(
+                            SERIALIZATION_FAILURE,
+                            "could not serialize access due to concurrent update"
+                        ));
                     }
                 }
             }
