@@ -48,7 +48,7 @@ struct Binder<'a> {
     limits: Limits,
     /// Whether the plan modifies or locks rows.
     writes: bool,
-    /// Set if the statement is the query of a new view.
+    /// Collects the date and time literals, if the statement is the query of a new view.
     view_literals: Option<ViewLiterals>,
 }
 

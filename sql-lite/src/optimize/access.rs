@@ -23,7 +23,7 @@ use crate::value::{BaseType, Datum, Type, is_noop_cast};
 pub(super) const TABLE_ROWS: f64 = 10_000.0;
 /// The fraction of rows that an equality on the first key selects.
 const EQUALITY_SELECTIVITY: f64 = 0.005;
-/// The same for a type that often holds a flag or a status. An index on an id then wins over an index on a status.
+/// Replaces `EQUALITY_SELECTIVITY` for types that often hold a flag or a status, which favours indexes on ids.
 const STATUS_SELECTIVITY: f64 = 0.0075;
 const STATUS_TYPES: [BaseType; 5] =
     [BaseType::Bool, BaseType::Int2, BaseType::Text, BaseType::Varchar, BaseType::Bpchar];
@@ -149,15 +149,15 @@ impl Matcher<'_> {
     fn ranges(&self, conditions: &[Expr], env: &Environment) -> Result<Vec<KeyRange>> {
         let conditions: Vec<_> = conditions.iter().collect();
         let mut best = vec![self.range(&conditions)];
+        // Every branch gets a copy of these conditions, and the plan of a subquery can be large.
+        let shared: Vec<_> = conditions.iter().copied().filter(|condition| !has_subquery(condition)).collect();
         for condition in &conditions {
             if let ExprKind::Or(branches) = &condition.kind
                 && branches.len() <= BRANCHES_MAX
             {
                 let range = |branch: &Expr| match &branch.kind {
-                    ExprKind::And(parts) => {
-                        self.range(&parts.iter().chain(conditions.iter().copied()).collect::<Vec<_>>())
-                    }
-                    _ => self.range(&[&[branch], &conditions[..]].concat()),
+                    ExprKind::And(parts) => self.range(&parts.iter().chain(shared.iter().copied()).collect::<Vec<_>>()),
+                    _ => self.range(&[&[branch], &shared[..]].concat()),
                 };
                 let ranges = branches.iter().map(|branch| env.check_canceled().map(|()| range(branch)));
                 let ranges = ranges.collect::<Result<Vec<_>>>()?;
@@ -266,7 +266,7 @@ impl Matcher<'_> {
 /// Combines comparisons that limit a key from the same side. Their values may be parameters, so the tightest one is
 /// chosen when the scan starts.
 fn tightest(mut limits: Vec<(Comparison, Expr)>) -> Bound<Expr> {
-    // `Planner::extract_subqueries` finds a subquery in the conditions only if it makes up a whole bound.
+    // A limit with a subquery is used alone, because `Planner::extract_subqueries` looks for the unchanged expression.
     if let Some(position) = limits.iter().position(|(_, value)| has_subquery(value)) {
         limits = vec![limits.swap_remove(position)];
     }

@@ -157,8 +157,8 @@ impl Planner<'_> {
         if kind != JoinKind::Full
             && let Some(Lookup { path, mut conditions, left_rows_max }) = self.lookup(&left_vars, &right, &on)?
         {
-            // A `LIMIT` may not be reached after all. Lookups of unique keys are batched, so they then cost little more
-            // than a hash join. Other lookups would cost a round trip for every left row.
+            // Under a `LIMIT`, prefer lookups, but only of unique keys. Those are batched, so they stay cheap even if
+            // all left rows are read after all. Other lookups would cost a round trip for each row.
             let ends_early = order.is_limited && (is_ordered || order.keys.is_empty());
             // Without an equality there is no hash join, and the alternative compares all pairs of rows.
             let has_equality = on.iter().any(|it| matches!(it.kind, ExprKind::Compare { op: Comparison::Equal, .. }));

@@ -49,8 +49,8 @@ fn uses_any(expr: &Expr, vars: &VarSet) -> bool {
     !Node::Expr(expr).free_vars().is_disjoint(vars)
 }
 
-/// Returns whether it matters how often `expr` is evaluated. An uncorrelated subquery runs only once, so this does not
-/// hold for it even if it locks rows or calls a volatile function.
+/// Returns whether it matters how often `expr` is evaluated. An uncorrelated subquery is never volatile in this sense,
+/// even if it locks rows, because the executor runs it once and keeps its result.
 fn is_volatile(expr: &Expr) -> bool {
     let volatility = match &expr.kind {
         ExprKind::Call(call) => call.function.volatility,

@@ -6,7 +6,7 @@ use flotilla_types::Wait;
 
 use super::access::{self, Order, is_point};
 use super::joins::{cross_join, is_join_group};
-use super::{apply_conditions, for_each_subquery, has_subquery, is_volatile, take};
+use super::{apply_conditions, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::plan::{Comparison, Expr, ExprKind, KeyValues, LockTarget, Plan, Scan, SortKey, Vars, conjuncts};
@@ -115,7 +115,11 @@ impl Planner<'_> {
         if !scan.exprs().into_iter().any(has_subquery) {
             return self.filtered(scan, conditions);
         }
-        let values = self.extract_subqueries(Plan::one_row(), &mut scan, &mut conditions)?;
+        // A condition that does not depend on the row may be there to keep a subquery from running and failing.
+        let columns = outputs(&scan);
+        let constant = conditions.extract_if(.., |condition| !uses_any(condition, &columns) && !is_volatile(condition));
+        let outer = self.filtered(Plan::one_row(), constant.collect())?;
+        let values = self.extract_subqueries(outer, &mut scan, &mut conditions)?;
         Ok(cross_join(values, self.filtered(scan, conditions)?))
     }
 

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::context::Environment;
 use crate::error::Result;
+use crate::functions::Volatility;
 use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, QuantifiedOp, SubqueryKind, Var, conjuncts};
 
 /// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
@@ -148,7 +149,10 @@ fn semi_join(condition: &Expr, outer: &Plan) -> Option<(Join, Vec<Expr>)> {
     };
     let outer_vars = outputs(outer);
     let is_correlated = |plan: &Plan| !Node::Plan(plan).free_vars().is_disjoint(&outer_vars);
-    if is_volatile(condition) {
+    // The input of a join runs again whenever the join is restarted. It may lock its rows again, but must not call a
+    // function such as `random` again.
+    let is_volatile_call = |node| matches!(node, Node::Expr(Expr { kind: ExprKind::Call(call), .. }) if call.function.volatility == Volatility::Volatile);
+    if is_volatile(condition) || Node::Plan(&subquery.plan).descendants().any(is_volatile_call) {
         return None;
     }
     let (right, on) = match &subquery.kind {
