@@ -185,6 +185,20 @@ fn data_that_is_dropped_truncated_or_rolled_back_is_deleted() {
 }
 
 #[test]
+fn an_old_transaction_cannot_write_to_an_index_whose_entries_have_been_deleted() {
+    with_stack(|| {
+        let (mut sql, a, b) = with_table();
+        sql.run(&a, "CREATE INDEX by_v ON t (v)");
+        sql.run(&b, "BEGIN; INSERT INTO t VALUES (3, 3)");
+        sql.run(&a, "DROP INDEX by_v");
+        // Watch the job instead of the keys, because a scan would move the commit above the deletion too.
+        wait_until(&mut sql, |sql| sql.jobs(1).iter().all(|job| job.state.is_finished()));
+        assert_eq!(sql.error(&b, "COMMIT"), "40001");
+        assert_eq!(stored_keys(&mut sql).len(), 2);
+    });
+}
+
+#[test]
 fn changing_the_increment_of_a_sequence_repeats_no_value() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();

@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn,
-    QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp,
-    TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, QueryTxn,
+    RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp, TxnHeader,
+    TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -265,9 +265,7 @@ impl Evaluator<'_> {
         let engine = MeteredReader::new(self.engine);
         let evaluated = eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?;
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
-            if let Write::ConditionalTxn(txn) = write
-                && let Some(window) = self.record_compared_keys(txn, versions, proof)
-            {
+            if let Some(window) = self.record_reads_of(write, versions, proof) {
                 return Ok(Evaluated::NeedsReadIndex(window));
             }
             self.garbage.record_write(&engine, write, versions, hint);
@@ -297,23 +295,36 @@ impl Evaluator<'_> {
         Evaluated::empty_write(reply)
     }
 
-    /// Records a read at the commit timestamp for each key that a conditional transaction reads without writing it.
-    /// Returns the window to wait for if leadership has to be confirmed first.
-    fn record_compared_keys(
+    /// Records a read at the commit timestamp for the keys that a write reads without writing them. Returns the window
+    /// to wait for if leadership has to be confirmed first.
+    fn record_reads_of(
         &mut self,
-        txn: &ConditionalTxn,
+        write: &Write,
         versions: &Versions,
         proof: Option<LeadershipProof>,
     ) -> Option<ReadWindow> {
-        let written: BTreeSet<&Key> = versions.changes.iter().map(|(key, _)| key).collect();
-        let read: Vec<&Key> = txn.accessed_keys().into_keys().filter(|key| !written.contains(key)).collect();
+        let read: Vec<KeySpan> = match write {
+            Write::ConditionalTxn(txn) => {
+                let written: BTreeSet<&Key> = versions.changes.iter().map(|(key, _)| key).collect();
+                txn.accessed_keys()
+                    .into_keys()
+                    .filter(|key| !written.contains(key))
+                    .cloned()
+                    .map(KeySpan::point)
+                    .collect()
+            }
+            // Absent keys get no tombstone. A transaction could otherwise insert one below the deletion, and that key
+            // would survive it.
+            Write::DeleteRange { span, .. } => vec![span.clone()],
+            _ => return None,
+        };
         let window = ReadWindow::exactly(versions.timestamp);
         // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
         // to a quorum, so any later lease starts above it.
         if !read.is_empty() && window.at > self.ctx.now && !self.core.can_serve(self.ctx, window, proof) {
             return Some(window);
         }
-        read.into_iter().for_each(|key| self.record_read(&KeySpan::point(key.clone()), window.at, None));
+        read.iter().for_each(|span| self.record_read(span, window.at, None));
         None
     }
 
