@@ -61,6 +61,9 @@ fn jobs_finished(run: &mut Run) -> Result<(), String> {
         match &job.error {
             None => run.world.trace.count(if is_build { "SQL index build jobs" } else { "SQL storage deletion jobs" }),
             Some(error) if is_build && error.contains("23505") => run.world.trace.count("SQL index builds failed"),
+            Some(error) if is_build && error.contains("did not commit") => {
+                run.world.trace.count("SQL index builds rolled back")
+            }
             Some(_) => run.world.fail(format!("SQL: a job has failed: {job:?}")),
         }
         run.world.trace.add("SQL jobs adopted again", u64::from(job.epoch > 1));
