@@ -14,6 +14,7 @@ const PLANS: &[(&str, &[&str])] = &[
     ("SELECT * FROM customers", &["Seq Scan", "Spans: all"]),
     ("SELECT name FROM customers WHERE email = 'a'", &["customers_email_key"]),
     ("SELECT * FROM customers WHERE id = NULL::int", &["Spans: none"]),
+    ("SELECT * FROM orders WHERE w = 0", &["Spans: /0/*"]),
     // The Order-Status transaction of TPC-C. The primary key has the same order, but all orders of the district.
     ("SELECT note FROM orders WHERE w = 1 AND d = 1 AND customer = 3 ORDER BY id DESC LIMIT 1", &["by_customer"]),
     ("SELECT note FROM orders WHERE w = 1 AND d = 1 ORDER BY id DESC LIMIT 1", &["Backward", "orders_pkey"]),

@@ -137,6 +137,7 @@ pub(in crate::exec) fn describe_spans(scan: &Scan, spans: &[KeySpan]) -> String 
         parts.push(match span {
             span if whole.as_ref() == Some(span) => "all".to_owned(),
             span if span.is_point() => key(&span.start),
+            span if span.end == span.start.prefix_end() => format!("{}/*", key(&span.start)),
             span => format!("[{}, {})", key(&span.start), key(&span.end)),
         });
     }
