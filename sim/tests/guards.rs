@@ -50,6 +50,34 @@ fn a_pushed_commit_respects_guards_and_the_commit_deadline() {
     }
 }
 
+/// Below SERIALIZABLE, a reader pushes the record without waiting, and the range moves the commit by itself.
+#[test]
+fn a_commit_that_the_range_moves_respects_guards_and_the_commit_deadline() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    for (has_deadline, changes_guarded_key) in [(false, false), (false, true), (true, false)] {
+        let done = cluster.call(1, LONG, |router, deadline| async move {
+            let mut txn = router.begin(TxnOptions { isolation: Isolation::Snapshot, ..TxnOptions::default() })?;
+            txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
+            let limit = router.get(key("guarded"), deadline).await?.timestamp;
+            if has_deadline {
+                txn.set_commit_deadline(limit);
+            } else {
+                txn.guard(KeySpan::point(key("guarded")), limit);
+            }
+            if changes_guarded_key {
+                put(&router, "guarded", deadline).await?;
+            }
+            router.get(key("written"), deadline).await?;
+            txn.commit(deadline).await
+        });
+        match done.unwrap().result {
+            Ok(_) => assert!(!has_deadline && !changes_guarded_key),
+            Err(KvError::RetryTxn { .. }) => assert!(has_deadline || changes_guarded_key),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
 #[test]
 fn a_guard_that_ends_above_the_uncertainty_limit_can_be_refreshed() {
     let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());

@@ -318,6 +318,7 @@ impl Txn {
             local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
             let end = EndTxn {
                 succeeded: self.succeeded,
+                commit_max: self.guards.commit_max(),
                 ignored: self.ignored.clone(),
                 local: if local { locks.clone() } else { Vec::new() },
                 ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())

@@ -346,6 +346,7 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
     use txn_record_step::Op;
     let op = match op {
         RecordOp::End(end) => Op::End(wire::EndTxn {
+            commit_max: end.commit_max.map(Into::into),
             meta: Some((&end.meta).into()),
             commit_at: if let EndKind::Commit(at) = end.kind { Some(at.into()) } else { None },
             stage: if let EndKind::Stage(staged) = &end.kind { Some(staged_out(staged)) } else { None },
@@ -378,6 +379,7 @@ pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError>
     use txn_record_step::Op;
     let op = match required(step.op, "a transaction record operation")? {
         Op::End(end) => RecordOp::End(EndTxn {
+            commit_max: end.commit_max.map(Into::into),
             meta: meta_in(end.meta)?,
             kind: match (end.commit_at, end.stage) {
                 (_, Some(staged)) => EndKind::Stage(staged_in(staged)?),

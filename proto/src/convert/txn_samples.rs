@@ -77,6 +77,7 @@ pub(super) fn commands() -> Vec<Command> {
         let (meta, lock_spans) = (meta(Isolation::ReadCommitted, Priority::Low), vec![span()]);
         let unverified_writes = vec![InFlightWrite { key: key(2), seq: Seq(8) }];
         record(RecordOp::End(EndTxn {
+            commit_max: Some(Timestamp::ZERO.next()),
             meta,
             kind,
             lock_spans,

@@ -226,6 +226,9 @@ pub struct EndTxn {
     pub unverified_writes: Vec<InFlightWrite>,
     /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
+    /// The highest timestamp to which the range may move a commit at a weaker isolation level. Above it, the commit is
+    /// rejected with `Pushed`. Needs cluster version 4.
+    pub commit_max: Option<Timestamp>,
 }
 
 impl EndTxn {
@@ -240,6 +243,7 @@ impl EndTxn {
             local: Vec::new(),
             unverified_writes: Vec::new(),
             succeeded: None,
+            commit_max: None,
         }
     }
 }

@@ -215,7 +215,8 @@ impl RecordContext {
         let staged = records.open.as_ref().and_then(|open| staged(open)).map(|staged| staged.at);
         // The staged timestamp passed this check when it was staged, and pushes since then have not raised the minimum.
         if commit_at <= self.min_commit_ts && staged != Some(commit_at) {
-            if meta.isolation == Isolation::Serializable || matches!(end.kind, EndKind::Stage(_)) {
+            let exceeds_max = end.commit_max.is_some_and(|max| self.min_commit_ts >= max);
+            if meta.isolation == Isolation::Serializable || matches!(end.kind, EndKind::Stage(_)) || exceeds_max {
                 return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Pushed { above: self.min_commit_ts })));
             }
             // Weaker isolation levels need no refresh at the later timestamp. If the commit had to retry instead,
