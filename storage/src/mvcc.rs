@@ -8,12 +8,14 @@
 //! The functions work on any [`Reader`], live or snapshot. They ignore locks and intents, which are stored separately
 //! (see [`crate::locks`]) and which the caller must check.
 
+mod changes;
 mod key_cursor;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_types::{Key, KeySpan, RequestId, Row, ScanResult, Timestamp};
 use thiserror::Error;
 
+pub use self::changes::changes;
 use self::key_cursor::KeyCursor;
 use crate::engine::{EngineError, Reader, WriteBatch};
 use crate::keys;

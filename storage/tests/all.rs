@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
+mod changes;
 mod deleted_entries;
 mod engines;
 mod gc;

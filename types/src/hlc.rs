@@ -41,6 +41,16 @@ impl Timestamp {
         }
     }
 
+    /// Returns the largest timestamp less than this one. Saturates at [`Self::ZERO`].
+    #[must_use]
+    pub const fn prev(self) -> Self {
+        match (self.logical.checked_sub(1), self.wall.checked_sub(1)) {
+            (Some(logical), _) => Self { wall: self.wall, logical },
+            (None, Some(wall)) => Self { wall, logical: u32::MAX },
+            (None, None) => Self::ZERO,
+        }
+    }
+
     /// Adds `by` to the wall time, saturating. The logical counter is unchanged.
     #[must_use]
     pub fn plus(self, by: Duration) -> Self {

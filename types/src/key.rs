@@ -9,6 +9,7 @@
 //! | `02` | meta2: addressing records for all other ranges |
 //! | `03` | cluster metadata |
 //! | `08` | SQL tables |
+//! | `0c` | coordination: sessions, locks, queues and topics |
 //! | `10 00 00 00 00` | application keys |
 
 use std::fmt;
@@ -93,7 +94,8 @@ impl Key {
             None | Some(0x00 | 0x01) => Keyspace::Meta1,
             Some(0x02) => Keyspace::Meta2,
             Some(0x03..=0x07) => Keyspace::System,
-            Some(0x08..=0x0f) => Keyspace::Sql,
+            Some(0x08..=0x0b) => Keyspace::Sql,
+            Some(0x0c..=0x0f) => Keyspace::Coordination,
             Some(_) => Keyspace::User,
         }
     }
@@ -114,6 +116,7 @@ impl fmt::Display for Key {
             (Keyspace::Meta2, [0x02, body @ ..]) => ("/meta2/", body),
             (Keyspace::System, [0x03, body @ ..]) => ("/system/", body),
             (Keyspace::Sql, [0x08, body @ ..]) => ("/sql/", body),
+            (Keyspace::Coordination, [0x0c, body @ ..]) => ("/coordination/", body),
             (Keyspace::User, [0x10, 0, 0, 0, 1]) => return f.write_str("UserMax"),
             (Keyspace::User, [0x10, 0, 0, 0, 0, body @ ..]) => ("/user/", body),
             (_, all) => ("", all),
@@ -144,6 +147,8 @@ pub enum Keyspace {
     System,
     /// SQL tables.
     Sql,
+    /// The state of sessions, locks, groups, barriers, queues and topics.
+    Coordination,
     /// Application keys, accessed through the KV API.
     User,
 }
@@ -158,6 +163,8 @@ pub mod keys {
     pub const SYSTEM: Key = Key(bytes::Bytes::from_static(b"\x03"));
     /// The first key of the SQL keyspace.
     pub const SQL: Key = Key(bytes::Bytes::from_static(b"\x08"));
+    /// The first key of the coordination keyspace.
+    pub const COORDINATION: Key = Key(bytes::Bytes::from_static(b"\x0c"));
     /// The first key of the user keyspace.
     pub const USER: Key = Key(bytes::Bytes::from_static(b"\x10"));
 
@@ -196,6 +203,25 @@ pub mod keys {
     #[must_use]
     pub fn system(name: &str) -> Key {
         Key::new([b"\x03", name.as_bytes()].concat())
+    }
+
+    /// Returns the key in the coordination keyspace that consists of `parts`.
+    #[must_use]
+    pub fn coordination(parts: &[&[u8]]) -> Key {
+        Key::new([COORDINATION.as_bytes(), &parts.concat()].concat())
+    }
+
+    /// Returns the key that is written whenever the lock `name` gets a new holder, and deleted when it becomes free.
+    #[must_use]
+    pub fn lock_holder(name: &str) -> Key {
+        coordination(&[b"lock/", name.as_bytes(), b"\0holder"])
+    }
+
+    /// Returns the name of the lock if `key` was built by [`lock_holder`].
+    #[must_use]
+    pub fn lock_name(key: &Key) -> Option<&str> {
+        let body = key.0.strip_prefix(COORDINATION.as_bytes())?;
+        str::from_utf8(body.strip_prefix(b"lock/")?.strip_suffix(b"\0holder")?).ok()
     }
 
     /// Returns the key of the addressing record for the range `[start, end)`.
@@ -261,6 +287,12 @@ impl KeySpan {
     pub fn point(key: Key) -> Self {
         let end = key.next();
         Self { start: key, end }
+    }
+
+    /// Returns the span of all keys that start with `prefix`.
+    #[must_use]
+    pub fn prefix(prefix: Key) -> Self {
+        Self { end: prefix.prefix_end(), start: prefix }
     }
 
     /// Returns whether the span contains exactly one key.

@@ -6,6 +6,7 @@
 //! - Ranges: [`RangeDescriptor`], and the protocol between a gateway and a range ([`RangeRequest`], [`RangeReply`] and
 //!   [`RangeError`]).
 //! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
+//! - Watches and coordination: [`FeedRequest`], [`Change`] and [`Fence`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
@@ -26,6 +27,8 @@ pub mod counter;
 mod descriptor;
 mod descriptor_record;
 mod error;
+mod feed;
+mod fence;
 mod hash;
 mod hlc;
 mod id;
@@ -42,6 +45,10 @@ mod version;
 
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
+pub use feed::{
+    Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, SegmentId, SubscriptionId,
+};
+pub use fence::Fence;
 pub use hash::stable_hash;
 pub use hlc::{ClockError, Hlc, Timestamp, TimestampError, milliseconds, nanoseconds, rounded};
 pub use id::{

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    AbortedBy, ConditionalOp, ConditionalTxn, Generation, Increment, Key, KeySpan, LogIndex, Outcome, PushResult,
-    RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged, StoreId, Timestamp, TxnHeader, TxnOp,
-    TxnOpResult, TxnStatus, WaitsFor,
+    AbortedBy, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation, Increment, Key,
+    KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged,
+    StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -62,6 +62,8 @@ pub enum Command {
     Resolve(Box<Resolve>),
     /// An admin command, which concerns the range as a whole.
     Admin(Admin),
+    /// A request of the watch protocol. Needs cluster version 5.
+    Feed(Box<FeedRequest>),
 }
 
 /// Selects the timestamp of a non-transactional read.
@@ -388,6 +390,8 @@ pub enum Reply {
     },
     /// The result of `Command::Admin`: the resulting descriptors. After a split, the left one comes first.
     Admin(Vec<RangeDescriptor>),
+    /// The result of `Command::Feed`.
+    Feed(Box<FeedReply>),
 }
 
 /// The state of a transaction, as reported by the range that holds its record.
@@ -446,8 +450,16 @@ impl Command {
             Self::Txn { op, .. } => Some(op.span()),
             Self::Record(op) => Some(op.span()),
             Self::Resolve(resolve) => resolve.span(),
+            Self::Feed(_) => self.as_changes().map(|changes| changes.span.clone()),
             Self::Admin(_) => None,
         }
+    }
+
+    /// Returns the request if this command reads stored changes.
+    #[must_use]
+    pub fn as_changes(&self) -> Option<&ChangesRequest> {
+        let Self::Feed(request) = self else { return None };
+        if let FeedRequest::Changes(changes) = &**request { Some(changes) } else { None }
     }
 
     /// Returns the timestamp of a historical read (for bounded staleness, the oldest acceptable one), or `None` for any

@@ -18,6 +18,8 @@ impl ClusterVersion {
     pub const RELAYS: Self = Self(3);
     /// Adds SQL: its records and jobs, and the limit on the timestamp of a one-phase commit.
     pub const SQL: Self = Self(4);
+    /// Adds watches, the records of sessions, locks and queues, and the one-phase commit of one-shot transactions.
+    pub const COORDINATION: Self = Self(5);
 }
 
 impl Default for ClusterVersion {
@@ -43,7 +45,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports.
-    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::SQL };
+    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::COORDINATION };
 
     /// Decodes a range from a message in which zero means that the sender predates versions.
     #[must_use]
