@@ -8,6 +8,7 @@ mod consistency_checks;
 mod corruption;
 mod dedup;
 mod deleted_entries;
+mod feeds;
 mod follower_reads;
 mod gc;
 mod hot_keys;

@@ -6,7 +6,7 @@ use std::cell::Cell;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_storage::nonblocking::NonBlocking;
-use flotilla_types::{Key, LockRecord, RangeReply, Read, Reply, Row, TxnOpResult};
+use flotilla_types::{Change, FeedReply, Key, LockRecord, RangeReply, Read, Reply, Row, TxnOpResult};
 
 use super::outcome::{EvalError, Evaluated};
 use super::txn::conflicts::{self, PushedTxns};
@@ -48,6 +48,11 @@ pub(crate) fn unless_blocked(
 
 /// Estimates the memory that the rows in the reply to a read occupy, in bytes.
 pub(crate) fn reply_bytes(reply: &RangeReply) -> usize {
+    if let Reply::Feed(feed) = &reply.reply
+        && let FeedReply::Changes(page) = &**feed
+    {
+        return page.changes.iter().map(Change::memory_bytes).sum();
+    }
     let rows = match &reply.reply {
         Reply::Get(row) | Reply::Txn { result: TxnOpResult::Row(row), .. } => row.as_slice(),
         Reply::Scan(scanned) | Reply::Txn { result: TxnOpResult::Rows(scanned), .. } => &scanned.rows,

@@ -70,6 +70,7 @@ impl RaftStore {
             gc: MvccGc::new(config.gc, mono),
             reporter: Reporter::new(config.boot, mono),
             follower_reads: FollowerReads::default(),
+            feeds: super::Feeds::default(),
         };
         let (mut effects, mut repairs) = (Vec::new(), Vec::new());
         for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {

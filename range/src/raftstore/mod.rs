@@ -24,6 +24,7 @@
 //! | `destroy` | deleting removed replicas |
 //! | `truncate`, `cache_budget` | bounding the Raft logs on disk and in memory |
 //! | `mvcc_gc`, `tombstone_gc` | garbage collection of old versions |
+//! | `feeds` | the changes and resolved timestamps that gateways poll for their watches |
 //! | `reporter` | the size and load of the leaders, and the reports for the placement driver |
 
 mod admission;
@@ -31,6 +32,7 @@ mod appends;
 pub mod boot;
 mod cache_budget;
 mod destroy;
+mod feeds;
 mod health;
 mod lifecycle;
 mod mvcc_gc;
@@ -67,6 +69,7 @@ use crate::stats::measure::MeasureError;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
 use destroy::Destroyer;
+use feeds::Feeds;
 use health::StoreHealth;
 use mvcc_gc::MvccGc;
 pub use reporter::MEASUREMENTS_MAX;
@@ -111,6 +114,7 @@ pub struct RaftStore {
     gc: MvccGc,
     reporter: Reporter,
     follower_reads: FollowerReads,
+    feeds: Feeds,
 }
 
 /// The iteration.
@@ -130,8 +134,11 @@ impl RaftStore {
         }
         self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
+            self.feeds.before_processing(range, &mut self.replicas);
             self.process_range(ctx, range, engine, &mut out);
+            self.feeds.after_processing(range, &mut self.replicas, &mut out.effects);
         }
+        self.feeds.finish_iteration(ctx, &mut self.replicas, &mut out);
         self.evict_entry_caches(&mut out);
         if let Err((range, error)) = self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out)
             && let Some(group) = self.schedule_group(range)
@@ -163,6 +170,7 @@ impl RaftStore {
         let timers = [
             self.scheduler.next_wake(),
             self.follower_reads.next_wake(),
+            self.feeds.next_wake(),
             self.snapshots.next_wake(),
             self.sleep.next_wake(),
             self.gc.next_wake(),
@@ -225,6 +233,7 @@ impl RaftStore {
             Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),
             Event::Pushed { range, number: push_id, result } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
+                    self.feeds.on_push_result(replica, push_id, result.as_ref());
                     replica.on_push_result(ctx, push_id, result.as_ref(), &mut out.effects);
                     self.scheduler.enqueue(range);
                 }
@@ -232,6 +241,7 @@ impl RaftStore {
             Event::Suspended(suspended) => {
                 self.health.set_suspended(suspended, ctx.mono);
                 if suspended {
+                    self.feeds.remove_all(&mut self.replicas, &mut out.effects);
                     self.replicas.iter_mut().for_each(|replica| replica.reject_waiting(&mut out.effects));
                     self.scheduler.enqueue_all(self.replicas.ranges());
                 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_types::{RangeError, RangeRequest, ReplicaId, StoreId};
+use flotilla_types::{Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId};
 
 use super::{RaftStore, admission};
 use crate::event::{CallerId, Effect, FinishedRead, PooledReads, Waiter};
@@ -41,6 +41,19 @@ impl RaftStore {
         let (range, store) = (request.range, self.replicas.store());
         if let Err(error) = admission::check(ctx, &self.health, &self.replicas, &request) {
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
+        }
+        if let Command::Feed(feed_request) = &request.command {
+            match **feed_request {
+                FeedRequest::Update { feed, sequence, ref updates } => {
+                    let result = self.feeds.update(ctx, feed, sequence, updates, &mut self.replicas, &mut out.effects);
+                    return out.effects.push(Effect::Reply { caller, result });
+                }
+                FeedRequest::Poll { feed, sequence } => {
+                    let rejection = self.feeds.poll(ctx, feed, sequence, caller, request.timeout).err();
+                    return out.effects.extend(rejection.map(|error| Effect::Reply { caller, result: Err(error) }));
+                }
+                FeedRequest::Changes(_) => {}
+            }
         }
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });

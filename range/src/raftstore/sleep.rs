@@ -91,7 +91,7 @@ impl SleepTracker {
             return;
         }
         let must_wake = if replica.group().role().role == Role::Leader {
-            !matches!(request.command, Command::Read { .. }) || !replica.can_serve_current_reads(ctx)
+            !matches!(request.command, Command::Read { .. } | Command::Feed(_)) || !replica.can_serve_current_reads(ctx)
         } else {
             self.sleepers.is_leaderless(request.range)
         };

@@ -60,6 +60,10 @@ pub(crate) struct AppliedEntry {
     pub(crate) txns: TxnChanges,
     /// The size of the MVCC versions that were written.
     pub(crate) version_bytes: u64,
+    /// The highest timestamp of those versions, or zero if there are none.
+    pub(crate) newest_version: Timestamp,
+    /// The commands that took effect, with their request ids. `None` unless the caller requested them.
+    pub(crate) commands: Option<Vec<(RequestId, Command)>>,
     /// The new GC threshold, if the entry raised it.
     pub(crate) gc: Option<RaisedThreshold>,
 }
@@ -89,13 +93,19 @@ impl TxnChanges {
 }
 
 impl RangeState {
-    /// Applies one entry and adds its writes to `batch`. The caller must add `write_applied` to the same batch.
+    /// Applies one entry and adds its writes to `batch`. The caller must add `write_applied` to the same batch. With
+    /// `keep_commands`, the result has a copy of the commands that took effect.
     ///
     /// # Errors
     /// The entry cannot be decoded. The caller must quarantine the replica.
-    pub(crate) fn apply(&mut self, entry: &LogEntry, batch: &mut WriteBatch) -> Result<AppliedEntry, String> {
+    pub(crate) fn apply(
+        &mut self,
+        entry: &LogEntry,
+        batch: &mut WriteBatch,
+        keep_commands: bool,
+    ) -> Result<AppliedEntry, String> {
         let (lease, closed) = (self.lease, self.applied.closed);
-        let mut outcome = AppliedEntry::default();
+        let mut outcome = AppliedEntry { commands: keep_commands.then(Vec::new), ..AppliedEntry::default() };
         // A nonzero kind is a membership change. An entry without data is the one that raft-rs appends after an
         // election.
         if entry.kind != 0 {
@@ -154,6 +164,9 @@ impl RangeState {
             let valid = pos.term == payload.term && self.accepts(&decoded, pos.term);
             if valid {
                 outcome.accepted = true;
+                if let Some(commands) = &mut outcome.commands {
+                    commands.push((command.request, decoded.clone()));
+                }
                 self.apply_command(command.request, decoded, pos, batch, outcome);
             }
         }
@@ -246,6 +259,7 @@ impl RangeState {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
                 }
                 outcome.version_bytes += (batch.bytes - before) as u64;
+                outcome.newest_version = outcome.newest_version.max(versions.timestamp);
                 if let Some((anchor, record)) = versions.dedup_record {
                     batch.put(keys::dedup_record(&anchor, request), record);
                 }
@@ -253,6 +267,9 @@ impl RangeState {
             Command::Edit(edits) => {
                 for edit in edits {
                     outcome.txns.record(&edit);
+                    if let Edit::Version { timestamp, .. } = edit {
+                        outcome.newest_version = outcome.newest_version.max(timestamp);
+                    }
                     let (before, is_version) = (batch.bytes, matches!(edit, Edit::Version { .. }));
                     edit.apply(batch);
                     if is_version {
@@ -347,7 +364,7 @@ mod tests {
             let commands = vec![EntryCommand { request: RequestId([0; 16]), body }];
             let data = Payload { term, commands }.encode(range);
             let entry = LogEntry { pos: LogPos { index: LogIndex(11), term }, kind: 0, data, context: Bytes::new() };
-            state.apply(&entry, &mut WriteBatch::default()).unwrap().accepted
+            state.apply(&entry, &mut WriteBatch::default(), false).unwrap().accepted
         };
         assert!(!expires(b"n"), "the dedup floor would rise only on the left-hand side");
         assert!(expires(b"b"));

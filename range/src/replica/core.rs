@@ -17,6 +17,7 @@ use super::health::Health;
 use super::leader_wait::LeaderWaitQueue;
 use super::request::{LeadershipProof, MAX_QUEUED_REQUESTS, overloaded};
 use super::sleep::SleepState;
+use super::stored_changes::NewestVersion;
 use super::truncation::LogRetention;
 use crate::codec::command::Command;
 use crate::codec::entry::{EntryCommand, Payload};
@@ -51,6 +52,7 @@ pub(super) struct ReplicaCore {
     pub(super) health: Health,
     pub(super) size: LazyBox<SizeEstimate>,
     pub(super) sleep: SleepState,
+    pub(super) newest_version: NewestVersion,
     pub(super) leader_wait: LeaderWaitQueue,
     /// Replies that are held until the clock reaches their timestamp (commit wait). They stay valid when leadership is
     /// lost.
@@ -71,6 +73,7 @@ impl ReplicaCore {
             health: Health::default(),
             size: LazyBox::default(),
             sleep: SleepState::default(),
+            newest_version: NewestVersion::default(),
             leader_wait: LeaderWaitQueue::default(),
             commit_waits: ClockQueue::default(),
             max_served: Timestamp::ZERO,
@@ -322,6 +325,7 @@ impl ReplicaCore {
         if applied.txns.wrote_lock {
             self.locks.known_empty = false;
         }
+        self.newest_version.on_applied(applied.newest_version, ctx.now, self.group.max_offset());
         if applied.version_bytes > 0 {
             self.size.on_written(applied.version_bytes);
         }
@@ -339,6 +343,7 @@ impl ReplicaCore {
     /// Replaces the applied state with that of an ingested snapshot.
     pub(super) fn restore(&mut self, state: RangeState) {
         self.locks = LockProbe::default();
+        self.newest_version = NewestVersion::default();
         self.size = LazyBox::default();
         self.retention.reset(state.applied.pos.index);
         self.state = state;

@@ -26,11 +26,13 @@ mod leader_wait;
 mod membership;
 mod request;
 mod sleep;
+mod stored_changes;
 #[cfg(test)]
 mod tests;
 pub(crate) mod truncation;
 
 pub(crate) use follower_read::{FollowerRead, FollowerResult};
+pub(crate) use leader::ChangeTracker;
 pub use leader::LockStats;
 pub(crate) use sleep::Supporter;
 
@@ -39,8 +41,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_types::{
-    Admin, Command as RangeCommand, LogIndex, Protections, PushResult, RangeDescriptor, RangeError, RangeReport,
-    RangeRequest, ReplicaId, StoreId, Timestamp, keys,
+    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeDescriptor, RangeError,
+    RangeReport, RangeRequest, ReplicaId, StoreId, Timestamp, keys,
 };
 
 use self::apply::{AppliedEntry, RangeState, SplitChild};
@@ -100,6 +102,7 @@ impl Replica {
         let split = CreatedBySplit { at: mono, next_replica: state.descriptor.next_replica };
         let mut child = Self { split: Some(Box::new(split)), ..Self::new(group, state) };
         child.core.health = self.core.health.inherit();
+        child.core.newest_version = self.core.newest_version;
         // The size is unknown on both sides, and the parent's unflushed writes may belong to either.
         *child.core.size = *self.core.size;
         child
@@ -208,14 +211,20 @@ impl Replica {
 
     // Requests.
 
-    /// Attempts a historical read at or below the closed timestamp, which any replica can serve. `engine` must contain
-    /// everything that this replica has applied.
+    /// Attempts a historical read at or below the closed timestamp, which any replica can serve, or a read of stored
+    /// changes. `engine` must contain everything that this replica has applied.
     pub(crate) fn try_follower_read(
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
         command: &RangeCommand,
     ) -> FollowerRead {
+        if let Some(changes) = command.as_changes() {
+            return match self.core.validate(command) {
+                Ok(_) => stored_changes::serve(&mut self.core, ctx, engine, changes),
+                Err(error) => FollowerRead::Evaluated(Err(error.into())),
+            };
+        }
         let attempt = follower_read::serve(&mut self.core, ctx, engine, command);
         if let (FollowerRead::NotClosed(timestamp), Some((leader, core))) = (&attempt, self.leading()) {
             leader.request_closed_timestamp(core, ctx, *timestamp);
@@ -258,6 +267,10 @@ impl Replica {
         request: RangeRequest,
         effects: &mut Vec<Effect>,
     ) {
+        // A read of stored changes gets here only if `try_follower_read` could not serve it.
+        if matches!(request.command, RangeCommand::Feed(_)) {
+            return effects.push(Effect::Reply { caller, result: Err(self.core.redirect_to(self.leader_store())) });
+        }
         // A split needs latches and takes the ordinary path. The other admin commands touch no keys.
         if let RangeCommand::Admin(admin) = &request.command
             && !matches!(admin, Admin::Split { .. })
@@ -366,6 +379,53 @@ impl Replica {
         self.core.fail_waiting(effects);
     }
 
+    // Watches. `raftstore::feeds` describes how these methods are used.
+
+    /// Starts tracking the range's changes, if that has not been done in this term. Returns a timestamp that is at or
+    /// above all versions applied so far, or `None` unless this replica is the leaseholder for all of `span`.
+    pub(crate) fn start_tracking_changes(
+        &mut self,
+        ctx: &Ctx<'_>,
+        span: &KeySpan,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Timestamp> {
+        let (leader, core) = self.leading()?;
+        let holds_lease = core.group.usable() && core.can_serve_current_reads(ctx);
+        if !holds_lease || !core.span().covers(span) || core.health.is_diverged() {
+            return None;
+        }
+        leader.start_tracking_changes(core, effects);
+        // A watch from below the GC threshold must attempt to catch up, so that it gets the error.
+        Some(core.newest_version.get().max(core.state.thresholds.gc.next()))
+    }
+
+    pub(crate) fn stop_tracking_changes(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.changes = None;
+        }
+    }
+
+    /// Returns the tracker of the range's changes. Returns `None` if the range has split or the lease has become
+    /// unusable since `start_tracking_changes`.
+    pub(crate) fn change_tracker(&mut self) -> Option<&mut ChangeTracker> {
+        let (leader, core) = self.leading()?;
+        leader.changes.as_deref_mut().filter(|_| core.group.usable() && !core.health.is_diverged())
+    }
+
+    /// Extends the lease and returns its end, if `change_tracker` returns a tracker.
+    pub(crate) fn tracked_lease_until(&mut self, ctx: &Ctx<'_>) -> Option<Timestamp> {
+        self.change_tracker()?;
+        Some(self.core.group.lead_support_until(ctx))
+    }
+
+    /// Keeps all writes to `span` that are evaluated from now on above `timestamp`, as a read at that timestamp would.
+    pub(crate) fn record_read(&mut self, span: &KeySpan, timestamp: Timestamp) {
+        self.core.record_served(timestamp);
+        if let Some(leader) = &mut self.leader {
+            leader.record_read(span, timestamp);
+        }
+    }
+
     // Leadership.
 
     /// Ends the previous leadership, if any, and begins a new one if `role` is that of a leader.
@@ -427,7 +487,8 @@ impl Replica {
         let mut batch = std::mem::take(&mut out.scratch_batch);
         let (mut count, mut child) = (0, None);
         for entry in entries {
-            let applied = self.core.state.apply(entry, &mut batch)?;
+            let is_watched = self.leader.as_ref().is_some_and(|leader| leader.changes.is_some());
+            let applied = self.core.state.apply(entry, &mut batch, is_watched)?;
             count += 1;
             self.checksums.record(&self.core.state.applied);
             self.core.on_applied(ctx, &applied)?;

@@ -91,7 +91,10 @@ pub(crate) fn evaluate(
         value,
         request,
     }));
-    edits.extend(has_record.then(|| Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id }));
+    // The dedup record of a one-shot transaction is stored under its request id. The leader needs an edit with the
+    // transaction id in order to drop the unreplicated locks.
+    let drops_record = has_record || meta.is_one_shot();
+    edits.extend(drops_record.then(|| Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id }));
     edits.push(record.dedup_edit(meta, request, outcome, &header.ignored, None));
     Ok(Evaluated::edit(edits, reply(outcome)))
 }

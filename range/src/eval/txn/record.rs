@@ -250,7 +250,13 @@ impl RecordContext {
         if let Some((outcome, ..)) = self.ended(meta, &records) {
             return Ok(OnePhaseState::Ended(outcome));
         }
+        if let Some(rejection) = Self::committed_by_another(meta, &records) {
+            return Err(RangeError::Txn(rejection).into());
+        }
         match &records.open {
+            _ if meta.is_one_shot() && meta.commit_id.issued_ms() <= self.floor_ms => {
+                Err(EvalError::TooOld(self.floor()))
+            }
             None if !self.creatable(meta) => Err(EvalError::TooOld(self.floor())),
             // The coordinator has moved on to a parallel commit, so this request is a delayed duplicate.
             Some(open) if staged(open).is_some() => {
@@ -279,7 +285,8 @@ impl RecordContext {
         let mut edits = resolve::keys(reader, meta.id, outcome, &end.ignored, &end.local)?;
         let all_local = !end.local.is_empty() || end.lock_spans.is_empty();
         if all_local {
-            if records.open.is_some() {
+            // As in a one-phase commit, only this edit makes the leader drop a one-shot's unreplicated locks.
+            if records.open.is_some() || (meta.is_one_shot() && !end.local.is_empty()) {
                 edits.push(Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id });
             }
         } else {

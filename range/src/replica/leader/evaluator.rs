@@ -55,7 +55,7 @@ const MAX_FORWARD_RETRIES: u32 = 4;
 /// The leader's memory of recent reads, writes and transactions. It is complete only from the start of the lease.
 #[derive(Default)]
 pub(super) struct LeaseCaches {
-    reads: TimestampCache,
+    pub(super) reads: TimestampCache,
     writes: RecentWrites,
     pub(super) requests: RequestIndex,
     pub(super) txns: TxnState,
@@ -139,7 +139,9 @@ impl Evaluator<'_> {
             RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
             RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
-            RangeCommand::Admin(_) => unreachable!("admin commands are not evaluated"),
+            RangeCommand::Admin(_) | RangeCommand::Feed(_) => {
+                unreachable!("admin commands and feed requests are not evaluated")
+            }
         }
     }
 

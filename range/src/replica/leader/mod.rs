@@ -24,6 +24,7 @@
 
 mod abandoned_locks;
 mod admin;
+mod change_tracker;
 mod closed_timestamp;
 mod dedup_gc;
 mod evaluator;
@@ -40,6 +41,7 @@ mod txn_state;
 mod write_group;
 
 pub use abandoned_locks::LockStats;
+pub(crate) use change_tracker::ChangeTracker;
 
 use std::time::Duration;
 
@@ -102,6 +104,8 @@ pub(super) struct Leader {
     abandoned_locks: AbandonedLocks,
     sleep: SleepOffer,
     pub(super) stats: LeaderStats,
+    /// Present while the range is watched. A split removes it.
+    pub(super) changes: Option<Box<ChangeTracker>>,
     /// The monotonic time since which the lease has been unusable, or `None` while it is usable.
     unusable_since: Option<Duration>,
 }
@@ -120,6 +124,7 @@ impl Leader {
             abandoned_locks: AbandonedLocks::default(),
             sleep: SleepOffer::new(LogIndex(0), mono),
             stats: LeaderStats::new(mono),
+            changes: None,
             unusable_since: Some(mono),
         }
     }
@@ -438,6 +443,9 @@ impl Leader {
         self.caches.record_writes(id, &command, ctx.mono);
         self.garbage.record_commit(&command);
         group.record(id, &command);
+        if let Some(changes) = &mut self.changes {
+            changes.on_evaluated(&command);
+        }
         let mut caller = Some(caller);
         // A pipelined write is acknowledged now. Its coordinator verifies the intent before it commits.
         if matches!(&request.command, RangeCommand::Txn { header, op: TxnOp::Write { .. } } if header.pipelined)
@@ -452,7 +460,11 @@ impl Leader {
     fn propose(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, entry: &mut EntryBuilder, effects: &mut Vec<Effect>) {
         let (mut commands, proposals) = entry.take();
         commands.extend(self.closed.unproposed());
-        match core.group.propose(ctx, core.encode_entry(commands)) {
+        let proposed = core.group.propose(ctx, core.encode_entry(commands));
+        if let Some(changes) = &mut self.changes {
+            changes.on_proposed(proposed.as_ref().ok().map(|pos| pos.index));
+        }
+        match proposed {
             Ok(pos) => {
                 self.closed.mark_proposed();
                 self.proposals.insert(pos, ctx.mono, proposals);
@@ -488,6 +500,9 @@ impl Leader {
             Ok((pos, reply)) => {
                 let proposal = Proposal { caller: Some(pending.caller), latch, reply, deadline: pending.deadline };
                 self.proposals.insert(pos, ctx.mono, vec![proposal]);
+                if let Some(changes) = &mut self.changes {
+                    changes.on_split_proposed(pos.index);
+                }
                 effects.push(Effect::Count("flotilla_proposals_total", 1));
                 true
             }
@@ -513,6 +528,9 @@ impl Leader {
         if applied.closed_advanced {
             self.closed.reset_stall(ctx.mono);
         }
+        if let (Some(changes), Some(commands)) = (&mut self.changes, &applied.commands) {
+            changes.on_applied(pos.index, commands);
+        }
         self.stats.on_written(applied.version_bytes);
         if let Some(raised) = applied.gc {
             self.garbage.on_threshold_applied(raised);
@@ -529,6 +547,7 @@ impl Leader {
         self.admin.on_applied(core, ctx, pos, applied.accepted, replies);
         if applied.split.is_some() {
             self.stats = LeaderStats::new(ctx.mono);
+            self.changes = None;
             self.caches.txns.unreplicated.retain_span(core.span());
             // Some waiters now belong to the right-hand side, and admission redirects them.
             let waiting = self.sequencer.lock_waits.take_all();
@@ -631,6 +650,16 @@ impl Leader {
         for pending in self.sequencer.read_waits.take_confirmed(core.state.applied.pos.index) {
             self.submit(core, ctx, pending, effects);
         }
+    }
+
+    // Watches.
+
+    pub(super) fn start_tracking_changes(&mut self, core: &ReplicaCore, effects: &mut Vec<Effect>) {
+        self.changes.get_or_insert_with(|| Box::new(ChangeTracker::start(core, effects)));
+    }
+
+    pub(super) fn record_read(&mut self, span: &KeySpan, timestamp: Timestamp) {
+        self.caches.reads.read(span, timestamp, None);
     }
 
     // Membership and leadership changes.

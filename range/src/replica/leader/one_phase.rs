@@ -7,7 +7,7 @@ use super::evaluator::Evaluator;
 use super::metered_reader::MeteredReader;
 use crate::codec::command::Command;
 use crate::eval::txn::one_phase;
-use crate::eval::{EvalError, Evaluated};
+use crate::eval::{self, EvalError, Evaluated};
 use crate::replica::request::LeadershipProof;
 
 impl Evaluator<'_> {
@@ -20,6 +20,9 @@ impl Evaluator<'_> {
     ) -> Result<Evaluated, EvalError> {
         let (ctx, txn) = (self.ctx, header.meta.id);
         self.check_not_in_future(header.read)?;
+        if header.meta.is_one_shot() {
+            eval::check_issue_time(header.meta.commit_id, ctx.now)?;
+        }
         if !commit.read_spans().is_empty() {
             self.core.state.check_gc_threshold(header.read)?;
         }

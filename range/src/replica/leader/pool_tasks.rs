@@ -116,7 +116,7 @@ impl DetachedRequest {
             }
             RangeCommand::Record(op) => drop(rules.decide(reader, op)),
             RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, now)),
-            command @ (RangeCommand::Read { .. } | RangeCommand::Admin(_)) => {
+            command @ (RangeCommand::Read { .. } | RangeCommand::Admin(_) | RangeCommand::Feed(_)) => {
                 unreachable!("{command:?} needs no prefetch")
             }
         }

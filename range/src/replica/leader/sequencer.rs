@@ -12,7 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use flotilla_types::{Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, TxnOp, Write};
+use flotilla_types::{
+    Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, TxnMeta, TxnOp, Write,
+};
 
 use super::lock_waits::LockWaits;
 use super::read_waits::ReadWaits;
@@ -280,6 +282,11 @@ fn record_latch(id: [u8; 16]) -> (KeySpan, Access) {
     write_latch(&Key::new([&[RECORD_PREFIX][..], &id].concat()))
 }
 
+/// Returns the latches on a transaction's record and, for a one-shot transaction, on its request's dedup record.
+fn record_latches(meta: &TxnMeta) -> impl Iterator<Item = (KeySpan, Access)> {
+    [meta.id.0].into_iter().chain(meta.is_one_shot().then_some(meta.commit_id.0)).map(record_latch)
+}
+
 /// Returns the latches of a split. They cover the right-hand side and all transaction and dedup records, since any
 /// record may move there.
 pub(super) fn split_spans(right: KeySpan) -> Vec<(KeySpan, Access)> {
@@ -291,7 +298,7 @@ pub(super) fn split_spans(right: KeySpan) -> Vec<(KeySpan, Access)> {
 pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan, Access)> {
     let access = |writes| if writes { Access::Write } else { Access::Read };
     match command {
-        RangeCommand::Read { .. } | RangeCommand::Admin(_) => vec![(span, Access::Read)],
+        RangeCommand::Read { .. } | RangeCommand::Admin(_) | RangeCommand::Feed(_) => vec![(span, Access::Read)],
         RangeCommand::Write { write: Write::Batch { ops }, .. } => ops.iter().map(|op| write_latch(op.key())).collect(),
         RangeCommand::Write { write: Write::ConditionalTxn(txn), .. } => {
             txn.accessed_keys().into_iter().map(|(key, writes)| (KeySpan::point(key.clone()), access(writes))).collect()
@@ -299,18 +306,14 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         RangeCommand::Write { .. } => vec![(span, Access::Write)],
         RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
             let reads = commit.read_spans().iter().map(|span| (span.clone(), Access::Read));
-            commit.keys().map(write_latch).chain(reads).chain([record_latch(header.meta.id.0)]).collect()
+            commit.keys().map(write_latch).chain(reads).chain(record_latches(&header.meta)).collect()
         }
         RangeCommand::Txn { op, .. } => match op.batch_keys() {
             Some(keys) => keys.into_iter().map(|key| (KeySpan::point(key.clone()), access(op.locks()))).collect(),
             None => vec![(span, access(op.locks()))],
         },
         RangeCommand::Record(op) => {
-            let meta = op.meta();
-            let mut spans = vec![record_latch(meta.id.0)];
-            if meta.is_one_shot() {
-                spans.push(record_latch(meta.commit_id.0));
-            }
+            let mut spans: Vec<_> = record_latches(op.meta()).collect();
             if let RecordOp::End(EndTxn { local, unverified_writes, .. }) = &**op {
                 let unverified = unverified_writes.iter().map(|write| &write.key).filter(|key| !local.contains(key));
                 spans.extend(local.iter().chain(unverified).map(write_latch));

@@ -1,0 +1,69 @@
+//! Pushes the transactions whose intents hold back a resolved timestamp.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use flotilla_types::{KeySpan, PushKind, RangeId, Timestamp, TxnId};
+
+use crate::event::Effect;
+use crate::raft::Ctx;
+use crate::replica::ChangeTracker;
+
+/// Set in the ids of these pushes, to distinguish them from the pushes of requests that wait for locks.
+const ID_FLAG: u64 = 1 << 63;
+/// A push whose result has not arrived after this long is forgotten.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of pushes that a store starts in one period.
+const PUSHES_MAX: usize = 1024;
+
+/// A push whose result has not arrived.
+#[derive(Debug)]
+pub(super) struct SentPush {
+    pub(super) txn: TxnId,
+    /// If the push passes, the transaction commits above this timestamp.
+    pub(super) above: Timestamp,
+    sent_at: Duration,
+}
+
+/// Limits the pushes to one per transaction, range and period, however many segments the transaction holds back.
+#[derive(Debug, Default)]
+pub(super) struct Pushes {
+    last_id: u64,
+    in_flight: BTreeMap<u64, SentPush>,
+    sent_in_period: BTreeSet<(RangeId, TxnId)>,
+}
+
+impl Pushes {
+    /// Starts a new period, in which each transaction may be pushed again.
+    pub(super) fn start_period(&mut self, mono: Duration) {
+        self.sent_in_period.clear();
+        self.in_flight.retain(|_, push| mono < push.sent_at + PUSH_TIMEOUT);
+    }
+
+    /// Sends the pushes that are due for the intents in `span`.
+    pub(super) fn send_due(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        span: &KeySpan,
+        tracker: &ChangeTracker,
+        effects: &mut Vec<Effect>,
+    ) {
+        let left = PUSHES_MAX - self.sent_in_period.len();
+        let due = tracker.due_pushes(span, ctx.now, |txn| left > 0 && !self.sent_in_period.contains(&(range, txn)));
+        for (push, keys) in due.into_iter().take(left) {
+            let PushKind::Timestamp { above, .. } = push.kind else { unreachable!("a watch sent {push:?}") };
+            self.last_id += 1;
+            let (number, txn) = (ID_FLAG | self.last_id, push.pushee.id);
+            self.sent_in_period.insert((range, txn));
+            self.in_flight.insert(number, SentPush { txn, above, sent_at: ctx.mono });
+            effects.push(Effect::Count("flotilla_watch_pushes_total", 1));
+            effects.push(Effect::Push { range, number, keys, push: Box::new(push) });
+        }
+    }
+
+    /// Removes and returns the push with this id, if it is one of these.
+    pub(super) fn take(&mut self, id: u64) -> Option<SentPush> {
+        self.in_flight.remove(&id)
+    }
+}

@@ -1,0 +1,71 @@
+//! Reads of stored changes, with which a watch catches up (docs/design/watch.md, "Catching up").
+//!
+//! The caller knows that the requested interval is resolved, so all its versions are committed in the Raft log, and the
+//! current leaseholder has applied them. The read therefore runs like a follower read: without latches, without a
+//! check for locks, and without waking the range.
+
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
+use flotilla_storage::mvcc;
+use flotilla_types::{ChangesPage, ChangesRequest, FeedReply, RangeReply, Reply, Timestamp};
+
+use super::core::ReplicaCore;
+use super::follower_read::{FollowerRead, FollowerResult};
+use crate::eval::{EvalError, reads};
+use crate::event::{ReadClass, ReadTask};
+use crate::raft::Ctx;
+
+/// An upper bound for the timestamps of a replica's versions. It lets a watch skip a range that has not changed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NewestVersion {
+    /// Zero from when the replica is loaded from the disk or a snapshot until it applies an entry.
+    bound: Timestamp,
+}
+
+impl NewestVersion {
+    /// Accounts for an applied entry whose newest version is at `written`.
+    pub(super) fn on_applied(&mut self, written: Timestamp, now: Timestamp, max_offset: Duration) {
+        if self.bound == Timestamp::ZERO {
+            // HAZARD: the versions that the replica was loaded with may be ahead of this store's clock, but only by a
+            // few clock offsets. A new leader's `RecentWrites` relies on the same margin.
+            self.bound = now.plus(max_offset * 4);
+        }
+        self.bound = self.bound.max(written);
+    }
+
+    /// Returns the bound. Only a leaseholder may call this: it has applied at least its `LeaseStart`.
+    pub(super) fn get(self) -> Timestamp {
+        assert!(self.bound > Timestamp::ZERO, "a leaseholder has applied no entry since its state was loaded");
+        self.bound
+    }
+}
+
+/// Evaluates `request`, whose span lies in the range, if this replica holds the lease. `engine` must not block.
+pub(super) fn serve(
+    core: &mut ReplicaCore,
+    ctx: &Ctx<'_>,
+    engine: &dyn Reader,
+    request: &ChangesRequest,
+) -> FollowerRead {
+    if !core.group.usable() || !core.can_serve_current_reads(ctx) {
+        return FollowerRead::NeedsLeaseholder;
+    }
+    let timestamp = ctx.now;
+    let reply = move |page| Some(RangeReply { timestamp, reply: Reply::Feed(Box::new(FeedReply::Changes(page))) });
+    if let Err(error) = core.state.check_gc_threshold(request.after) {
+        return FollowerRead::Evaluated(Err(error.into()));
+    }
+    if request.after >= request.up_to.min(core.newest_version.get()) {
+        return FollowerRead::Evaluated(Ok(reply(ChangesPage::default())));
+    }
+    let (class, request) = (if request.span.is_point() { ReadClass::Point } else { ReadClass::Scan }, request.clone());
+    let read = move |reader: &dyn Reader| -> FollowerResult { Ok(reply(mvcc::changes(reader, &request)?)) };
+    let result = read(&reads::if_short(engine));
+    if !matches!(result, Err(EvalError::WouldBlock)) {
+        return FollowerRead::Evaluated(result);
+    }
+    let size = |result: &FollowerResult| result.iter().flatten().map(reads::reply_bytes).sum();
+    let (task, handle) = ReadTask::new(core.range(), class, read, size);
+    FollowerRead::NeedsPool(task, handle)
+}
