@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use flotilla_types::{
-    ClockError, Key, KeySpan, LockedBy, RangeDescriptor, RangeId, RequestId, StoreId, Timestamp, TxnId,
+    ClockError, Fence, Key, KeySpan, LockedBy, RangeDescriptor, RangeId, RequestId, StoreId, Timestamp, TxnId, keys,
 };
 use thiserror::Error;
 
@@ -45,6 +45,13 @@ pub(crate) fn not_empty(span: &KeySpan) -> Result<(), KvError> {
         return Ok(());
     }
     Err(KvError::Invalid { message: format!("the span {span} is empty: its end must be greater than its start") })
+}
+
+fn describe_fenced(Fence { key, token }: &Fence) -> String {
+    match keys::lock_name(key) {
+        Some(name) => format!("lock '{name}' is not held with the fencing token {token}: acquire the lock again"),
+        None => format!("{key} has changed since {token}"),
+    }
 }
 
 /// A failed request.
@@ -148,6 +155,9 @@ pub enum KvError {
     /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
+    /// A fence of the write or transaction no longer holds. A retry would fail too.
+    #[error("{}", describe_fenced(.0))]
+    Fenced(Fence),
     /// A write required that its key does not exist, but it does.
     #[error("{key} already exists")]
     KeyExists {

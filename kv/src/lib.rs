@@ -3,7 +3,8 @@
 //!
 //! [`Router`] is the entry point. It splits a request by range, finds a replica that can serve each part, and retries
 //! through leader changes, splits and network failures. [`Txn`], created by [`Router::begin`], coordinates one
-//! transaction on top of it. The router also runs admin commands and manages protected timestamps.
+//! transaction on top of it. [`Watch`] streams the changes to a span. The router also runs admin commands and
+//! manages protected timestamps.
 //!
 //! ```text
 //! get, write, scan, delete_range, split, Txn, ...                    read.rs, write.rs, admin.rs, txn/
@@ -47,6 +48,7 @@ mod router;
 mod send;
 mod trace;
 mod txn;
+mod watch;
 mod write;
 
 pub use admin::Halves;
@@ -62,4 +64,5 @@ pub use txn::{
     AsOf, Committed, GetManyRequest, KeyWrite, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions,
     TxnResult,
 };
+pub use watch::{Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats};
 pub use write::DeleteResult;

@@ -83,10 +83,15 @@ pub enum SendError {
     Lost(String),
 }
 
-/// Runs background work, such as transaction heartbeats and lock cleanup. Every task finishes in bounded time.
+/// Runs background work, such as transaction heartbeats and lock cleanup.
 pub trait Tasks: Send + Sync + 'static {
-    /// Runs `task` until it finishes or the node shuts down.
+    /// Runs `task`, which finishes in bounded time. A node that shuts down waits briefly for it.
     fn spawn(&self, task: BoxFuture<'static, ()>);
+
+    /// Runs `task`, which may last as long as a watch. A node that shuts down drops it without waiting.
+    fn spawn_detached(&self, task: BoxFuture<'static, ()>) {
+        self.spawn(task);
+    }
 }
 
 /// The node's clocks and timers.

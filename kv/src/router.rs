@@ -1,10 +1,12 @@
 //! The [`Router`] type, its configuration and its shared state.
 
-use std::sync::Arc;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flotilla_types::{ClusterVersion, Key, RangeDescriptor, RequestId, StoreId, nanoseconds};
+use flotilla_types::{ClusterVersion, Key, PeerStatus, RangeDescriptor, RequestId, StoreId, nanoseconds};
+use futures::future::{Either, select};
 
 use crate::backoff::{Backoff, JitterRng};
 use crate::cache::RangeCache;
@@ -13,7 +15,8 @@ use crate::replicas::Replicas;
 use crate::txn::buffer::BufferMemory;
 use crate::txn::limiter::CleanupLimiter;
 use crate::txn::registry::{Registry, Waits};
-use crate::{Clock, KvError, Tasks, Transport, TxnConfig};
+use crate::watch::WatchRegistry;
+use crate::{Clock, KvError, Tasks, Transport, TxnConfig, WatchConfig};
 
 /// Router configuration. The defaults suit a cluster that spans several datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +36,8 @@ pub struct RouterConfig {
     pub seed: u64,
     /// Transaction limits and optimisations.
     pub txn: TxnConfig,
+    /// Limits on watches.
+    pub watch: WatchConfig,
 }
 
 impl Default for RouterConfig {
@@ -45,6 +50,7 @@ impl Default for RouterConfig {
             unavailable_timeout: Duration::from_secs(8),
             seed: 0,
             txn: TxnConfig::default(),
+            watch: WatchConfig::default(),
         }
     }
 }
@@ -73,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) cleanup_limiter: CleanupLimiter,
     /// The memory of the write buffers of all transactions.
     pub(crate) buffer_memory: Arc<BufferMemory>,
+    pub(crate) watches: Mutex<WatchRegistry>,
     /// See [`Router::cluster_version`].
     cluster_version: AtomicU32,
     /// The counter part of the next request id.
@@ -99,6 +106,7 @@ impl Router {
         let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
         let buffer_memory = Arc::new(BufferMemory::new(config.txn.buffer_memory_max));
         let shared = Shared {
+            watches: Mutex::new(WatchRegistry::new(config.watch)),
             transport,
             clock,
             tasks,
@@ -141,6 +149,37 @@ impl Router {
     #[must_use]
     pub fn cluster_version(&self) -> ClusterVersion {
         ClusterVersion(self.shared.cluster_version.load(Ordering::Acquire))
+    }
+
+    /// Checks that `version` is known to be active.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if it is not.
+    pub fn require_version(&self, version: ClusterVersion) -> Result<(), KvError> {
+        let active = self.cluster_version();
+        if active >= version {
+            return Ok(());
+        }
+        let message = format!(
+            "the request needs cluster version {version}, but version {active} is active: upgrade all nodes and run \
+             `flotilla version finalize`"
+        );
+        Err(KvError::Invalid { message })
+    }
+
+    /// Returns the state of the connection to every other store, ordered by store id.
+    #[must_use]
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        self.shared.transport.peers()
+    }
+
+    /// Waits for `future`, or returns `None` if `deadline` passes first.
+    pub async fn before<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+        let clock = &self.shared.clock;
+        match select(pin!(future), clock.sleep(deadline.saturating_sub(clock.mono()))).await {
+            Either::Left((value, _)) => Some(value),
+            Either::Right(_) => None,
+        }
     }
 
     /// Records that `version` is active. Does nothing if a newer one is known.

@@ -286,7 +286,7 @@ fn describe(error: &RangeError, store: StoreId) -> String {
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
 fn only_reads(command: &Command) -> bool {
     match command {
-        Command::Read { .. } => true,
+        Command::Read { .. } | Command::Feed(_) => true,
         Command::Txn { op, .. } => !op.locks(),
         _ => false,
     }

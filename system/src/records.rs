@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Backoff, KvError, Router, ScanRequest, Txn, TxnOptions};
-use flotilla_types::{Key, KeySpan, Outcome, Priority, Row, Strength, Wait, keys};
+use flotilla_types::{Key, KeySpan, Priority, Row, Strength, Wait, keys};
 use futures::lock::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -160,7 +160,7 @@ where
         let result = match body(Transaction { attempt: Arc::clone(&attempt), deadline }).await {
             Ok(value) => {
                 let attempt = Arc::into_inner(attempt).expect("a transaction must not outlive its body");
-                attempt.into_inner().commit(router, deadline).await.map(|()| value).map_err(SystemError::Kv)
+                attempt.into_inner().commit(deadline).await.map(|()| value).map_err(SystemError::Kv)
             }
             Err(error) => {
                 // Roll back now, so that the locks are not held during the backoff.
@@ -183,16 +183,8 @@ struct Attempt {
 }
 
 impl Attempt {
-    async fn commit(self, router: &Router, deadline: Duration) -> Result<(), KvError> {
-        match self.txn.commit(deadline).await {
-            Ok(_) => {}
-            Err(KvError::CommitUnknown { handle, message }) => match router.outcome(&handle, deadline).await {
-                Ok(Some(Outcome::Committed { .. })) => {}
-                Ok(Some(Outcome::Aborted)) => return Err(KvError::TxnAborted { message, other: None }),
-                Ok(None) | Err(_) => return Err(KvError::Ambiguous { message }),
-            },
-            Err(error) => return Err(error),
-        }
+    async fn commit(self, deadline: Duration) -> Result<(), KvError> {
+        self.txn.commit_and_confirm(deadline).await?;
         self.on_commit.into_iter().for_each(|action| action());
         Ok(())
     }

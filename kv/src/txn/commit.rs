@@ -80,8 +80,13 @@ impl Txn {
     /// # Errors
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
     pub async fn commit(mut self, deadline: Duration) -> Result<Committed, KvError> {
-        match self.commit_now(deadline).await {
+        let committed = match self.check_fences(deadline).await {
+            Ok(()) => self.commit_now(deadline).await,
+            Err(error) => Err(error),
+        };
+        match committed {
             Err(error) => {
+                let error = self.explain_fence_conflict(error, deadline).await;
                 self.record_cause(&error);
                 Err(self.explain_abort(error).await)
             }
@@ -89,6 +94,27 @@ impl Txn {
         }
     }
 
+    /// Commits like [`Self::commit`], and looks up the outcome if the response is lost.
+    ///
+    /// # Errors
+    /// Returns `Ambiguous` instead of `CommitUnknown`, if the lookup fails too.
+    pub async fn commit_and_confirm(self, deadline: Duration) -> Result<Committed, KvError> {
+        let router = self.router.clone();
+        match self.commit(deadline).await {
+            Err(KvError::CommitUnknown { handle, message }) => match router.outcome(&handle, deadline).await {
+                // The outcome is that of the request, which another of its attempts may have committed.
+                Ok(Some(Outcome::Committed { at })) if handle.commit_id != handle.id.into() => {
+                    Err(KvError::AlreadyCommitted { at, succeeded: None })
+                }
+                Ok(Some(Outcome::Committed { at })) => Ok(Committed { at }),
+                Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None }),
+                Ok(None) | Err(_) => Err(KvError::Ambiguous { message }),
+            },
+            result => result,
+        }
+    }
+
+    /// Commits a transaction whose fences have been checked.
     pub(super) async fn commit_now(&mut self, deadline: Duration) -> Result<Committed, KvError> {
         if self.phase == Phase::Failed {
             return Err(KvError::TxnFailed);
@@ -143,7 +169,7 @@ impl Txn {
         Ok(at)
     }
 
-    fn raise_write_timestamp(&mut self, to: Timestamp) {
+    pub(super) fn raise_write_timestamp(&mut self, to: Timestamp) {
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.write = timestamps.write.max(to);
         }
@@ -158,7 +184,9 @@ impl Txn {
         if !self.is_serializable() || self.reads.spans.is_empty() {
             // A later timestamp costs no refresh, and is less likely to be below another transaction's read.
             let now = self.router.shared.clock.now()?;
-            self.raise_write_timestamp(now);
+            // Fences have just been checked, and a commit above that check would have to repeat it.
+            let checked_at = self.guards.commit_max().filter(|_| !self.fences.is_empty());
+            self.raise_write_timestamp(checked_at.map_or(now, |checked_at| checked_at.min(now)));
         }
         if let Some(at) = self.commit_in_one_phase(meta, &layer.writes, deadline).await? {
             self.heartbeat.stop();
@@ -167,7 +195,8 @@ impl Txn {
         }
         self.prepare_commit(deadline).await?;
         let writes = Writes { blind: layer.writes, increments: Vec::new() };
-        let stage = self.router.shared.config.txn.parallel_commit && writes.may_stage();
+        // Two attempts from `begin_once` may write different keys, so both could be implicitly committed.
+        let stage = self.router.shared.config.txn.parallel_commit && writes.may_stage() && !meta.is_one_shot();
         let committed = self.write_parallel(writes, stage, Wait::Block, deadline).await?.committed;
         Ok(committed.inspect(|at| self.finish_parallel_commit(*at)))
     }

@@ -65,6 +65,11 @@ impl Txn {
         self.guards.commit_deadline = Some(at);
     }
 
+    /// Sets the commit deadline to `at`, unless it is already lower.
+    pub fn lower_commit_deadline(&mut self, at: Timestamp) {
+        self.guards.commit_deadline = Some(self.guards.commit_deadline.map_or(at, |current| current.min(at)));
+    }
+
     /// Checks that the guarded spans are unchanged at the read timestamp. Any step may move that timestamp, so call
     /// this before using a result that depends on them. Sends nothing if all guards are valid at that timestamp.
     ///

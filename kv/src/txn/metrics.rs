@@ -23,6 +23,7 @@ impl From<&KvError> for Cause {
             KvError::AlreadyCommitted { .. } => Self::Other("duplicate"),
             KvError::TxnTooLarge { .. } => Self::Other("too_large"),
             KvError::TxnTooOld { .. } => Self::Other("too_old"),
+            KvError::Fenced(_) => Self::Other("fenced"),
             KvError::Locked(_) => Self::Other("locked"),
             KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. } | KvError::Overloaded { .. } => {
                 Self::Other("unavailable")

@@ -8,6 +8,7 @@
 //! | `writes`, `buffer` | keep writes at the gateway until the commit, or send them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
+//! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
 //! | `commit` | commits or rolls back |
 //! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
@@ -24,6 +25,7 @@ pub(crate) mod buffer;
 mod cleanup;
 mod commit;
 mod deadlock;
+mod fences;
 mod get_many;
 mod guards;
 mod heartbeat;
@@ -38,12 +40,12 @@ pub(crate) mod registry;
 mod skip_locked;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
+    Fence, Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
 };
 
 use crate::{KvError, RetryReason, Router};
@@ -203,6 +205,7 @@ pub struct Txn {
     flushed: Vec<FlushedLayer>,
     reads: Reads,
     guards: Guards,
+    fences: BTreeSet<Fence>,
     /// Whether the caller marks the start of each statement. Otherwise every step is a statement.
     has_explicit_statements: bool,
     /// The resume key of the last scan, if that scan is incomplete.
@@ -370,6 +373,7 @@ impl Router {
             flushed: Vec::new(),
             reads: Reads::default(),
             guards: Guards::default(),
+            fences: BTreeSet::new(),
             has_explicit_statements: false,
             scan_resume: None,
             bytes: 0,
@@ -402,6 +406,12 @@ impl Txn {
     #[must_use]
     pub fn read_timestamp(&self) -> Option<Timestamp> {
         self.timestamps.map(|timestamps| timestamps.read)
+    }
+
+    /// Returns whether the transaction can take another step without a rollback.
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        self.phase == Phase::Active
     }
 
     /// Creates a savepoint.

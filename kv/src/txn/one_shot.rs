@@ -7,16 +7,16 @@
 //! consensus.
 //!
 //! There are two exceptions. A transaction with comparisons writes its record after its writes: a duplicate request
-//! might take the other branch, and only a committed record can tell it that the request is done. A branch that names a
-//! key twice runs its operations in order.
+//! might take the other branch, and only a committed record can tell it that the request is done. The same goes for a
+//! transaction with fences. A branch that names a key twice runs its operations in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    BatchOp, Command, ConditionalOp, ConditionalTxn, Increment, Key, KeySpan, Outcome, RangeDescriptor, Reply,
-    RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
+    BatchOp, ClusterVersion, Command, ConditionalOp, ConditionalTxn, Fence, Increment, Key, KeySpan, Outcome,
+    RangeDescriptor, Reply, RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
 };
 
 use super::parallel::Writes;
@@ -81,7 +81,7 @@ impl Router {
             BatchOp::Delete { key } => ConditionalOp::Write(key.clone(), None),
         });
         let conditional = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
-        Ok(self.over_ranges(id, &conditional, deadline).await?.at)
+        Ok(self.over_ranges(id, &conditional, &[], deadline).await?.at)
     }
 
     /// Executes a conditional transaction atomically: the `success` branch if all comparisons succeed, and the
@@ -105,7 +105,51 @@ impl Router {
                 done => return done,
             }
         }
-        self.over_ranges(id, conditional, deadline).await
+        self.over_ranges(id, conditional, &[], deadline).await
+    }
+
+    /// Executes a conditional transaction like [`Self::transact`], but only if all `fences` hold when it commits.
+    ///
+    /// # Errors
+    /// Returns `Fenced` if one does not, unless an earlier attempt of the request has committed. See [`KvError`] for
+    /// the rest.
+    pub async fn transact_fenced(
+        &self,
+        id: RequestId,
+        conditional: &ConditionalTxn,
+        fences: &[Fence],
+        deadline: Duration,
+    ) -> Result<TxnResult, KvError> {
+        if fences.is_empty() {
+            return self.transact(id, conditional, deadline).await;
+        }
+        self.over_ranges(id, conditional, fences, deadline).await
+    }
+
+    /// Begins one attempt of the request `id`, as a SERIALIZABLE transaction. At most one of the attempts with the same
+    /// `id` and `anchor` commits, even if they write different keys. The others fail with `AlreadyCommitted`.
+    ///
+    /// # Errors
+    /// Fails if the clock is unavailable, or before cluster version 5.
+    pub fn begin_once(&self, id: RequestId, anchor: Key) -> Result<Txn, KvError> {
+        self.require_version(ClusterVersion::COORDINATION)?;
+        let mut txn = self.begin_as(id, TxnOptions::default(), self.request_id()?.into());
+        txn.anchor_at(anchor);
+        Ok(txn)
+    }
+
+    /// Returns the commit timestamp of the attempt from [`Self::begin_once`] that has committed, if there is one yet.
+    ///
+    /// # Errors
+    /// Returns `Ambiguous` if the request id is too old to tell. See [`KvError`] for the rest.
+    pub async fn committed_at(
+        &self,
+        id: RequestId,
+        anchor: &Key,
+        deadline: Duration,
+    ) -> Result<Option<Timestamp>, KvError> {
+        let Some((at, _)) = self.peek(id, anchor, deadline).await? else { return Ok(None) };
+        self.await_commit(at, deadline).await.map(|()| Some(at))
     }
 
     /// Returns whether `span` lies in one range according to the cache. A `false` is final, because ranges never merge.
@@ -139,6 +183,7 @@ impl Router {
         &self,
         id: RequestId,
         conditional: &ConditionalTxn,
+        fences: &[Fence],
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
         let Some(anchor) = conditional.keys().min() else {
@@ -149,6 +194,7 @@ impl Router {
             let attempt_id = self.request_id()?;
             let mut txn = self.begin_as(id, one_shot_options(), attempt_id.into());
             txn.anchor_at(anchor.clone());
+            fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
             let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
             if let Err(error) = &done {
                 txn.record_cause(error);
@@ -157,6 +203,11 @@ impl Router {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
                 Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
                 Err(KvError::AlreadyCommitted { at, succeeded }) => {
+                    return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
+                }
+                // The lock may have moved on after an earlier attempt committed.
+                Err(fenced @ KvError::Fenced(_)) => {
+                    let Some((at, succeeded)) = self.peek(id, anchor, deadline).await? else { return Err(fenced) };
                     return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
                 }
                 done => return done,
@@ -171,7 +222,7 @@ impl Router {
         Err(KvError::DeadlineExceeded { message: "too many attempts".to_owned() })
     }
 
-    /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`.
+    /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`, if all `fences` hold.
     ///
     /// # Errors
     /// Returns `TxnTooLarge` if that exceeds a transaction's lock limit. See [`KvError`] for the rest.
@@ -180,12 +231,13 @@ impl Router {
         id: RequestId,
         span: KeySpan,
         keys_max: u64,
+        fences: &[Fence],
         deadline: Duration,
     ) -> Result<DeleteResult, KvError> {
         not_empty(&span)?;
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
         loop {
-            let error = match self.try_to_delete(id, &span, keys_max, deadline).await {
+            let error = match self.try_to_delete(id, &span, keys_max, fences, deadline).await {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
                 Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
                 // The record shows that an earlier attempt committed, but not how far it got. With a key limit, the
@@ -210,6 +262,7 @@ impl Router {
         id: RequestId,
         span: &KeySpan,
         keys_max: u64,
+        fences: &[Fence],
         deadline: Duration,
     ) -> Result<DeleteResult, KvError> {
         if let Some((at, succeeded)) = self.peek(id, &span.start, deadline).await? {
@@ -217,6 +270,7 @@ impl Router {
         }
         let mut txn = self.begin_as(id, one_shot_options(), self.request_id()?.into());
         txn.anchor_at(span.start.clone());
+        fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
         let (keys, resume) = txn.delete_range(span.clone(), keys_max, Wait::Block, deadline).await?;
         if keys == 0 {
             // Write a record anyway, or a delayed duplicate could delete keys that are written later.
@@ -289,6 +343,9 @@ impl Txn {
         parallel: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
+        // The timestamps are chosen first, so that the check of the fences usually covers the commit timestamp.
+        self.timestamps()?;
+        self.check_fences(deadline).await?;
         let compared: BTreeSet<Key> = conditional.compares.iter().map(|compare| compare.key.clone()).collect();
         let found = self.read_all(compared, deadline).await?;
         let value = |key: &Key| found.get(key).map(|row| &row.value);
@@ -324,8 +381,10 @@ impl Txn {
     ) -> Result<TxnResult, KvError> {
         let found = self.read_all(plan.reads, deadline).await?;
         self.count_bytes(plan.writes.size())?;
-        let stage =
-            self.router.shared.config.txn.parallel_commit && self.succeeded.is_none() && plan.writes.may_stage();
+        // A retry that is fenced must learn from the dedup record whether the request has committed. A staged record
+        // would not show that.
+        let needs_record = self.succeeded.is_some() || !self.fences.is_empty();
+        let stage = self.router.shared.config.txn.parallel_commit && !needs_record && plan.writes.may_stage();
         let outcome = match self.write_parallel(plan.writes, stage, Wait::Block, deadline).await {
             Ok(outcome) => outcome,
             Err(error) => {

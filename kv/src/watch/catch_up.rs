@@ -1,0 +1,117 @@
+//! Reads changes from storage, for a watcher whose cursor is older than its subscription's buffer.
+//!
+//! Versions are stored in key order, but must be returned in timestamp order. One *pass* over the span therefore keeps
+//! only the oldest changes that fit into its memory. A large backlog takes several passes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use flotilla_types::{
+    Change, ChangesRequest, Command, FeedReply, FeedRequest, KeySpan, RangeDescriptor, Reply, Timestamp,
+};
+
+use super::buffer::ChangeBuffer;
+use super::{REQUEST_TIMEOUT, WatchCursor};
+use crate::send::{Action, Target};
+use crate::{KvError, Router};
+
+/// The size of one range's response, in bytes.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// A part of the gateway's memory for backlogs. Dropping it releases the memory.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Adds `bytes` to `total`.
+    pub(super) fn new(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Self { total: Arc::clone(total), bytes }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The result of one pass: all changes from the watcher's cursor to `end`.
+#[derive(Debug)]
+pub(super) struct Backlog {
+    pub(super) changes: ChangeBuffer,
+    pub(super) end: WatchCursor,
+    _memory: Reservation,
+}
+
+/// The position of a scan for the stored changes of a span.
+pub(super) struct ChangeScan {
+    rest: KeySpan,
+    /// See `ChangesRequest::start_up_to`.
+    start_up_to: Timestamp,
+}
+
+impl ChangeScan {
+    pub(super) const fn new(span: KeySpan) -> Self {
+        Self { rest: span, start_up_to: Timestamp::MAX }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.rest.start >= self.rest.end
+    }
+
+    /// Reads the next page of the changes in (`after`, `up_to`]. `up_to` must be resolved. The interval may shrink from
+    /// one call to the next. Also returns the range that was read.
+    pub(super) async fn next_page(
+        &mut self,
+        router: &Router,
+        after: Timestamp,
+        up_to: Timestamp,
+    ) -> Result<(Vec<Change>, Arc<RangeDescriptor>), KvError> {
+        let (rest, start_up_to) = (&self.rest, self.start_up_to);
+        let bytes_max = PAGE_BYTES.min(router.shared.config.watch.batch_bytes) as u64;
+        let build = |owner: &RangeDescriptor| {
+            let span = KeySpan { start: rest.start.clone(), end: (&rest.end).min(&owner.span.end).clone() };
+            let request = ChangesRequest { span, after, up_to, start_up_to, bytes_max };
+            Action::Send(Command::Feed(Box::new(FeedRequest::Changes(request))))
+        };
+        let deadline = router.clock().mono() + REQUEST_TIMEOUT;
+        let (reply, owner) = router.send(&Target::Key(rest.start.clone()), deadline, build).await?;
+        if let Reply::Feed(reply) = reply.reply
+            && let FeedReply::Changes(page) = *reply
+        {
+            (self.rest.start, self.start_up_to) =
+                page.resume.unwrap_or_else(|| (owner.span.end.clone(), Timestamp::MAX));
+            return Ok((page.changes, owner));
+        }
+        Err(KvError::Unavailable { range: Some(owner.range), message: "unexpected reply type for changes".to_owned() })
+    }
+}
+
+impl Router {
+    /// Makes one pass over `span`, for the changes between `after` and the resolved timestamp `up_to`.
+    pub(super) async fn read_backlog(
+        &self,
+        span: &KeySpan,
+        after: &WatchCursor,
+        up_to: Timestamp,
+    ) -> Result<Backlog, KvError> {
+        let memory = self.with_watches(|registry| registry.reserve_backlog())?;
+        metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
+        let (mut changes, mut end) = (ChangeBuffer::default(), WatchCursor::after(up_to));
+        let mut scan = ChangeScan::new(span.clone());
+        while !scan.is_finished() {
+            for change in scan.next_page(self, after.resolved(), end.timestamp).await?.0 {
+                let position = WatchCursor::after_change(&change);
+                if *after < position && position <= end {
+                    changes.insert(&change);
+                }
+            }
+            end = changes.truncate(memory.bytes).unwrap_or(end);
+        }
+        Ok(Backlog { _memory: Reservation::new(&memory.total, changes.bytes()), changes, end })
+    }
+}

@@ -1,0 +1,268 @@
+//! Watches: ordered streams of the changes to a span (docs/design/watch.md).
+//!
+//! A [`Watch`] returns every committed version after its cursor exactly once, ordered by timestamp and then by key. It
+//! is only a position in a history, so a watcher that stops reading holds back nothing.
+//!
+//! ```text
+//!  leaseholders ──feeds──► Subscription ──recent changes──► Watch, Watch, ...
+//!        │                 (one per span)                     ▲
+//!        └──────────────── stored changes, for a cursor that is older
+//! ```
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `subscription` | tracks the segments of one span, and computes its resolved timestamp; does no I/O |
+//! | `registry` | all subscriptions and feeds of this gateway, and their memory; does no I/O |
+//! | `tasks` | the background tasks that talk to the stores |
+//! | `catch_up` | reads stored changes |
+//! | `buffer` | keeps changes in order, and divides them into batches |
+//! | `previous` | reads the values that changes replaced |
+
+mod buffer;
+mod catch_up;
+mod previous;
+mod registry;
+mod subscription;
+mod tasks;
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_types::{Change, ClusterVersion, Key, KeySpan, SubscriptionId, Timestamp};
+
+pub(crate) use self::registry::WatchRegistry;
+use self::subscription::{NextStep, Subscription, WatcherId};
+use crate::error::not_empty;
+use crate::{Backoff, KvError, Router};
+
+/// Time limit for one request that is made for a watch. A request that fails is retried.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// The limits on the watches of one gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WatchConfig {
+    /// Maximum number of open watches.
+    pub watchers_max: usize,
+    /// Maximum memory for buffered changes, in bytes. One half holds recent changes, and the other half holds the
+    /// changes that watchers have read from storage. One span or watcher gets at most a quarter of its half.
+    pub memory_max: usize,
+    /// The size at which a batch ends, in bytes. Its last change may exceed this.
+    pub batch_bytes: usize,
+}
+
+impl Default for WatchConfig {
+    fn default() -> Self {
+        Self { watchers_max: 65_536, memory_max: 128 << 20, batch_bytes: 1 << 20 }
+    }
+}
+
+/// A position in the history of the keyspace, which is ordered by timestamp and then by key. A cursor is valid on any
+/// gateway, until its timestamp falls below the GC threshold.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatchCursor {
+    /// All changes below this timestamp are before the cursor.
+    pub timestamp: Timestamp,
+    /// Of the changes at `timestamp`, those up to and including this key are before the cursor.
+    pub key: Key,
+}
+
+impl WatchCursor {
+    /// Returns the position after all changes at or below `timestamp`. A watch from there continues a read at
+    /// `timestamp` without a gap.
+    #[must_use]
+    pub const fn after(timestamp: Timestamp) -> Self {
+        Self { timestamp, key: Key::MAX }
+    }
+
+    /// Returns the position immediately after `change`.
+    #[must_use]
+    pub fn after_change(change: &Change) -> Self {
+        Self { timestamp: change.timestamp, key: change.key.clone() }
+    }
+
+    /// Returns whether more changes with the cursor's timestamp may follow it.
+    #[must_use]
+    pub fn is_partial(&self) -> bool {
+        self.key != Key::MAX
+    }
+
+    /// Returns the highest timestamp whose changes are all before the cursor.
+    #[must_use]
+    pub fn resolved(&self) -> Timestamp {
+        if self.is_partial() { self.timestamp.prev() } else { self.timestamp }
+    }
+}
+
+/// Describes what to watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchRequest {
+    /// The keys to watch.
+    pub span: KeySpan,
+    /// The position from which to return changes. With `None`, the watch returns at least all writes that begin after
+    /// [`Router::watch`] has returned.
+    pub after: Option<WatchCursor>,
+    /// Whether to read the value that each change replaced, at the cost of one batched read per batch.
+    pub previous_values: bool,
+}
+
+/// One change, as a watch returns it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchEvent {
+    /// The new version.
+    pub change: Change,
+    /// The value before the change. `None` if the key did not exist, or if previous values were not requested.
+    pub previous: Option<Bytes>,
+}
+
+/// The changes between two consecutive cursors of a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchBatch {
+    /// The changes, ordered by timestamp and key. Empty if only the resolved timestamp has advanced.
+    pub events: Vec<WatchEvent>,
+    /// The position after this batch. All changes of one timestamp, and hence of one transaction, are in one batch
+    /// unless they are too large for it. The cursor is then [partial](WatchCursor::is_partial).
+    pub cursor: WatchCursor,
+}
+
+/// The resources that a gateway's watches use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct WatchStats {
+    /// The number of open watches.
+    pub watchers: usize,
+    /// The number of distinct spans to which the gateway subscribes.
+    pub subscriptions: usize,
+    /// The memory of all buffered changes, in bytes.
+    pub memory_bytes: usize,
+}
+
+/// An open watch. Dropping it ends the watch.
+pub struct Watch {
+    router: Router,
+    subscription: SubscriptionId,
+    id: WatcherId,
+    span: KeySpan,
+    cursor: WatchCursor,
+    previous_values: bool,
+}
+
+impl Router {
+    /// Opens a watch. Without a cursor, this waits until the span is resolved up to the present, which an open
+    /// transaction can delay by a few seconds. `deadline` applies only to that wait.
+    ///
+    /// # Errors
+    /// Returns `Invalid` for an empty span or before cluster version 5, `FutureTimestamp` for a cursor that is ahead
+    /// of all clocks, `Overloaded` if the gateway has too many watches, and `DeadlineExceeded`.
+    pub async fn watch(&self, request: WatchRequest, deadline: Duration) -> Result<Watch, KvError> {
+        let WatchRequest { span, after, previous_values } = request;
+        not_empty(&span)?;
+        self.require_version(ClusterVersion::COORDINATION)?;
+        let (now, resolved) = (self.clock().now()?, after.as_ref().map(WatchCursor::resolved));
+        if let Some(timestamp) = resolved.filter(|resolved| *resolved > now.plus(self.clock().max_offset())) {
+            return Err(KvError::FutureTimestamp { timestamp });
+        }
+        let span = KeySpan { start: span.start.detached(), end: span.end.detached() };
+        let (subscription, id) = self.with_watches(|registry| registry.open(&span, resolved, now))?;
+        let cursor = after.unwrap_or(WatchCursor::after(now));
+        let mut watch = Watch { router: self.clone(), subscription, id, span, cursor, previous_values };
+        if resolved.is_none() {
+            watch.request_resolved(now);
+            let start = self.before(deadline, watch.wait_for(|subscription| subscription.start_at_present(id, now)));
+            let timed_out = || KvError::DeadlineExceeded {
+                message: format!("the watch could not start, because a range of {} is unavailable", watch.span),
+            };
+            watch.cursor = WatchCursor::after(start.await.ok_or_else(timed_out)?);
+        }
+        Ok(watch)
+    }
+
+    /// Returns the resources that this gateway's watches use.
+    #[must_use]
+    pub fn watch_stats(&self) -> WatchStats {
+        self.with_watches(|registry| registry.stats())
+    }
+}
+
+impl Watch {
+    /// Returns the position after the last batch, or the start position.
+    #[must_use]
+    pub const fn cursor(&self) -> &WatchCursor {
+        &self.cursor
+    }
+
+    /// Makes the cursor reach `timestamp` as soon as possible. Without changes, it otherwise advances once a second.
+    pub fn request_resolved(&self, timestamp: Timestamp) {
+        self.with_subscription(|subscription| subscription.want(timestamp));
+    }
+
+    /// Waits until the cursor can advance, and returns the changes that it passes. Keeps waiting while a range is
+    /// unavailable.
+    ///
+    /// Dropping the future loses no change, but discards the progress of a read from storage, which may be long.
+    ///
+    /// # Errors
+    /// Returns `BelowGcThreshold` if changes after the cursor may have been garbage-collected, and `Diverged` if they
+    /// lie in a range whose replicas differ.
+    pub async fn next(&mut self) -> Result<WatchBatch, KvError> {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            match self.try_next().await {
+                Ok(Some(batch)) => {
+                    assert!(batch.cursor > self.cursor, "a watch moved from {:?} to {:?}", self.cursor, batch.cursor);
+                    self.cursor = batch.cursor.clone();
+                    return Ok(batch);
+                }
+                Ok(None) => {}
+                Err(error @ (KvError::BelowGcThreshold { .. } | KvError::Diverged { .. })) => return Err(error),
+                Err(error) => {
+                    tracing::debug!(span = %self.span, %error, "a watch cannot read from storage; retrying");
+                    self.router.back_off(&mut backoff).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the next batch, or `None` after it has read changes from storage for the next call.
+    async fn try_next(&self) -> Result<Option<WatchBatch>, KvError> {
+        let (router, cursor, bytes_max) = (&self.router, &self.cursor, self.router.shared.config.watch.batch_bytes);
+        // The reads are boxed, so that the future of a waiting watcher stays small.
+        match self.wait_for(|subscription| subscription.next_step(self.id, cursor, bytes_max)).await {
+            NextStep::Deliver(batch) if self.previous_values && !batch.events.is_empty() => {
+                Box::pin(router.add_previous_values(cursor, batch)).await.map(Some)
+            }
+            NextStep::Deliver(batch) => Ok(Some(batch)),
+            NextStep::ReadStored { up_to } => {
+                let backlog = Box::pin(router.read_backlog(&self.span, cursor, up_to)).await?;
+                self.with_subscription(|subscription| subscription.set_backlog(self.id, backlog));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Calls `check` whenever the subscription's resolved timestamp has advanced, until it returns a value.
+    async fn wait_for<T>(&self, mut check: impl FnMut(&mut Subscription) -> Option<T>) -> T {
+        poll_fn(|context| {
+            self.with_subscription(|subscription| {
+                let value = check(subscription);
+                if value.is_none() {
+                    subscription.wake_on_progress(self.id, context.waker());
+                }
+                value.map_or(Poll::Pending, Poll::Ready)
+            })
+        })
+        .await
+    }
+
+    fn with_subscription<T>(&self, change: impl FnOnce(&mut Subscription) -> T) -> T {
+        let result = self.router.with_watches(|registry| registry.update(self.subscription, change));
+        result.expect("a subscription exists while it has watchers")
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.router.with_watches(|registry| registry.close(self.subscription, self.id));
+    }
+}

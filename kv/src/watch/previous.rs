@@ -1,0 +1,52 @@
+//! Reads the values that the changes of a batch replaced. Applying a write never reads the engine, so feeds do not
+//! carry them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use flotilla_types::{Key, Wait};
+
+use super::{REQUEST_TIMEOUT, WatchBatch, WatchCursor};
+use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions};
+
+impl Router {
+    /// Fills in the previous values of a batch that starts at `after` and has events. Shortens the batch if they are
+    /// too large.
+    ///
+    /// One read just before the batch yields the previous value of each key's first change. For later changes of a key,
+    /// the batch itself has it.
+    pub(super) async fn add_previous_values(
+        &self,
+        after: &WatchCursor,
+        mut batch: WatchBatch,
+    ) -> Result<WatchBatch, KvError> {
+        // The last batch ended within a timestamp. A read below that timestamp would miss its changes, which only the
+        // rest of the same timestamp cannot depend on.
+        let continued = batch.events.partition_point(|event| event.change.timestamp == after.timestamp);
+        if 0 < continued && continued < batch.events.len() {
+            batch.shorten(continued);
+        }
+        let mut values = loop {
+            match self.values_before(&batch).await {
+                Err(KvError::ResultTooLarge { .. }) => batch.shorten(batch.events.len() / 2),
+                result => break result?,
+            }
+        };
+        for event in &mut batch.events {
+            event.previous = values.insert(event.change.key.clone(), event.change.value.clone()).flatten();
+        }
+        Ok(batch)
+    }
+
+    async fn values_before(&self, batch: &WatchBatch) -> Result<BTreeMap<Key, Option<Bytes>>, KvError> {
+        let keys: BTreeSet<Key> = batch.events.iter().map(|event| event.change.key.clone()).collect();
+        let bytes_max = if keys.len() == 1 { u64::MAX } else { self.shared.config.watch.batch_bytes as u64 };
+        let as_of = Some(AsOf::At(batch.events[0].change.timestamp.prev()));
+        let mut txn = self.begin(TxnOptions { as_of, ..TxnOptions::default() })?;
+        let request = GetManyRequest { keys: keys.into_iter().collect(), lock: None, bytes_max };
+        let deadline = self.clock().mono() + REQUEST_TIMEOUT;
+        let rows = txn.get_many(request, Wait::Block, deadline).await?;
+        txn.commit(deadline).await?;
+        Ok(rows.into_iter().flatten().map(|row| (row.key, Some(row.value))).collect())
+    }
+}

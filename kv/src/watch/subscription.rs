@@ -1,0 +1,415 @@
+//! The state that all watchers of one span share on a gateway. It does no I/O, and returns its work as [`Output`]s.
+//!
+//! The span is divided into segments, one per range. Each goes through these states:
+//!
+//! ```text
+//!  Locating ──► Starting ──► AwaitingResolved ──► Reading ──► Live
+//!     ▲             │  └───────── nothing was missed ─────────►│
+//!     └─────────────┴─── the segment ends, or its feed fails ──┘    (from any state, under a new id)
+//! ```
+//!
+//! The *frontier* is the highest timestamp up to which every segment is complete. For a live segment, that is
+//! the resolved timestamp of its store. Any other segment is a *gap*, and holds the frontier where its predecessor
+//! ended.
+//!
+//! Invariant: `changes` has every change of the span in (`buffer_start`, `frontier`]. Memory is freed by raising
+//! `buffer_start`, after which a watcher with an older cursor reads from storage.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::Waker;
+use std::time::Duration;
+
+use flotilla_types::{Change, FeedMessage, FeedUpdate, Key, KeySpan, RangeId, SegmentId, StoreId, Timestamp};
+
+use super::buffer::ChangeBuffer;
+use super::catch_up::Backlog;
+use super::{WatchBatch, WatchCursor};
+
+/// Changes stay in memory for this long after all watchers have passed them, for watchers that are about to start.
+pub(super) const RETENTION: Duration = Duration::from_secs(5);
+/// How far past its creation a watcher without a cursor may start, in order to avoid a read from storage.
+const START_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of segments that are located or read at a time.
+const JOBS_MAX: usize = 8;
+
+/// Identifies a watcher within its subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WatcherId(u64);
+
+#[derive(Debug)]
+struct Watcher {
+    /// The watcher needs no changes at or below this timestamp. `MAX` until it has chosen where to start.
+    resolved: Timestamp,
+    backlog: Option<Box<Backlog>>,
+    waker: Option<Waker>,
+}
+
+/// What a watcher must do to advance.
+pub(super) enum NextStep {
+    Deliver(WatchBatch),
+    /// Read the changes from its cursor to this resolved timestamp from storage, and pass them to `set_backlog`.
+    ReadStored {
+        up_to: Timestamp,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SegmentState {
+    /// The leaseholder is not known.
+    Locating,
+    /// The store has not yet confirmed the segment.
+    Starting,
+    /// The feed may lack changes up to this timestamp, which is not resolved yet.
+    AwaitingResolved(Timestamp),
+    /// The missing changes are being read from storage.
+    Reading,
+    Live,
+}
+
+#[derive(Debug)]
+struct Segment {
+    span: KeySpan,
+    state: SegmentState,
+    /// `None` while the segment is being located.
+    store: Option<StoreId>,
+    /// The changes up to this timestamp were received before the segment was created.
+    after: Timestamp,
+    /// The number of predecessors in a row that ended without any progress.
+    failures: u32,
+}
+
+/// The progress of the segments that have started on one store.
+#[derive(Debug, Default)]
+struct StoreProgress {
+    segments: usize,
+    resolved: Timestamp,
+    /// The store is already trying to resolve this timestamp.
+    requested: Timestamp,
+    /// The segments in `AwaitingResolved`, by the timestamp that they wait for.
+    awaiting: BTreeSet<(Timestamp, SegmentId)>,
+}
+
+/// Work on one segment that needs a task.
+#[derive(Debug)]
+pub(super) enum Job {
+    /// Find the leaseholder, after a backoff for `failures`, and call `on_located`.
+    Locate { segment: SegmentId, span: KeySpan, failures: u32 },
+    /// Read the missed changes up to `up_to` from storage, and call `on_read`.
+    Read { segment: SegmentId, span: KeySpan, up_to: Timestamp },
+}
+
+/// The result of `Job::Locate`.
+pub(super) enum Location {
+    Leaseholder(RangeId, StoreId),
+    /// The span crosses these range boundaries, which are in ascending order.
+    MultipleRanges(Vec<Key>),
+    Unknown,
+}
+
+/// An action that the subscription needs its registry to take.
+#[derive(Debug)]
+pub(super) enum Output {
+    Send(StoreId, FeedUpdate),
+    Run(Job),
+}
+
+/// The segments, recent changes and watchers of one span.
+#[derive(Debug, Default)]
+pub(super) struct Subscription {
+    /// The last value used as the id of a segment or a watcher.
+    last_id: u64,
+    segments: BTreeMap<SegmentId, Box<Segment>>,
+    /// The segments that are not live, by their `after`.
+    gaps: BTreeSet<(Timestamp, SegmentId)>,
+    stores: BTreeMap<StoreId, StoreProgress>,
+    queued_jobs: VecDeque<Job>,
+    running_jobs: usize,
+    outputs: Vec<Output>,
+    changes: ChangeBuffer,
+    buffer_start: Timestamp,
+    /// Zero until all segments have been resolved once.
+    frontier: Timestamp,
+    /// The highest timestamp that a watcher needs to be resolved.
+    wanted: Timestamp,
+    watchers: BTreeMap<WatcherId, Watcher>,
+}
+
+/// Watchers.
+impl Subscription {
+    /// Creates a subscription that collects the changes of `span` above `after`.
+    pub(super) fn new(span: KeySpan, after: Timestamp) -> Self {
+        let mut subscription = Self { buffer_start: after, ..Self::default() };
+        // `after` may not be resolved yet, so the frontier must not start there.
+        subscription.add_gap(span, Timestamp::ZERO, 0);
+        subscription
+    }
+
+    /// Adds a watcher that needs the changes above `resolved`. With `None`, it will call `start_at_present`.
+    pub(super) fn add_watcher(&mut self, resolved: Option<Timestamp>) -> WatcherId {
+        self.last_id += 1;
+        let watcher = Watcher { resolved: resolved.unwrap_or(Timestamp::MAX), backlog: None, waker: None };
+        self.watchers.insert(WatcherId(self.last_id), watcher);
+        WatcherId(self.last_id)
+    }
+
+    pub(super) fn remove_watcher(&mut self, id: WatcherId) {
+        self.watchers.remove(&id);
+    }
+
+    pub(super) fn has_watchers(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
+    fn watcher(&mut self, id: WatcherId) -> &mut Watcher {
+        self.watchers.get_mut(&id).expect("a watcher is registered until it is dropped")
+    }
+
+    /// Starts a watcher at the frontier and returns that, once it has reached `now`. Waits up to `START_DELAY_MAX`
+    /// longer for it to reach the start of the buffer, so that the watcher need not read from storage.
+    pub(super) fn start_at_present(&mut self, id: WatcherId, now: Timestamp) -> Option<Timestamp> {
+        // If the buffer overflows all the time, the frontier never reaches its start.
+        let start = self.frontier;
+        let is_ready = start >= now && (start >= self.buffer_start || start >= now.plus(START_DELAY_MAX));
+        is_ready.then(|| self.watcher(id).resolved = start).map(|()| start)
+    }
+
+    pub(super) fn wake_on_progress(&mut self, id: WatcherId, waker: &Waker) {
+        self.watcher(id).waker = Some(waker.clone());
+    }
+
+    /// Returns how the watcher can advance from `cursor`, or `None` if it must wait for the frontier.
+    pub(super) fn next_step(&mut self, id: WatcherId, cursor: &WatchCursor, bytes_max: usize) -> Option<NextStep> {
+        let watcher = self.watcher(id);
+        watcher.resolved = cursor.resolved();
+        watcher.backlog.take_if(|backlog| backlog.end <= *cursor);
+        if let Some(backlog) = &watcher.backlog {
+            return Some(NextStep::Deliver(backlog.changes.batch(cursor, backlog.end.clone(), bytes_max)));
+        }
+        if cursor.resolved() >= self.frontier {
+            None
+        } else if cursor.resolved() < self.buffer_start {
+            Some(NextStep::ReadStored { up_to: self.frontier })
+        } else {
+            Some(NextStep::Deliver(self.changes.batch(cursor, WatchCursor::after(self.frontier), bytes_max)))
+        }
+    }
+
+    pub(super) fn set_backlog(&mut self, id: WatcherId, backlog: Backlog) {
+        self.watcher(id).backlog = Some(Box::new(backlog));
+    }
+
+    /// Requests that the frontier reach `timestamp` as soon as possible.
+    pub(super) fn want(&mut self, timestamp: Timestamp) {
+        self.wanted = self.wanted.max(timestamp);
+    }
+
+    pub(super) const fn frontier(&self) -> Timestamp {
+        self.frontier
+    }
+}
+
+/// Memory.
+impl Subscription {
+    pub(super) const fn bytes(&self) -> usize {
+        self.changes.bytes()
+    }
+
+    /// Buffers a change, unless the buffer no longer reaches back to it.
+    pub(super) fn insert(&mut self, change: &Change) {
+        self.want(change.timestamp);
+        if change.timestamp > self.buffer_start {
+            self.changes.insert(change);
+        }
+    }
+
+    /// Stops keeping the changes at or below `timestamp` in memory.
+    pub(super) fn discard_through(&mut self, timestamp: Timestamp) {
+        self.buffer_start = self.buffer_start.max(timestamp);
+        self.changes.remove_through(timestamp);
+    }
+
+    /// Discards the oldest changes until the rest fit into `bytes_max`.
+    pub(super) fn shrink_to(&mut self, bytes_max: usize) {
+        while let Some(oldest) = self.changes.oldest().filter(|_| self.bytes() > bytes_max) {
+            self.discard_through(oldest);
+        }
+    }
+
+    /// Discards the changes that are older than `RETENTION` and that no watcher needs.
+    pub(super) fn discard_delivered(&mut self) {
+        let limit = self.slowest_watcher().min(self.frontier.minus(RETENTION));
+        while let Some(oldest) = self.changes.oldest().filter(|oldest| *oldest <= limit) {
+            self.discard_through(oldest);
+        }
+    }
+
+    /// Frees the memory of the watchers' backlogs. Each watcher reads the rest of its backlog again when it needs it.
+    pub(super) fn discard_backlogs(&mut self) {
+        self.watchers.values_mut().for_each(|watcher| watcher.backlog = None);
+    }
+
+    fn slowest_watcher(&self) -> Timestamp {
+        self.watchers.values().map(|watcher| watcher.resolved).min().unwrap_or(Timestamp::MAX)
+    }
+}
+
+/// Segments. Each method ignores a segment that has ended.
+impl Subscription {
+    /// Returns the stores to which segments have been sent.
+    pub(super) fn stores(&self) -> BTreeSet<StoreId> {
+        let starting = self.gaps.iter().filter_map(|(_, id)| self.segments[id].store);
+        self.stores.keys().copied().chain(starting).collect()
+    }
+
+    fn add_gap(&mut self, span: KeySpan, after: Timestamp, failures: u32) {
+        self.last_id += 1;
+        let id = SegmentId(self.last_id);
+        self.queued_jobs.push_back(Job::Locate { segment: id, span: span.clone(), failures });
+        self.gaps.insert((after, id));
+        self.segments
+            .insert(id, Box::new(Segment { span, state: SegmentState::Locating, store: None, after, failures }));
+    }
+
+    /// Finishes a `Job::Locate`.
+    pub(super) fn on_located(&mut self, id: SegmentId, location: Location) {
+        self.running_jobs -= 1;
+        let Some(segment) = self.segments.get_mut(&id) else { return };
+        let (span, after) = (segment.span.clone(), segment.after);
+        match location {
+            Location::Leaseholder(range, store) => {
+                (segment.state, segment.store) = (SegmentState::Starting, Some(store));
+                self.outputs.push(Output::Send(store, FeedUpdate::Add { segment: id, range, span }));
+            }
+            Location::MultipleRanges(boundaries) => {
+                self.segments.remove(&id);
+                self.gaps.remove(&(after, id));
+                let mut start = span.start;
+                for end in boundaries.into_iter().chain([span.end]) {
+                    self.add_gap(KeySpan { start: std::mem::replace(&mut start, end.clone()), end }, after, 0);
+                }
+            }
+            Location::Unknown => self.restart(id),
+        }
+    }
+
+    /// Handles the next message of the feed from `store`.
+    pub(super) fn on_message(&mut self, store: StoreId, message: &FeedMessage) {
+        match message {
+            FeedMessage::Started { segment, complete_above } => self.on_started(store, *segment, *complete_above),
+            FeedMessage::Change(change) => {
+                if let Some(progress) = self.stores.get_mut(&store) {
+                    progress.requested = progress.requested.max(change.timestamp);
+                }
+                self.insert(change);
+            }
+            FeedMessage::Resolved(timestamp) => self.on_resolved(store, *timestamp),
+            FeedMessage::Ended(segment) => self.restart(*segment),
+        }
+    }
+
+    fn on_started(&mut self, store: StoreId, id: SegmentId, feed_complete_above: Timestamp) {
+        let is_starting = |segment: &Segment| segment.state == SegmentState::Starting && segment.store == Some(store);
+        if !self.segments.get(&id).is_some_and(|segment| is_starting(segment)) {
+            return;
+        }
+        let has_missed = |this: &Self| this.catch_up_start(id).is_some_and(|after| after < feed_complete_above);
+        // If no watcher needs the missed changes, the buffer starts above them and nothing has to be read.
+        if has_missed(self) && feed_complete_above <= self.slowest_watcher() {
+            self.discard_through(feed_complete_above);
+            self.want(feed_complete_above);
+        }
+        let has_missed = has_missed(self);
+        let progress = self.stores.entry(store).or_default();
+        progress.segments += 1;
+        // The store's earlier resolved timestamps do not cover the new segment.
+        (progress.resolved, progress.requested) = (Timestamp::ZERO, feed_complete_above);
+        if has_missed {
+            progress.awaiting.insert((feed_complete_above, id));
+            self.set_state(id, SegmentState::AwaitingResolved(feed_complete_above));
+        } else {
+            self.set_state(id, SegmentState::Live);
+        }
+    }
+
+    fn on_resolved(&mut self, store: StoreId, timestamp: Timestamp) {
+        let Some(progress) = self.stores.get_mut(&store) else { return };
+        progress.resolved = timestamp;
+        while let Some(&(up_to, id)) = progress.awaiting.first().filter(|(up_to, _)| *up_to <= timestamp) {
+            progress.awaiting.pop_first();
+            let segment = self.segments.get_mut(&id).expect("an awaiting segment exists");
+            segment.state = SegmentState::Reading;
+            self.queued_jobs.push_back(Job::Read { segment: id, span: segment.span.clone(), up_to });
+        }
+    }
+
+    /// Returns the timestamp above which the buffer needs the changes that a segment has missed.
+    pub(super) fn catch_up_start(&self, id: SegmentId) -> Option<Timestamp> {
+        self.segments.get(&id).map(|segment| segment.after.max(self.buffer_start))
+    }
+
+    /// Finishes a `Job::Read`. All missed changes must have been inserted or discarded.
+    pub(super) fn on_read(&mut self, id: SegmentId) {
+        self.running_jobs -= 1;
+        self.set_state(id, SegmentState::Live);
+    }
+
+    fn set_state(&mut self, id: SegmentId, state: SegmentState) {
+        let Some(segment) = self.segments.get_mut(&id) else { return };
+        segment.state = state;
+        if state == SegmentState::Live {
+            self.gaps.remove(&(segment.after, id));
+        }
+    }
+
+    /// Restarts all segments on `store`, because its feed has failed.
+    pub(super) fn on_feed_lost(&mut self, store: StoreId) {
+        let on_store = self.segments.iter().filter(|(_, segment)| segment.store == Some(store));
+        let on_store: Vec<SegmentId> = on_store.map(|(id, _)| *id).collect();
+        on_store.into_iter().for_each(|id| self.restart(id));
+    }
+
+    /// Replaces a segment with a new one that continues from the timestamp up to which it was complete.
+    fn restart(&mut self, id: SegmentId) {
+        let Some(segment) = self.segments.remove(&id) else { return };
+        self.gaps.remove(&(segment.after, id));
+        let mut after = segment.after.max(self.frontier);
+        if let Some(store) = segment.store.filter(|_| segment.state != SegmentState::Starting) {
+            let progress = self.stores.get_mut(&store).expect("a started segment's store has progress");
+            match segment.state {
+                SegmentState::Live => after = after.max(progress.resolved),
+                SegmentState::AwaitingResolved(up_to) => drop(progress.awaiting.remove(&(up_to, id))),
+                _ => {}
+            }
+            progress.segments -= 1;
+            if progress.segments == 0 {
+                self.stores.remove(&store);
+            }
+        }
+        metrics::counter!("flotilla_watch_segment_restarts_total").increment(1);
+        self.add_gap(segment.span, after, if after > segment.after { 0 } else { segment.failures.saturating_add(1) });
+    }
+
+    /// Advances the frontier, wakes the watchers if it has moved, and returns the work that is now needed. Must be
+    /// called after every change to the subscription.
+    pub(super) fn take_outputs(&mut self) -> Vec<Output> {
+        let stores = self.stores.values().map(|progress| progress.resolved);
+        let frontier = stores.chain(self.gaps.first().map(|(after, _)| *after)).min().unwrap_or_default();
+        if frontier > self.frontier {
+            self.frontier = frontier;
+            self.watchers.values_mut().filter_map(|watcher| watcher.waker.take()).for_each(Waker::wake);
+        }
+        for (store, progress) in &mut self.stores {
+            if self.wanted > progress.requested.max(progress.resolved) {
+                progress.requested = self.wanted;
+                self.outputs.push(Output::Send(*store, FeedUpdate::Resolve(self.wanted)));
+            }
+        }
+        while self.running_jobs < JOBS_MAX
+            && let Some(job) = self.queued_jobs.pop_front()
+        {
+            self.running_jobs += 1;
+            self.outputs.push(Output::Run(job));
+        }
+        std::mem::take(&mut self.outputs)
+    }
+}
