@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The crates that run in a node and record metrics.
-const CRATES: [&str; 6] = ["kv", "node", "range", "sql-lite", "storage", "system"];
+const CRATES: [&str; 7] = ["coordination", "kv", "node", "range", "sql-lite", "storage", "system"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

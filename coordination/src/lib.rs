@@ -1,0 +1,79 @@
+//! Sessions, locks, elections, groups, barriers, queues and topics, built from transactions and watches
+//! (docs/design/coordination.md).
+//!
+//! [`Coordinator`] is the entry point. All state is in ordinary rows of the coordination keyspace, so any gateway can
+//! serve any request, and a client can continue on another gateway at any time.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `session` | sessions, their expiry, and the removal of what they own |
+//! | `write` | key-value writes with fences, and keys that belong to a session |
+//! | `lock` | fair locks with fencing tokens; an election is a lock with a value |
+//! | `group`, `barrier` | group membership, barriers and double barriers |
+//! | `queue`, `topic` | work queues, and publish-subscribe |
+//! | `action` | the operations on queues and topics that can be part of a client's transaction |
+//! | `rows`, `mirror` | transactions on encoded rows, and copies of a span that a watch keeps current |
+//!
+//! Like `flotilla_kv`, the crate depends on no async runtime and runs in the simulator. Every `deadline` and
+//! `wait_until` is an instant on the router's monotonic clock. A call that waits returns normally at `wait_until`, and
+//! fails at `deadline`, which should be later. The caller checks grants.
+//!
+//! # Invariants
+//!
+//! - Safety never depends on a timeout. An expired session or claim only allows a transaction to take the lock or the
+//!   task away, and the former holder's writes then fail.
+//! - Whatever a session owns is listed under its id, by a transaction that commits while the session is alive.
+//! - Each operation is idempotent or takes a request id, except that the tasks of a lost claim wait for their lease.
+
+mod action;
+mod barrier;
+mod error;
+mod group;
+mod lock;
+mod mirror;
+mod name;
+mod queue;
+mod rows;
+mod session;
+mod topic;
+mod write;
+
+use std::sync::Arc;
+
+use flotilla_kv::Router;
+
+pub use action::{Action, Executed};
+pub use error::CoordinationError;
+pub use group::{GroupObserver, Member};
+pub use lock::{Acquired, Candidate, Holder, LockObserver, LockState};
+pub use name::Name;
+pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, TaskId};
+pub use session::{EXPIRY_GRACE, SessionId, SessionLease, TTL_DEFAULT};
+pub use topic::{Message, TopicState};
+pub use write::WriteConditions;
+
+/// The result of a coordination request.
+pub type Result<T> = std::result::Result<T, CoordinationError>;
+
+/// A gateway's access to the coordination services. Create one per gateway. Cloning is cheap.
+#[derive(Clone)]
+pub struct Coordinator {
+    router: Router,
+    /// The user whose sessions this handle may use, or `None` for all sessions.
+    user: Option<Arc<str>>,
+    dispatchers: Arc<queue::Dispatchers>,
+}
+
+impl Coordinator {
+    /// Creates a coordinator that may use all sessions. Its requests need cluster version 5.
+    #[must_use]
+    pub fn new(router: Router) -> Self {
+        Self { router, user: None, dispatchers: Arc::default() }
+    }
+
+    /// Returns a handle that creates sessions for `user`, and treats all other sessions as expired.
+    #[must_use]
+    pub fn for_user(&self, user: &str) -> Self {
+        Self { user: Some(user.into()), ..self.clone() }
+    }
+}
