@@ -14,6 +14,7 @@
 //!
 //! They share `value` (types and values), `schema` (descriptors), `functions` (built-in functions and operators),
 //! `plan` (expressions and plans), `introspection` (`pg_catalog`) and `context` (what a statement runs in).
+//! `watch` streams a table's changes, without a session.
 //!
 //! # Invariants
 //!
@@ -42,6 +43,7 @@ mod plan;
 mod schema;
 mod session;
 mod value;
+mod watch;
 
 pub use codec::data_span;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
@@ -51,3 +53,4 @@ pub use session::{
     CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,
     RemoteSessions, Roles, Session, Signal, SignalOutcome, TransactionStatus,
 };
+pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

@@ -8,12 +8,14 @@
 //! | `window` | the interval in which schema changes may commit, which is what makes caching safe |
 //! | `cache` | a node's copy of all descriptors |
 //! | `transaction` | one transaction's view, its uncommitted changes, and their commit |
+//! | `history` | the successive versions of descriptors, for table watches |
 //! | `table_lock` | the lock that makes writers wait while a schema change scans their table |
 //! | `sequences` | the values of sequences, which are not transactional |
 //! | `advisory` | advisory locks |
 
 mod advisory;
 mod cache;
+mod history;
 mod keys;
 mod sequences;
 mod table_lock;
@@ -22,6 +24,7 @@ mod window;
 
 pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks};
 pub(crate) use self::cache::Catalog;
+pub(crate) use self::history::DescriptorHistory;
 pub(crate) use self::sequences::{Sequences, sequence_state};
 pub(crate) use self::transaction::{CatalogSavepoint, TxnCatalog};
 pub(crate) use self::window::version_in;

@@ -175,6 +175,12 @@ impl<'a> IndexCodec<'a> {
         Ok(Key::new(primary_key))
     }
 
+    /// Returns the values of the index's key columns in `key`. Equal values, such as 1.0 and 1.00, have one form.
+    pub(crate) fn key_values(&self, key: &Key) -> Result<Vec<Datum>> {
+        let mut reader = key_reader(key, &index_prefix(self.table, self.index))?;
+        self.index.keys.iter().map(|column| reader.value(Order::of(column))).collect()
+    }
+
     /// Returns a decoder for the columns at `positions`, all of which the index must cover (see [`Table::covers`]).
     pub(crate) fn decoder(&self, positions: &[usize]) -> Result<RowDecoder> {
         let mut keys: Vec<_> = self.all_keys().map(|key| (Order::of(key), Outputs::new())).collect();

@@ -114,25 +114,44 @@ impl Environment {
         names.filter_map(|name| self.schema_id(name)).filter(may_use).collect()
     }
 
-    /// Returns whether `user` is `role`, a member of it, or an administrator.
+    /// Calls [`is_member`] with the statement's roles.
     pub(crate) fn is_member(&self, user: &str, role: &str) -> bool {
-        [role, ADMIN].contains(&user)
-            || role == PUBLIC_ROLE
-            || self.roles.inherited_roles(user).iter().any(|inherited| inherited == role || inherited == ADMIN)
+        is_member(&self.roles, user, role)
     }
 
     pub(crate) fn has_privilege(&self, user: &str, object: &Header, privilege: Privilege) -> bool {
-        self.is_member(user, &object.owner)
-            || object.grants.iter().any(|(role, granted)| granted.contains(&privilege) && self.is_member(user, role))
+        has_privilege(&self.roles, user, object, privilege)
     }
 
-    /// Fails with SQLSTATE 42501 if `user` lacks `privilege` on `object`.
+    /// Calls [`check_privilege`] with the statement's roles.
     pub(crate) fn check_privilege(&self, user: &str, object: &Descriptor, privilege: Privilege) -> Result<()> {
-        if self.has_privilege(user, object.header(), privilege) {
-            return Ok(());
-        }
-        Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {} {}", object.kind(), object.header().name))
+        check_privilege(&self.roles, user, object, privilege)
     }
+}
+
+/// Returns whether `user` is `role`, a member of it, or an administrator.
+pub(crate) fn is_member(roles: &auth::Catalog, user: &str, role: &str) -> bool {
+    [role, ADMIN].contains(&user)
+        || role == PUBLIC_ROLE
+        || roles.inherited_roles(user).iter().any(|inherited| inherited == role || inherited == ADMIN)
+}
+
+fn has_privilege(roles: &auth::Catalog, user: &str, object: &Header, privilege: Privilege) -> bool {
+    is_member(roles, user, &object.owner)
+        || object.grants.iter().any(|(role, granted)| granted.contains(&privilege) && is_member(roles, user, role))
+}
+
+/// Fails with SQLSTATE 42501 if `user` lacks `privilege` on `object`.
+pub(crate) fn check_privilege(
+    roles: &auth::Catalog,
+    user: &str,
+    object: &Descriptor,
+    privilege: Privilege,
+) -> Result<()> {
+    if has_privilege(roles, user, object.header(), privilege) {
+        return Ok(());
+    }
+    Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {} {}", object.kind(), object.header().name))
 }
 
 impl FormatContext for Environment {

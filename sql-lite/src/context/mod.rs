@@ -8,7 +8,7 @@ mod work;
 
 use std::task::Poll;
 
-pub(crate) use self::environment::{Environment, SessionState, SessionTable};
+pub(crate) use self::environment::{Environment, SessionState, SessionTable, check_privilege, is_member};
 pub(crate) use self::memory::{MemoryBudget, Reservation};
 pub(crate) use self::settings::*;
 pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};

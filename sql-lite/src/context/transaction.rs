@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_kv::{
     GetManyRequest, KeyWrite, KvError, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions,
 };
-use flotilla_types::{Isolation, Key, KeySpan, Outcome, Strength, Timestamp, Wait};
+use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Strength, Timestamp, Wait};
 use futures::lock::Mutex as AsyncMutex;
 
 use super::lock;
@@ -191,6 +191,12 @@ impl Transaction {
     /// written since, and fails with a retryable error otherwise. Guarding the same span again raises its timestamp.
     pub(crate) async fn guard(&self, span: KeySpan, valid_until: Timestamp) -> Result<()> {
         self.0.state.lock().await.txn().map(|txn| txn.guard(span, valid_until))
+    }
+
+    /// Makes the commit fail with SQLSTATE 55000 unless `fence` holds at the commit timestamp.
+    pub(crate) async fn fence(&self, fence: Fence) -> Result<()> {
+        check_size("lock name", fence.key.as_bytes().len(), KEY_BYTES_MAX)?;
+        Ok(self.0.state.lock().await.txn()?.fence(fence)?)
     }
 
     /// Removes the guard on exactly `span`.

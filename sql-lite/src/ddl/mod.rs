@@ -96,6 +96,16 @@ pub(crate) const fn is_read_only(ast: &Ast) -> bool {
     )
 }
 
+/// Returns whether the statement takes effect even if its transaction does not commit.
+const fn is_nontransactional(ast: &Ast) -> bool {
+    use NodeEnum::{AlterRoleStmt, CreateRoleStmt, DropRoleStmt, GrantRoleStmt};
+    matches!(
+        ast,
+        Ast::Postgres(CreateRoleStmt(_) | AlterRoleStmt(_) | DropRoleStmt(_) | GrantRoleStmt(_))
+            | Ast::Extension(Extension::Split { .. } | Extension::SetPolicy { .. })
+    )
+}
+
 impl SchemaChanges {
     pub(crate) fn new(services: DdlServices) -> Self {
         Self { services, allocations: Allocations::new(), builds: Vec::new(), events: Vec::new() }
@@ -108,6 +118,10 @@ impl SchemaChanges {
         position: TxnPosition,
         context: &ExecContext,
     ) -> Result<DdlResult> {
+        if context.env.settings.fence.is_some() && is_nontransactional(ast) {
+            return Err(SqlError::unsupported("a fence on a statement that is not transactional")
+                .with_hint("Run RESET flotilla.fence first."));
+        }
         let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {

@@ -315,6 +315,10 @@ impl From<KvError> for SqlError {
                 return error!(LOCK_NOT_AVAILABLE, "could not obtain lock held by transaction {}", by.holder)
                     .with(|fields| fields.conflict_key = Some(by.key.clone()));
             }
+            KvError::Fenced(_) => {
+                return error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "FENCED: {error}")
+                    .with_hint("Set flotilla.fence to a new token, or reset it.");
+            }
             KvError::Overloaded { .. } => SqlState::INSUFFICIENT_RESOURCES,
             KvError::DiskFull { .. } => SqlState::DISK_FULL,
             KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,

@@ -22,6 +22,7 @@ mod tests;
 use std::fmt;
 
 pub(crate) use self::catalog::{declared_name, definitions, function_by_oid, functions_with_oids, role_name};
+pub(crate) use self::json::build::{write_string as write_json_string, write_value as write_json};
 pub(crate) use self::resolve::{CallKind, resolve};
 pub use self::signature::{Signature, SignatureKind, signatures};
 use crate::context::Environment;

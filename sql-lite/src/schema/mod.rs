@@ -15,7 +15,7 @@ pub(crate) use self::objects::{
     Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId, View,
     ViewColumn, ViewLiterals, ViewSource,
 };
-pub(crate) use self::snapshot::{Relation, Snapshot};
+pub(crate) use self::snapshot::{DEFAULT_DATABASE, Relation, Snapshot};
 pub(crate) use self::table::{
     Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart,
     ReferentialAction, Table,

@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The database that a new cluster has.
-const DEFAULT_DATABASE: &str = "flotilla";
+pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
 
 /// The descriptors of all databases. The maps are persistent, so a clone is cheap and shares what it does not change.
 #[derive(Debug, Clone, Default)]

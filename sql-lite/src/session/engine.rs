@@ -119,6 +119,14 @@ impl Engine {
         }))
     }
 
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.0.catalog
+    }
+
+    pub(crate) fn roles(&self) -> &Arc<dyn Roles> {
+        &self.0.roles
+    }
+
     /// Registers the kinds of job that schema changes create.
     pub fn register_jobs(&self, runner: &mut JobRunner) {
         ddl::register_jobs(runner, self.0.catalog.clone(), self.0.ddl.clone());

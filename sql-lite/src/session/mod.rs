@@ -21,6 +21,7 @@ mod cursor;
 mod describe;
 mod effects;
 mod engine;
+mod fences;
 mod interrupt;
 mod message;
 mod portal;

@@ -377,6 +377,7 @@ async fn commit_work(
     let Some(work) = &mut txn.work else { return Ok(None) };
     let (context, limits) = (work.context(session), request.limits());
     context.txn().set_limits(limits);
+    work.apply_fence(session).await?;
     session.interruptible(limits.deadline, pin!(work.schema_changes.before_commit(&context))).await?;
     session.check_interrupts().await?;
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.

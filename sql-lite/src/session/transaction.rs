@@ -8,6 +8,7 @@ use std::sync::Arc;
 use flotilla_kv::{AsOf, Savepoint, TxnOptions};
 use flotilla_types::{Isolation, Timestamp};
 
+use super::fences::Fences;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use crate::catalog::{CatalogSavepoint, TxnCatalog};
@@ -38,6 +39,7 @@ pub(super) struct Work {
     pub(super) deferred: DeferredChecks,
     pub(super) schema_changes: SchemaChanges,
     pub(super) changed_roles: bool,
+    fences: Fences,
     is_historical: bool,
     counted_round_trips: u64,
 }
@@ -56,16 +58,23 @@ impl Work {
         let options = TxnOptions { isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
         let txn = Transaction::begin(&session.node.router, options)?;
         txn.set_limits(limits);
-        let catalog = session.node.catalog.attach(txn, as_of);
-        catalog.begin_statement().await?;
-        Ok(Self {
-            catalog,
+        let mut work = Self {
+            catalog: session.node.catalog.attach(txn, as_of),
             deferred: DeferredChecks::default(),
             schema_changes: SchemaChanges::new(session.node.ddl.clone()),
             changed_roles: false,
+            fences: Fences::default(),
             is_historical: as_of.is_some(),
             counted_round_trips: 0,
-        })
+        };
+        work.apply_fence(session).await?;
+        work.catalog.begin_statement().await?;
+        Ok(work)
+    }
+
+    /// Applies the setting `flotilla.fence`. Call this before a statement takes its snapshot, and before the commit.
+    pub(super) async fn apply_fence(&mut self, session: &Shared) -> Result<()> {
+        if self.is_historical { Ok(()) } else { self.fences.add_current(session, self.catalog.txn()).await }
     }
 
     /// Returns whether each statement reads a new snapshot.
@@ -164,6 +173,7 @@ impl SqlTransaction {
         let work = match &mut self.work {
             Some(work) => {
                 work.catalog.txn().set_limits(limits);
+                work.apply_fence(session).await?;
                 work.catalog.begin_statement().await?;
                 work
             }

@@ -8,7 +8,7 @@ mod table;
 
 use std::time::Duration;
 
-use flotilla_types::Isolation;
+use flotilla_types::{Isolation, Timestamp};
 use rpds::RedBlackTreeMapSync;
 
 use self::kind::Kind;
@@ -36,6 +36,8 @@ pub(crate) struct Settings {
     /// The memory budget of a statement, in bytes.
     pub(crate) statement_memory: usize,
     pub(crate) enable_optimizer: bool,
+    /// The name of a lock and the fencing token with which it must be held when a transaction commits.
+    pub(crate) fence: Option<(String, Timestamp)>,
     /// The least important notice that the client receives, or `None` if it receives none.
     pub(crate) notice_level: Option<Severity>,
     default_modes: TransactionModes,
@@ -65,6 +67,7 @@ impl Default for Settings {
             idle_session_timeout: None,
             statement_memory: 64 << 20,
             enable_optimizer: true,
+            fence: None,
             notice_level: Some(Severity::Notice),
             default_modes: TransactionModes::default(),
             modes: None,
@@ -107,6 +110,8 @@ impl Settings {
         let shown = match Definition::find(name) {
             Some(definition) => definition.apply(self, value)?,
             None if !name.contains('.') => return Err(unknown_setting(name)),
+            // As a custom setting, a misspelled `flotilla.fence` would silently protect nothing.
+            None if key.starts_with("flotilla.") => return Err(unknown_setting(name)),
             None if self.changed.size() >= CHANGED_MAX && !self.changed.contains_key(&key) => {
                 return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a session cannot have more than {CHANGED_MAX} settings"));
             }
@@ -201,6 +206,9 @@ mod tests {
             ("search_path", "a,\"b", "22023"),
             ("server_version", "9", "55P02"),
             ("App.User", "x", "x"),
+            ("flotilla.fence", "a@b@5.000000000,1", "a@b@5.000000000,1"),
+            ("flotilla.fence", "deploy", "22023"),
+            ("flotilla.fences", "", "42704"),
             ("work_mem", "1MB", "0A000"),
             ("nothing", "x", "42704"),
         ] {

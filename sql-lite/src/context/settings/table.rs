@@ -1,6 +1,6 @@
 //! The definitions of all settings.
 
-use flotilla_types::Isolation;
+use flotilla_types::{Fence, Isolation};
 
 use super::Settings;
 use super::kind::{Kind, invalid_value, unsupported_value};
@@ -81,6 +81,7 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Integer(-15, 3, |s, value| s.extra_float_digits = value),
         "The precision with which floats are shown.",
     ),
+    setting("flotilla.fence", "", Kind::Text(fence), "A lock that must be held at each commit, as NAME@TOKEN."),
     setting(
         "idle_in_transaction_session_timeout",
         "0",
@@ -213,6 +214,14 @@ fn date_style(_: &mut Settings, text: &str) -> Result<String> {
         }
     }
     Ok("ISO, MDY".to_owned())
+}
+
+fn fence(settings: &mut Settings, text: &str) -> Result<String> {
+    let hint = "Use NAME@TOKEN, such as deploy@1790000000.000000000,0.";
+    let parsed = (!text.is_empty()).then(|| Fence::parse(text)).transpose();
+    let parsed = parsed.map_err(|_| invalid_value("flotilla.fence", text).with_hint(hint))?;
+    settings.fence = parsed.map(|(name, token)| (name.to_owned(), token));
+    Ok(text.to_owned())
 }
 
 fn time_zone(settings: &mut Settings, text: &str) -> Result<String> {

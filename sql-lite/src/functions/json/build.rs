@@ -9,7 +9,7 @@ use crate::functions::aggregate::aggregate;
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Accumulator, Args, Body, Function};
-use crate::value::{BaseType, Datum, Json, Numeric, Type, check_value_size, datetime, to_text};
+use crate::value::{BaseType, Datum, FormatContext, Json, Numeric, Type, check_value_size, datetime, to_text};
 
 macro_rules! builders {
     ($($prefix:literal $ty:ident)*) => {
@@ -46,11 +46,13 @@ fn finish(text: &str, ty: Type) -> Result<Datum> {
     Ok(value)
 }
 
-pub(super) fn write_string(text: &str, out: &mut String) -> Result<()> {
+/// Appends `text` as a JSON string.
+pub(crate) fn write_string(text: &str, out: &mut String) -> Result<()> {
     append(out, &Json::String(text.to_owned()).to_string())
 }
 
-fn write_value(value: &Datum, ty: Type, env: &Environment, out: &mut String) -> Result<()> {
+/// Appends `value` as `to_json` returns it.
+pub(crate) fn write_value(value: &Datum, ty: Type, env: &dyn FormatContext, out: &mut String) -> Result<()> {
     use BaseType::{Date, Int2, Int4, Int8, Timestamp, Timestamptz};
     match value {
         Datum::Null => append(out, "null"),
