@@ -19,6 +19,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/v1/placement.proto",
                 "proto/flotilla/v1/nodes.proto",
                 "proto/flotilla/v1/auth.proto",
+                "proto/flotilla/v1/watch.proto",
+                "proto/flotilla/v1/coordination.proto",
+                "proto/flotilla/v1/messaging.proto",
             ],
             &["proto"],
         )?;

@@ -8,6 +8,8 @@
 mod authorization;
 mod binary;
 mod cluster;
+mod coordination;
+mod coordination_sdk;
 mod gateway;
 mod kv;
 mod lifecycle;

@@ -101,6 +101,12 @@ reasons! {
     TxnAborted = "TXN_ABORTED", Aborted;
     /// Another transaction holds a conflicting lock, and the request timed out or its wait policy forbids waiting.
     Locked = "LOCKED", FailedPrecondition;
+    /// The request depends on a lock, a claim or a subscription cursor that has moved on. It had no effect.
+    Fenced = "FENCED", FailedPrecondition;
+    /// The session has expired, was closed, or belongs to another user. Its locks and keys are gone.
+    SessionExpired = "SESSION_EXPIRED", NotFound;
+    /// The topic has no subscription with the given name.
+    SubscriptionNotFound = "SUBSCRIPTION_NOT_FOUND", NotFound;
     /// A write required that its key does not exist, but it does.
     KeyExists = "KEY_EXISTS", AlreadyExists;
     /// An earlier step of the transaction failed. Roll back, either entirely or to a savepoint.

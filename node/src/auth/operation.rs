@@ -1,8 +1,11 @@
-//! The grants that each key-value operation needs.
+//! The grants that each operation needs.
 //!
 //! An operation needs `write` on the keys that it may change or lock, and `read` on the keys about which its result
 //! says anything: a value, the outcome of a comparison, or a count. The check covers everything that it could do, so
 //! both branches of a conditional transaction are checked.
+//!
+//! Grants apply to the name of a lock, group, barrier, queue or topic as if it were a key. A session needs no grant,
+//! because the coordinator accepts it only from the user who created it.
 //!
 //! The patterns here name every field and variant, so that a new one does not compile until somebody has decided what
 //! it needs. An operation of an unknown type needs nothing, because its handler rejects it.
@@ -11,7 +14,7 @@ use bytes::Bytes;
 use flotilla_kv::TxnHandle;
 use flotilla_proto::v1::{self, batch_op, stream_operation, transact_op, txn_request::Step};
 use flotilla_system::auth::{Privileges, SpanSet};
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::{KeySpan, Keyspace, keys};
 
 use super::denial::Missing;
 
@@ -42,6 +45,13 @@ impl Access {
         missing.map_or(Ok(()), |access| Err(Missing::Grant { access, keys: format!("the key {}", show(key)) }))
     }
 
+    /// Checks the name of a lock, group, barrier, queue or topic.
+    fn on_name(self, name: &str, user: &Privileges) -> Checked {
+        let name = name.as_bytes();
+        let missing = self.missing(user, |granted| granted.span_of_user_key(name).is_some());
+        missing.map_or(Ok(()), |access| Err(Missing::Grant { access, keys: format!("the name {}", show(name)) }))
+    }
+
     /// Checks a span of application keys, which without `end` extends to the last one.
     fn on_span(self, start: &[u8], end: Option<&Bytes>, user: &Privileges) -> Checked {
         let span = KeySpan { start: keys::user(start), end: end.map_or(keys::user_span().end, |end| keys::user(end)) };
@@ -66,6 +76,19 @@ fn show(key: &[u8]) -> String {
     format!("'{}{ellipsis}'", key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii())
 }
 
+/// Checks fences, whose outcome shows whether their locks are held.
+fn check_fences(fences: &[v1::Fence], user: &Privileges) -> Checked {
+    fences.iter().try_for_each(|v1::Fence { name, token: _ }| Read.on_name(name, user))
+}
+
+fn check_writes(writes: &[v1::BatchOp], user: &Privileges) -> Checked {
+    writes.iter().filter_map(|v1::BatchOp { op }| op.as_ref()).try_for_each(|op| match op {
+        batch_op::Op::Put(v1::BatchPut { key, value: _ }) | batch_op::Op::Delete(v1::BatchDelete { key }) => {
+            Write.on_key(key, user)
+        }
+    })
+}
+
 impl Operation for v1::GetRequest {
     fn check(&self, user: &Privileges) -> Checked {
         let Self { key, at: _, causality_token: _ } = self;
@@ -82,21 +105,24 @@ impl Operation for v1::ScanRequest {
 
 impl Operation for v1::PutRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { key, value: _, request_id: _, causality_token: _ } = self;
+        let Self { key, value: _, request_id: _, causality_token: _, fences, session: _ } = self;
+        check_fences(fences, user)?;
         Write.on_key(key, user)
     }
 }
 
 impl Operation for v1::DeleteRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { key, request_id: _, causality_token: _ } = self;
+        let Self { key, request_id: _, causality_token: _, fences } = self;
+        check_fences(fences, user)?;
         Write.on_key(key, user)
     }
 }
 
 impl Operation for v1::DeleteRangeRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { start, end, keys_max: _, request_id: _, causality_token: _, resumable: _ } = self;
+        let Self { start, end, keys_max: _, request_id: _, causality_token: _, resumable: _, fences } = self;
+        check_fences(fences, user)?;
         // The response has the number of deleted keys, and the next key that exists.
         ReadWrite.on_span(start, end.as_ref(), user)
     }
@@ -104,33 +130,33 @@ impl Operation for v1::DeleteRangeRequest {
 
 impl Operation for v1::CompareAndSwapRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { key, expected: _, new: _, request_id: _, causality_token: _ } = self;
+        let Self { key, expected: _, new: _, request_id: _, causality_token: _, fences, session: _ } = self;
+        check_fences(fences, user)?;
         ReadWrite.on_key(key, user)
     }
 }
 
 impl Operation for v1::IncrementRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { key, by: _, request_id: _, causality_token: _ } = self;
+        let Self { key, by: _, request_id: _, causality_token: _, fences } = self;
+        check_fences(fences, user)?;
         ReadWrite.on_key(key, user)
     }
 }
 
 impl Operation for v1::BatchRequest {
     fn check(&self, user: &Privileges) -> Checked {
-        let Self { ops, request_id: _, causality_token: _ } = self;
-        ops.iter().filter_map(|v1::BatchOp { op }| op.as_ref()).try_for_each(|op| match op {
-            batch_op::Op::Put(v1::BatchPut { key, value: _ }) | batch_op::Op::Delete(v1::BatchDelete { key }) => {
-                Write.on_key(key, user)
-            }
-        })
+        let Self { ops, request_id: _, causality_token: _, fences, session: _ } = self;
+        check_fences(fences, user)?;
+        check_writes(ops, user)
     }
 }
 
 impl Operation for v1::TransactRequest {
     fn check(&self, user: &Privileges) -> Checked {
         use transact_op::Op;
-        let Self { compare, success, failure, request_id: _, causality_token: _ } = self;
+        let Self { compare, success, failure, request_id: _, causality_token: _, fences, session: _ } = self;
+        check_fences(fences, user)?;
         compare.iter().try_for_each(|v1::Compare { key, expected: _ }| Read.on_key(key, user))?;
         success.iter().chain(failure).filter_map(|v1::TransactOp { op }| op.as_ref()).try_for_each(|op| match op {
             Op::Get(key) => Read.on_key(key, user),
@@ -177,6 +203,10 @@ impl Operation for v1::TxnRequest {
             Step::DeleteRange(v1::TxnDeleteRange { start, end }) => ReadWrite.on_span(start, end.as_ref(), user),
             Step::CompareAndSet(v1::TxnCompareAndSet { key, expected: _, new: _ })
             | Step::Increment(v1::TransactIncrement { key, by: _ }) => ReadWrite.on_key(key, user),
+            Step::Enqueue(v1::TxnEnqueue { queue, tasks: _ }) => Write.on_name(queue, user),
+            Step::Complete(v1::TxnComplete { queue, claims: _ }) => ReadWrite.on_name(queue, user),
+            Step::Publish(v1::TxnPublish { topic, payloads: _ }) => Write.on_name(topic, user),
+            Step::Acknowledge(acknowledgement) => acknowledgement.check(user),
             Step::Savepoint(_)
             | Step::RollbackTo(_)
             | Step::Release(_)
@@ -193,7 +223,7 @@ fn read_access(lock: i32) -> Access {
 }
 
 impl Operation for v1::TxnBegin {
-    fn check(&self, _: &Privileges) -> Checked {
+    fn check(&self, user: &Privileges) -> Checked {
         let Self {
             priority,
             isolation: _,
@@ -203,18 +233,98 @@ impl Operation for v1::TxnBegin {
             staleness_ms: _,
             durable_locks: _,
             unbuffered: _,
+            fences,
         } = self;
+        check_fences(fences, user)?;
         // Such a transaction aborts those of other users instead of waiting, and is exempt from load shedding.
         if *priority == i32::from(v1::Priority::High) { Err(Missing::HighPriority) } else { Ok(()) }
     }
 }
 
 /// `Kv.Outcome` may write an aborted transaction record at the anchor, a key that the transaction has written or
-/// locked.
+/// locked. The row of a queue or topic needs no grant: the record affects only the user's own transaction.
 impl Operation for TxnHandle {
     fn check(&self, user: &Privileges) -> Checked {
         let Self { anchor, id: _, anchored_at: _, commit_id: _ } = self;
+        if anchor.keyspace() == Keyspace::Coordination {
+            return Ok(());
+        }
         let Some(key) = keys::user_body(anchor) else { return Err(Missing::Admin) };
         Write.on_key(&key, user)
     }
+}
+
+/// Implements [`Operation`] for each listed message, from a pattern of its fields and the checks that it needs.
+macro_rules! operations {
+    ($user:ident; $($message:ident $fields:tt => [$($check:expr),*],)*) => {$(
+        impl Operation for v1::$message {
+            fn check(&self, $user: &Privileges) -> Checked {
+                let Self $fields = self;
+                $($check?;)*
+                Ok(())
+            }
+        }
+    )*};
+}
+
+operations! {
+    _user;
+    WatchTableRequest { database: _, table: _, after: _, previous_values: _, progress_interval_ms: _ } => [],
+    CreateSessionRequest { ttl_ms: _, request_id: _ } => [],
+    KeepAliveRequest { session: _ } => [],
+    CloseSessionRequest { session: _ } => [],
+}
+
+operations! {
+    user;
+    WatchRequest { start, end, after: _, previous_values: _, progress_interval_ms: _ } => [
+        Read.on_span(start, end.as_ref(), user)
+    ],
+
+    AcquireRequest { name, session: _, request_id: _, value: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
+    ReleaseRequest { name, session: _, request_id: _ } => [ReadWrite.on_name(name, user)],
+    ProclaimRequest { fence, value: _ } => [fence.iter().try_for_each(|fence| ReadWrite.on_name(&fence.name, user))],
+    GetLockRequest { name } => [Read.on_name(name, user)],
+
+    JoinGroupRequest { group, member: _ } => [ReadWrite.on_name(group, user)],
+    LeaveGroupRequest { group, member: _, session: _ } => [ReadWrite.on_name(group, user)],
+    GetGroupRequest { group } => [Read.on_name(group, user)],
+
+    RaiseBarrierRequest { name, session: _ } => [ReadWrite.on_name(name, user)],
+    LowerBarrierRequest { name } => [ReadWrite.on_name(name, user)],
+    WaitBarrierRequest { name, wait_ms: _ } => [Read.on_name(name, user)],
+    EnterBarrierRequest { name, session: _, participants: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
+    LeaveBarrierRequest { name, session: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
+
+    EnqueueRequest { queue, tasks: _, request_id: _, fences } => [
+        Write.on_name(queue, user),
+        check_fences(fences, user)
+    ],
+    ClaimRequest { queue, tasks_max: _, lease_ms: _, wait_ms: _ } => [ReadWrite.on_name(queue, user)],
+    CompleteRequest { queue, claims: _, writes, request_id: _, fences } => [
+        ReadWrite.on_name(queue, user),
+        check_writes(writes, user),
+        check_fences(fences, user)
+    ],
+    FailRequest { queue, claim: _, error: _, retry_after_ms: _, permanent: _, request_id: _ } => [
+        ReadWrite.on_name(queue, user)
+    ],
+    ExtendRequest { queue, claim: _, lease_ms: _ } => [ReadWrite.on_name(queue, user)],
+    QueueStatsRequest { queue } => [Read.on_name(queue, user)],
+    DeadLettersRequest { queue, after_task_id: _, tasks_max: _ } => [Read.on_name(queue, user)],
+    ChangeDeadLettersRequest { queue, task_ids: _, request_id: _ } => [ReadWrite.on_name(queue, user)],
+
+    PublishRequest { topic, payloads: _, request_id: _, fences } => [
+        Write.on_name(topic, user),
+        check_fences(fences, user)
+    ],
+    SubscriptionRequest { topic, subscription: _ } => [ReadWrite.on_name(topic, user)],
+    PullRequest { topic, subscription: _, messages_max: _, wait_ms: _ } => [Read.on_name(topic, user)],
+    Acknowledgement { topic, subscription: _, first_offset: _, last_offset: _ } => [ReadWrite.on_name(topic, user)],
+    AcknowledgeRequest { acknowledgement, writes, request_id: _, fences } => [
+        acknowledgement.iter().try_for_each(|acknowledgement| acknowledgement.check(user)),
+        check_writes(writes, user),
+        check_fences(fences, user)
+    ],
+    GetTopicRequest { topic } => [Read.on_name(topic, user)],
 }

@@ -157,13 +157,14 @@ impl Principal {
     /// Checks that the user may execute `operation` now. Completes immediately on success. Otherwise it may reread the
     /// catalog of users and grants, and audits a denial.
     pub(crate) async fn authorize(&self, operation: &impl Operation) -> Result<(), Denial> {
-        let check = || {
-            let privileges = self.privileges()?;
-            if privileges.is_admin() { Ok(()) } else { operation.check(&privileges).map_err(|m| self.forbidden(m)) }
-        };
+        let check = || self.check(operation, &*self.privileges()?);
         let Err(denial) = check() else { return Ok(()) };
         // Box the rare path, which would otherwise enlarge the future of every operation.
         Box::pin(confirm(&self.0.catalog, denial, check, self.0.remote, self.0.path)).await
+    }
+
+    fn check(&self, operation: &impl Operation, privileges: &Privileges) -> Result<(), Denial> {
+        if privileges.is_admin() { Ok(()) } else { operation.check(privileges).map_err(|m| self.forbidden(m)) }
     }
 
     pub(super) fn forbidden(&self, missing: Missing) -> Denial {
@@ -184,22 +185,32 @@ impl Principal {
     /// token is changed. The expiry of a token does not end an open stream, just as the expiry of a password does not
     /// end a PostgreSQL session.
     pub(crate) fn credential_ended(&self) -> impl Future<Output = Denial> + Send + use<> {
-        self.watch(|_, _| true)
+        self.watch(|_, _, _| Ok(()))
     }
 
     /// Like [`Self::credential_ended`], but also completes when the user loses access to any key.
     pub(crate) fn privilege_lost(&self) -> impl Future<Output = Denial> + Send + use<> {
-        self.watch(Privileges::includes)
+        self.watch(
+            |this, now, before| {
+                if now.includes(before) { Ok(()) } else { Err(Denial::Revoked(this.user().to_owned())) }
+            },
+        )
     }
 
-    /// Completes when the credential becomes invalid, or when `is_acceptable(new, old)` fails for a change of the
-    /// privileges.
-    fn watch(
-        &self,
-        is_acceptable: fn(&Privileges, &Privileges) -> bool,
-    ) -> impl Future<Output = Denial> + Send + use<> {
+    /// Like [`Self::credential_ended`], but also completes when the user may no longer execute `operation`.
+    pub(crate) fn access_lost(&self, operation: &impl Operation) -> impl Future<Output = Denial> + Send {
+        self.watch(move |this, now, _| this.check(operation, now))
+    }
+
+    /// Completes when the credential becomes invalid, or when `check(self, new, old)` fails for the current privileges
+    /// or for a change of them.
+    fn watch<C>(&self, check: C) -> impl Future<Output = Denial> + Send + use<C>
+    where
+        C: Fn(&Self, &Privileges, &Privileges) -> Result<(), Denial> + Send,
+    {
         // Subscribe before reading, so that no change is missed.
-        let (this, mut changes, mut held) = (self.clone(), self.0.catalog.changes(), self.privileges());
+        let (this, mut changes) = (self.clone(), self.0.catalog.changes());
+        let mut held = self.privileges().and_then(|now| check(self, &now, &now).map(|()| now));
         async move {
             let not_after = match this.0.credential {
                 Credential::None | Credential::Forwarded { .. } => return pending().await,
@@ -216,9 +227,7 @@ impl Principal {
                 };
                 // `changed` cannot fail: the sender belongs to the catalog cache, which `this` keeps alive.
                 let _ = timeout(left.unwrap_or(Duration::MAX).min(EXPIRY_CHECK_INTERVAL), changes.changed()).await;
-                held = this.privileges().and_then(|now| {
-                    if is_acceptable(&now, &before) { Ok(now) } else { Err(Denial::Revoked(this.user().to_owned())) }
-                });
+                held = this.privileges().and_then(|now| check(&this, &now, &before).map(|()| now));
             };
             this.audited(denial)
         }

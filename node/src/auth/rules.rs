@@ -79,6 +79,48 @@ rules! {
     "/flotilla.v1.Kv/Txn" => Grant,
     "/flotilla.v1.Kv/Outcome" => Grant,
 
+    "/flotilla.v1.Watches/Watch" => Grant,
+    // The handler checks the SQL privileges.
+    "/flotilla.v1.Watches/WatchTable" => User,
+
+    "/flotilla.v1.Sessions/Create" => Grant,
+    "/flotilla.v1.Sessions/KeepAlive" => Grant,
+    "/flotilla.v1.Sessions/Close" => Grant,
+
+    "/flotilla.v1.Locks/Acquire" => Grant,
+    "/flotilla.v1.Locks/Release" => Grant,
+    "/flotilla.v1.Locks/Proclaim" => Grant,
+    "/flotilla.v1.Locks/Get" => Grant,
+    "/flotilla.v1.Locks/Observe" => Grant,
+
+    "/flotilla.v1.Groups/Join" => Grant,
+    "/flotilla.v1.Groups/Leave" => Grant,
+    "/flotilla.v1.Groups/Get" => Grant,
+    "/flotilla.v1.Groups/Observe" => Grant,
+
+    "/flotilla.v1.Barriers/Raise" => Grant,
+    "/flotilla.v1.Barriers/Lower" => Grant,
+    "/flotilla.v1.Barriers/Wait" => Grant,
+    "/flotilla.v1.Barriers/Enter" => Grant,
+    "/flotilla.v1.Barriers/Leave" => Grant,
+
+    "/flotilla.v1.Queues/Enqueue" => Grant,
+    "/flotilla.v1.Queues/Claim" => Grant,
+    "/flotilla.v1.Queues/Complete" => Grant,
+    "/flotilla.v1.Queues/Fail" => Grant,
+    "/flotilla.v1.Queues/Extend" => Grant,
+    "/flotilla.v1.Queues/Stats" => Grant,
+    "/flotilla.v1.Queues/DeadLetters" => Grant,
+    "/flotilla.v1.Queues/RequeueDeadLetters" => Grant,
+    "/flotilla.v1.Queues/DeleteDeadLetters" => Grant,
+
+    "/flotilla.v1.Topics/Publish" => Grant,
+    "/flotilla.v1.Topics/Subscribe" => Grant,
+    "/flotilla.v1.Topics/Unsubscribe" => Grant,
+    "/flotilla.v1.Topics/Pull" => Grant,
+    "/flotilla.v1.Topics/Acknowledge" => Grant,
+    "/flotilla.v1.Topics/Get" => Grant,
+
     "/flotilla.v1.Admin/Init" => RootCertificate,
     // Every client needs these two: for the cluster's time, and for the addresses of the nodes.
     "/flotilla.v1.Admin/Status" => User,

@@ -113,6 +113,8 @@ pub struct MemoryBudget {
     pub write_buffers: usize,
     /// The rows that SQL statements and portals hold.
     pub sql: usize,
+    /// The changes that are buffered for watches.
+    pub watches: usize,
     /// One send queue or response queue to one peer.
     pub peer_queue: usize,
 }
@@ -178,6 +180,7 @@ impl MemoryBudget {
             requests: (total / 16).min(256 * MIB),
             write_buffers: (total / 64).min(64 * MIB),
             sql: total / 16,
+            watches: (total / 64).min(64 * MIB),
             // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
             peer_queue: (total / 16).min(64 * MIB),
         }
@@ -211,7 +214,7 @@ impl MemoryBudget {
         self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 10] {
+    const fn shares(&self) -> [(&'static str, usize); 11] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
@@ -222,6 +225,7 @@ impl MemoryBudget {
             ("network_buffers", self.requests),
             ("write_buffers", self.write_buffers),
             ("sql", self.sql),
+            ("watches", self.watches),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }
@@ -298,17 +302,17 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 16, 32, 72]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 32, 64, 144]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 4096, 128, 51_680]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 16, 4, 32, 68]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 32, 8, 64, 136]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 4096, 64, 128, 51_616]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
-        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 35 * MIB);
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 34 * MIB);
     }
 
     #[test]
     fn explicit_sizes_override_shares_within_the_budget() {
-        let fits = budget(512, [None, Some(70), Some(36)]).unwrap();
-        assert_eq!((fits.block_cache, fits.requests), (70 * MIB, 36 * MIB));
+        let fits = budget(512, [None, Some(68), Some(34)]).unwrap();
+        assert_eq!((fits.block_cache, fits.requests), (68 * MIB, 34 * MIB));
         assert!(budget(65_536, [None, Some(56_000), None]).is_ok());
         assert!(matches!(budget(512, [None, Some(256), None]), Err(MemoryError::Exceeded { .. })));
         assert!(matches!(budget(512, [None, None, Some(1 << 30)]), Err(MemoryError::Exceeded { .. })));

@@ -51,6 +51,11 @@ pub struct RequestArgs {
     #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT")]
     #[arg(default_value_t = 4096, help_heading = "Request limits")]
     pub requests_max: usize,
+    /// Maximum number of watches, observers, and requests that wait for a lock, a barrier, a task or a message. They do
+    /// not count against --requests-max.
+    #[arg(long, env = "FLOTILLA_WATCHERS_MAX", value_name = "COUNT")]
+    #[arg(default_value_t = AdmissionConfig::default().watchers_max, help_heading = "Request limits")]
+    pub watchers_max: u32,
     /// Timeout for requests that do not set a deadline.
     #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
     #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
@@ -82,6 +87,7 @@ impl RequestArgs {
         Ok(AdmissionConfig {
             limits: limits(self.key_max, self.value_max, self.request_max)?,
             in_flight_max: self.requests_max,
+            watchers_max: self.watchers_max,
             in_flight_bytes_max: memory.requests,
             timeout: self.request_timeout,
             stall_timeout: self.stall_timeout,

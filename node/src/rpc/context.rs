@@ -4,8 +4,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
+use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
@@ -30,6 +32,10 @@ pub trait NodeContext: Send + Sync + 'static {
     fn router(&self) -> Option<Router>;
     /// Returns the settings, events and jobs, or `None` if the store is not open yet.
     fn system(&self) -> Option<System>;
+    /// Returns the access to sessions, locks, queues and topics, or `None` if the store is not open yet.
+    fn coordinator(&self) -> Option<Coordinator>;
+    /// Returns the SQL engine, or `None` if the store is not open yet. It exists whether or not there is a SQL port.
+    fn sql_engine(&self) -> Option<Engine>;
     /// Returns the cached users, roles and grants. The cache exists before the store does.
     fn catalog(&self) -> &Arc<CatalogCache>;
     /// Returns the count of failed logins, which gRPC and SQL share.

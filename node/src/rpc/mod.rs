@@ -13,12 +13,13 @@
 //!
 //! Key-value operations have one implementation (kv/operations.rs), which serves both unary RPCs and `Kv.Stream`
 //! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its
-//! node (driver.rs).
+//! node (driver.rs). Streams of changes are in watch/, and sessions, locks, queues and topics in coordination/.
 
 mod admin;
 mod admission;
 mod buffers;
 mod context;
+mod coordination;
 mod driver;
 mod health;
 mod kv;
@@ -28,16 +29,24 @@ mod serve;
 mod status;
 mod trace;
 mod users;
+mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::v1::admin_server::AdminServer;
 use flotilla_proto::v1::auth_server::AuthServer;
+use flotilla_proto::v1::barriers_server::BarriersServer;
+use flotilla_proto::v1::groups_server::GroupsServer;
 use flotilla_proto::v1::kv_server::KvServer;
+use flotilla_proto::v1::locks_server::LocksServer;
 use flotilla_proto::v1::nodes_server::NodesServer;
 use flotilla_proto::v1::placement_server::PlacementServer;
+use flotilla_proto::v1::queues_server::QueuesServer;
+use flotilla_proto::v1::sessions_server::SessionsServer;
 use flotilla_proto::v1::system_server::SystemServer;
+use flotilla_proto::v1::topics_server::TopicsServer;
+use flotilla_proto::v1::watches_server::WatchesServer;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -55,11 +64,13 @@ use admin::AdminService;
 use admin::nodes::NodesService;
 use admin::system::SystemService;
 use admission::Admission;
+use coordination::CoordinationService;
 use driver::DriverRouter;
 use health::HealthService;
 use kv::KvService;
 use placement::PlacementService;
 use users::AuthService;
+use watch::WatchService;
 
 use crate::auth::{Authenticator, Principal};
 use crate::listener::http2::Pings;
@@ -72,6 +83,10 @@ const PINGS: Pings = Pings { interval: Duration::from_secs(2), timeout: Duration
 /// which a burst of messages on one stream could otherwise cause.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
+/// Maximum size of a request for a watch, which has up to three keys.
+const WATCH_REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a request of coordination.proto, in bytes. A request keeps its buffer while it waits.
+const SMALL_REQUEST_MAX: usize = 32 << 10;
 
 /// The gRPC services could not be set up.
 #[derive(Debug, Error)]
@@ -124,6 +139,8 @@ pub async fn services(
         .add_service(InterceptedService::new(nodes(false), from_node));
     let (placement, nodes) = (placement(true), nodes(true));
     let buffers = admission.buffers.clone();
+    let watches = WatchesServer::new(WatchService { admission: admission.clone() });
+    let coordination = Arc::new(CoordinationService { admission: admission.clone() });
     let admin = AdminServer::new(AdminService { admission });
     let describe = || {
         tonic_reflection::server::Builder::configure()
@@ -138,6 +155,13 @@ pub async fn services(
         .add_service(users)
         .add_service(placement)
         .add_service(nodes)
+        .add_service(watches.max_decoding_message_size(WATCH_REQUEST_BYTES_MAX))
+        .add_service(SessionsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
+        .add_service(LocksServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
+        .add_service(GroupsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
+        .add_service(BarriersServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
+        .add_service(QueuesServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
+        .add_service(TopicsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);

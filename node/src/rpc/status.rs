@@ -27,6 +27,11 @@ pub(crate) fn error_status(reason: Reason, text: &str) -> Status {
     build(reason, text, None, HashMap::new())
 }
 
+/// Returns the value of a message field, or an `INVALID` status if the client has not set it.
+pub(crate) fn required<T>(field: Option<T>, name: &str) -> Result<T, Status> {
+    field.ok_or_else(|| error_status(Reason::Invalid, &format!("`{name}` is missing: set it in the request")))
+}
+
 /// Builds an `OVERLOADED` status for a limit that applies to the whole node rather than to one range.
 pub(crate) fn overloaded(cause: &str, retry_after: Duration) -> Status {
     let text = format!("node is overloaded: {cause}; retry in {retry_after:?}");
@@ -129,6 +134,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::CrossesRanges { .. } => Reason::Internal,
         KvError::RetryTxn { .. } | KvError::AlreadyCommitted { .. } => Reason::RetryTxn,
         KvError::TxnAborted { .. } => Reason::TxnAborted,
+        KvError::Fenced(_) => Reason::Fenced,
         KvError::Locked(_) => Reason::Locked,
         KvError::KeyExists { .. } => Reason::KeyExists,
         KvError::ResultTooLarge { .. } => Reason::TooLarge,

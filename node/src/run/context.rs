@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
+use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
@@ -51,6 +53,7 @@ struct Components {
     store: Option<StoreHandle>,
     router: Router,
     cluster: Arc<Cluster>,
+    sql: Engine,
 }
 
 impl NodeState {
@@ -70,9 +73,16 @@ impl NodeState {
         }
     }
 
-    /// Makes the open store, the router and the cluster available to the services.
-    pub(super) fn set_components(&self, store: Option<&StoreHandle>, router: &Router, cluster: &Arc<Cluster>) {
-        let components = Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster) };
+    /// Makes the open store, the router, the cluster and the SQL engine available to the services.
+    pub(super) fn set_components(
+        &self,
+        store: Option<&StoreHandle>,
+        router: &Router,
+        cluster: &Arc<Cluster>,
+        sql: Engine,
+    ) {
+        let components =
+            Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster), sql };
         self.components.store(Some(Arc::new(components)));
     }
 
@@ -139,6 +149,14 @@ impl NodeContext for NodeState {
 
     fn system(&self) -> Option<System> {
         self.components.load().as_ref().map(|components| components.cluster.system().clone())
+    }
+
+    fn coordinator(&self) -> Option<Coordinator> {
+        self.components.load().as_ref().map(|components| components.cluster.system().coordinator.clone())
+    }
+
+    fn sql_engine(&self) -> Option<Engine> {
+        self.components.load().as_ref().map(|components| components.sql.clone())
     }
 
     fn catalog(&self) -> &Arc<CatalogCache> {

@@ -174,11 +174,12 @@ impl Lifecycle {
         };
         tracing::info!(cluster = %id, "gateway has found its cluster");
         self.peers.attach_gateway(id, self.contact.clone());
-        let (router, background) = start_router(&self.peers, &self.clock, self.config.txn);
+        let watch = self.config.admission.watch(self.config.memory.watches);
+        let (router, background) = start_router(&self.peers, &self.clock, self.config.txn, watch);
         let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
-        self.sql_server.start_engine(&cluster, &self.peers);
-        self.context.set_components(None, &router, &cluster);
+        let engine = self.sql_server.start_engine(&cluster, &self.peers);
+        self.context.set_components(None, &router, &cluster, engine);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {

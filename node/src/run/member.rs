@@ -99,7 +99,8 @@ impl Member {
         };
         let (owner, store) = run_blocking("start-store", start).await??;
         peers.attach(store.clone(), contact.clone());
-        let (router, background) = start_router(peers, clock, config.txn);
+        let (router, background) =
+            start_router(peers, clock, config.txn, config.admission.watch(config.memory.watches));
         let cluster_config = ClusterConfig {
             gc_interval: config.gc.interval,
             join: config.join.clone(),

@@ -443,7 +443,7 @@ impl Lifecycle {
         member.run_jobs(&engine, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
-        self.context.set_components(Some(&member.store), &member.router, &member.cluster);
+        self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine);
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {

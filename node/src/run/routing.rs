@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{Router, RouterConfig, Tasks, TxnConfig};
+use flotilla_kv::{Router, RouterConfig, Tasks, TxnConfig, WatchConfig};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -19,15 +19,15 @@ pub(super) fn start_router(
     peers: &Arc<Peers>,
     clock: &Arc<NodeClock>,
     txn: TxnConfig,
+    watch: WatchConfig,
 ) -> (Router, Arc<BackgroundTasks>) {
     // The seed keeps the request ids and transaction ids of this process apart from those of all others.
-    let config = RouterConfig { seed: rand::random(), txn, ..RouterConfig::default() };
+    let config = RouterConfig { seed: rand::random(), txn, watch, ..RouterConfig::default() };
     let (transport, background) = (Arc::new(PeerNetwork(Arc::clone(peers))), Arc::new(BackgroundTasks::default()));
     (Router::new(transport, Arc::clone(clock) as _, Arc::clone(&background) as _, config), background)
 }
 
-/// Runs the router's background work, such as lock resolution. Each task finishes in bounded time, and all are
-/// cancelled when the node stops.
+/// Runs the router's background work, such as lock resolution. All tasks are cancelled when the node stops.
 #[derive(Default)]
 pub(super) struct BackgroundTasks {
     tasks: TaskTracker,
@@ -53,5 +53,9 @@ impl Tasks for BackgroundTasks {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
+    }
+
+    fn spawn_detached(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 }

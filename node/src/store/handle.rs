@@ -160,7 +160,7 @@ impl StoreHandle {
     /// stopped or its clock issues no timestamps, and `Ambiguous` if the store stopped while a request other than a
     /// read was in flight.
     pub async fn request_from(&self, gateway: StoreId, request: RangeRequest) -> Result<RangeReply, RangeError> {
-        let is_read = matches!(request.command, Command::Read { .. });
+        let is_read = matches!(request.command, Command::Read { .. } | Command::Feed(_));
         let (sender, outcome) = oneshot::channel();
         self.shared.mailbox.request(QueuedRequest { request, gateway, sender, queued_at: Instant::now() })?;
         outcome.await.unwrap_or_else(|_| {

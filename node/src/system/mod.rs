@@ -1,8 +1,8 @@
 //! Runs the cluster settings, the event log and the jobs of [`flotilla_system`] on this node.
 //!
 //! Every node polls the settings, writes its own events and runs jobs. The leader of the system range also deletes old
-//! events and finished jobs. None of this writes, or wakes a range, while the cluster is idle. A gateway has
-//! no store: it polls the settings and writes its events, and does nothing else.
+//! events and finished jobs, and expires sessions. None of this writes, or wakes a range, while the cluster is idle. A
+//! gateway has no store: it polls the settings and writes its events, and does nothing else.
 //!
 //! [`NodeLifecycle`] does the same for draining, decommissioning and removal, and [`CatalogCache`] for users and roles.
 
@@ -12,6 +12,7 @@ mod lifecycle;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flotilla_coordination::Coordinator;
 use flotilla_kv::Router;
 use flotilla_system::SystemError;
 use flotilla_system::events::{self, EventLog};
@@ -34,6 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts until the settings have been read once.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a node checks whether it should run the expiry of sessions.
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TRIM_INTERVAL: Duration = Duration::from_secs(300);
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that shutdown spends on writing the queued events and releasing the leases of jobs.
@@ -48,6 +51,8 @@ pub struct System {
     pub events: EventLog,
     /// The node's handle for creating and controlling jobs.
     pub jobs: Jobs,
+    /// The node's access to sessions, locks, queues and topics.
+    pub coordinator: Coordinator,
     /// `None` on a gateway.
     store: Option<StoreHandle>,
     settings: watch::Sender<Option<ClusterSettings>>,
@@ -68,6 +73,7 @@ impl System {
         let system = Self {
             router: router.clone(),
             jobs: Jobs::new(router.clone(), events.clone()),
+            coordinator: Coordinator::new(router.clone()),
             events,
             store: store.cloned(),
             settings: watch::Sender::new(None),
@@ -79,6 +85,7 @@ impl System {
         tasks.spawn(system.clone().poll_settings());
         if let Some(store) = store {
             tasks.spawn(system.clone().trim_periodically(store.clone()));
+            tasks.spawn(system.clone().expire_sessions(store.clone()));
         }
         system
     }
@@ -177,11 +184,25 @@ impl System {
         Ok(())
     }
 
+    /// Runs the expiry of sessions whenever this node leads the system range, until [`System::shut_down`].
+    async fn expire_sessions(self, store: StoreHandle) {
+        let follow_leadership = async {
+            loop {
+                wait_for_leadership(&store, true).await;
+                tokio::select! {
+                    never = self.coordinator.run_session_expiry() => match never {},
+                    () = wait_for_leadership(&store, false) => {}
+                }
+            }
+        };
+        self.stop_jobs.run_until_cancelled(follow_leadership).await;
+    }
+
     /// Trims the event log and the jobs every `TRIM_INTERVAL`, and when a setting has changed.
     async fn trim_periodically(self, store: StoreHandle) {
         loop {
             let settings = self.wait_for_settings(|_| true).await;
-            if store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads)
+            if leads_system_range(&store).await
                 && let Err(error) = self.trim(&settings).await
             {
                 tracing::info!(%error, "cannot delete old events and jobs; will retry");
@@ -194,5 +215,17 @@ impl System {
         let deadline = self.router.clock().mono() + TRIM_TIMEOUT;
         events::trim(&self.router, settings.events_retention, settings.events_max_count, deadline).await?;
         self.jobs.trim(settings.jobs_retention, deadline).await
+    }
+}
+
+/// Returns whether `store` leads the system range. The query does not wake the range.
+async fn leads_system_range(store: &StoreHandle) -> bool {
+    store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads)
+}
+
+/// Waits until [`leads_system_range`] returns `leads`.
+async fn wait_for_leadership(store: &StoreHandle, leads: bool) {
+    while leads_system_range(store).await != leads {
+        tokio::time::sleep(LEADERSHIP_POLL_INTERVAL).await;
     }
 }

@@ -26,8 +26,10 @@ use super::{Cluster, PASSWORD, assert_rejected};
 use crate::test_node::secure::{Certs, LIFETIME};
 use crate::test_node::{TIMEOUT, reason};
 
-/// What any user may call: what the SDK needs in order to connect, and what concerns the user's own account.
-const FOR_ANY_USER: [&str; 4] = ["Admin/Nodes", "Admin/Status", "Auth/ChangePassword", "Auth/WhoAmI"];
+/// What any user may call: what the SDK needs in order to connect, what concerns the user's own account, and what
+/// is subject to SQL privileges.
+const FOR_ANY_USER: [&str; 5] =
+    ["Admin/Nodes", "Admin/Status", "Auth/ChangePassword", "Auth/WhoAmI", "Watches/WatchTable"];
 
 /// Returns every RPC of the public API except `Login`, in the form `Kv/Get`.
 fn rpcs() -> BTreeSet<String> {
@@ -110,7 +112,9 @@ async fn roles_permit_exactly_their_rpcs() {
     cluster.root.grant_role("monitor", "watcher").await.unwrap();
     cluster.root.grant_role("admin", "boss").await.unwrap();
 
-    let mut for_app: BTreeSet<_> = rpcs().into_iter().filter(|rpc| rpc.starts_with("Kv/")).collect();
+    let services = ["Kv/", "Watches/", "Sessions/", "Locks/", "Groups/", "Barriers/", "Queues/", "Topics/"];
+    let mut for_app: BTreeSet<_> =
+        rpcs().into_iter().filter(|rpc| services.iter().any(|service| rpc.starts_with(service))).collect();
     for_app.extend(FOR_ANY_USER.map(str::to_owned));
     assert_eq!(permitted(&cluster, "app").await, for_app);
 

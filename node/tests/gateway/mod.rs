@@ -4,6 +4,7 @@ mod cluster;
 mod relay;
 mod single_node;
 mod sql;
+mod table_watch;
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -19,7 +20,7 @@ async fn wait_until_ready(gateway: &Gateway) {
     eventually("the gateway to be ready", async || gateway.not_ready().is_none().then_some(())).await;
 }
 
-async fn ready_gateway(config: GatewayConfig) -> Gateway {
+pub(crate) async fn ready_gateway(config: GatewayConfig) -> Gateway {
     let gateway = Gateway::start(config, None).await.unwrap();
     wait_until_ready(&gateway).await;
     gateway

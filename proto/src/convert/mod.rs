@@ -7,6 +7,7 @@
 
 mod descriptor;
 mod error;
+mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod reply;

@@ -44,6 +44,7 @@ impl From<RangeReply> for wire::RangeReply {
             Reply::Resolved { resume } => {
                 range_reply::Reply::Resolved(wire::ResolveReply { resume: resume.map(Key::into_bytes) })
             }
+            Reply::Feed(feed) => range_reply::Reply::Feed((*feed).into()),
             Reply::Admin(descriptors) => range_reply::Reply::Admin(wire::AdminReply {
                 descriptors: descriptors.iter().map(Into::into).collect(),
             }),
@@ -105,6 +106,7 @@ impl TryFrom<wire::RangeReply> for RangeReply {
             R::Queried(queried) => queried_in(queried)?,
             R::Collected(wire::Empty {}) => Reply::Collected,
             R::Resolved(resolved) => Reply::Resolved { resume: resolved.resume.map(Key::new) },
+            R::Feed(feed) => Reply::Feed(Box::new(feed.try_into()?)),
             R::Admin(admin) => {
                 Reply::Admin(admin.descriptors.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }

@@ -19,6 +19,7 @@ impl From<&RangeRequest> for wire::RangeRequest {
             Command::Record(op) => txn::record_out(op),
             Command::Resolve(resolve) => txn::resolve_out(resolve),
             Command::Admin(admin) => admin_out(admin),
+            Command::Feed(feed) => range_request::Command::Feed((&**feed).into()),
         };
         Self { range_id: request.range.0, timeout_ns: nanoseconds(request.timeout), command: Some(command) }
     }
@@ -103,6 +104,7 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
     fn try_from(request: wire::RangeRequest) -> Result<Self, WireError> {
         use range_request::Command as C;
         let command = match required(request.command, "a request's command")? {
+            C::Feed(feed) => Command::Feed(Box::new(feed.try_into()?)),
             C::Get(get) => Command::Read { at: at_in(get.at)?, read: Read::Get { key: key_in(get.key)? } },
             C::Scan(scan) => Command::Read {
                 at: at_in(scan.at)?,

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read,
-    ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row, ScanResult, StoreId, Term, Timestamp,
-    Write, WriteResult, keys,
+    Admin, BatchOp, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage, FeedReply,
+    FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
+    ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row, ScanResult, SegmentId, StoreId, SubscriptionId,
+    Term, Timestamp, Write, WriteResult, keys,
 };
 
 use super::txn_samples;
@@ -73,6 +74,36 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
     ]
     .into_iter()
     .chain(txn_samples::commands())
+    .chain(feed_requests().map(|request| Command::Feed(Box::new(request))))
+}
+
+fn feed_requests() -> [FeedRequest; 3] {
+    let (feed, span) = (RequestId([7; 16]), KeySpan { start: key(1), end: key(9) });
+    let add = FeedUpdate::Add { segment: SegmentId(2), range: RangeId(3), span: span.clone() };
+    let updates = [add, FeedUpdate::Resolve(at(4)), FeedUpdate::Remove].map(|update| (SubscriptionId(1), update));
+    [
+        FeedRequest::Changes(ChangesRequest { span, after: at(1), up_to: at(3), start_up_to: at(2), bytes_max: 9 }),
+        FeedRequest::Update { feed, sequence: 5, updates: updates.into() },
+        FeedRequest::Poll { feed, sequence: 6 },
+    ]
+}
+
+fn feed_replies() -> [FeedReply; 3] {
+    let change = |value| Change { key: key(1), value, timestamp: at(2), writer: RequestId([7; 16]) };
+    let messages = [
+        FeedMessage::Started { segment: SegmentId(2), complete_above: at(3) },
+        FeedMessage::Change(change(Some(Bytes::new()))),
+        FeedMessage::Resolved(at(4)),
+        FeedMessage::Ended(SegmentId(5)),
+    ];
+    [
+        FeedReply::Changes(ChangesPage::default()),
+        FeedReply::Changes(ChangesPage { changes: vec![change(None)], resume: Some((key(2), at(6))) }),
+        FeedReply::Messages {
+            created_at: at(1),
+            messages: messages.map(|message| (SubscriptionId(1), message)).into(),
+        },
+    ]
 }
 
 pub(super) fn replies() -> impl Iterator<Item = Reply> {
@@ -91,6 +122,7 @@ pub(super) fn replies() -> impl Iterator<Item = Reply> {
     ]
     .into_iter()
     .chain(txn_samples::replies())
+    .chain(feed_replies().map(|reply| Reply::Feed(Box::new(reply))))
 }
 
 pub(super) fn errors() -> impl Iterator<Item = RangeError> {

@@ -81,7 +81,10 @@ fn is_read_only(response: &RangeReply) -> bool {
     // A DeleteRange that took no lock found nothing to delete.
     matches!(
         &response.reply,
-        Reply::Get(_) | Reply::Scan(_) | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
+        Reply::Get(_)
+            | Reply::Scan(_)
+            | Reply::Feed(_)
+            | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
     )
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_types::Keyspace;
 use tonic::Status;
 
 use super::Admitted;
@@ -32,6 +33,12 @@ impl Unauthorized {
         self.0.principal.authorize(operation).await.map_err(|denial| denial_status(&denial))?;
         Ok(&self.0)
     }
+
+    /// Like [`Self::authorize`], for a request that consists of one operation.
+    pub(crate) async fn into_authorized(self, operation: &impl Operation) -> Result<Admitted, Status> {
+        self.authorize(operation).await?;
+        Ok(self.0)
+    }
 }
 
 /// Removes from a transaction's error what `principal` should not see.
@@ -40,6 +47,10 @@ impl Unauthorized {
 /// The key of a conflict is also omitted if the user may not lock it, which the SDK would do in its next attempt.
 pub(crate) fn redact(principal: &Principal, error: KvError) -> KvError {
     let KvError::RetryTxn { reason, message, key: Some(key), other } = error else { return error };
+    if key.keyspace() == Keyspace::Coordination {
+        let message = "a session, lock, queue or topic was changed concurrently".to_owned();
+        return KvError::RetryTxn { reason, message, key: None, other: None };
+    }
     match principal.privileges().map(|user| (user.may_read(&key), user.may_write(&key))).unwrap_or_default() {
         (true, true) => KvError::RetryTxn { reason, message, key: Some(key), other },
         (true, false) | (false, true) => KvError::RetryTxn { reason, message, key: None, other },

@@ -24,6 +24,8 @@ const TARGET_DELAY: Duration = Duration::from_millis(100);
 /// rejecting requests would not help.
 const LIMIT_MIN: usize = 256;
 
+/// Extra slots for keepalives, so that sessions do not expire because their node is overloaded.
+const KEEP_ALIVE_SLOTS: usize = 256;
 /// Extra slots for `Admin` RPCs, so that an operator can reach an overloaded node.
 const ADMIN_SLOTS: usize = 64;
 
@@ -58,9 +60,19 @@ impl ConcurrencyLimiter {
         self.acquire_below(self.limit_for(priority), wanted)
     }
 
+    /// Acquires a slot for a keepalive. Returns false if even the extra slots are in use.
+    pub(super) fn acquire_keep_alive(&self) -> bool {
+        self.acquire_below(self.max + KEEP_ALIVE_SLOTS, 1) == 1
+    }
+
+    /// Returns whether a request of `priority` would get a slot now.
+    pub(super) fn has_free_slot(&self, priority: Priority) -> bool {
+        self.in_flight.load(Ordering::Relaxed) < self.limit_for(priority)
+    }
+
     /// Acquires a slot for an `Admin` RPC. Returns false if even the extra slots are in use.
     pub(super) fn acquire_admin(&self) -> bool {
-        self.acquire_below(self.max + ADMIN_SLOTS, 1) == 1
+        self.acquire_below(self.max + KEEP_ALIVE_SLOTS + ADMIN_SLOTS, 1) == 1
     }
 
     /// Returns the number of slots that can be taken before three quarters of the current limit are in use.

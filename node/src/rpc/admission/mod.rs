@@ -9,19 +9,22 @@
 //! Both are released by guards when the request ends. Admission also derives the request's deadline.
 //! [`Buffers`] bounds the memory of requests before they get this far, and of their responses.
 //!
-//! An admitted `Kv` request must still be authorized (authorization.rs).
+//! An admitted `Kv` request must still be authorized (authorization.rs). Watches and requests that wait have a limit of
+//! their own (waiting.rs).
 
 mod authorization;
 mod limiter;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_kv::Router;
+use flotilla_coordination::Coordinator;
+use flotilla_kv::{Router, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
-use flotilla_proto::v1::RangeLeader;
-use flotilla_types::{Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
+use flotilla_proto::v1::{self, RangeLeader};
+use flotilla_types::{BatchOp, ClusterVersion, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -31,9 +34,10 @@ use tonic::{Request, Status};
 
 pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
+use self::waiting::WaitingSlot;
 use super::buffers::Buffers;
 use super::context::NodeContext;
-use super::status::{error_status, kv_status, overloaded, register_error_counters};
+use super::status::{error_status, kv_status, overloaded, register_error_counters, system_status};
 use super::trace::{Traced, record_request_id};
 use crate::auth::Principal;
 use crate::cluster::Versions;
@@ -57,6 +61,8 @@ pub struct AdmissionConfig {
     pub limits: Limits,
     /// Maximum number of requests in flight.
     pub in_flight_max: usize,
+    /// Maximum number of streams of changes and of requests that wait.
+    pub watchers_max: u32,
     /// Maximum total size of the keys and values of writes in flight, in bytes. A value below the maximum request size
     /// is raised to that size. Requests and responses in transit may hold as much again.
     pub in_flight_bytes_max: usize,
@@ -72,6 +78,14 @@ impl AdmissionConfig {
     pub fn buffers(&self) -> Buffers {
         Buffers::new(self.in_flight_bytes_max.max(self.limits.message_bytes()), self.stall_timeout)
     }
+
+    /// Returns the KV router's limits for watches that may buffer `memory_max` bytes. The router allows more watches
+    /// than admission does, so that clients cannot keep the node from opening its own.
+    #[must_use]
+    pub fn watch(&self, memory_max: usize) -> WatchConfig {
+        let defaults = WatchConfig::default();
+        WatchConfig { watchers_max: defaults.watchers_max.max(2 * self.watchers_max as usize), memory_max, ..defaults }
+    }
 }
 
 impl Default for AdmissionConfig {
@@ -79,6 +93,8 @@ impl Default for AdmissionConfig {
         Self {
             limits: Limits::default(),
             in_flight_max: 4096,
+            // Half of the streams of one connection, which therefore always has some left for other requests.
+            watchers_max: 32_768,
             in_flight_bytes_max: 256 << 20,
             timeout: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(60),
@@ -93,6 +109,8 @@ pub(crate) struct Admission {
     pub(crate) config: AdmissionConfig,
     pub(crate) buffers: Buffers,
     limiter: Arc<ConcurrencyLimiter>,
+    /// The free slots for streams of changes and for requests that wait.
+    waiting: Arc<Semaphore>,
     /// Memory available to writes. One permit stands for `MEMORY_UNIT` bytes.
     memory: Arc<Semaphore>,
     /// FIFO queue of the transactional writes that wait for memory. The waiter at the head holds the lock.
@@ -111,7 +129,13 @@ pub(crate) struct Admitted {
     /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
     /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
-    _slot: Option<RequestSlot>,
+    _slot: Option<Slot>,
+}
+
+/// The limit against which an admitted request counts.
+enum Slot {
+    InFlight { _slot: RequestSlot },
+    Waiting { _slot: WaitingSlot },
 }
 
 impl Admission {
@@ -122,6 +146,7 @@ impl Admission {
             config,
             buffers: config.buffers(),
             limiter: ConcurrencyLimiter::start(config.in_flight_max),
+            waiting: Arc::new(Semaphore::new(config.watchers_max as usize)),
             memory: Arc::new(Semaphore::new(units)),
             memory_queue: Arc::default(),
             metrics: Arc::new(Metrics::new()),
@@ -129,7 +154,7 @@ impl Admission {
         }
     }
 
-    /// Admits a request of the `Kv` service. Fails if the node is not serving or has no free slot.
+    /// Admits a request that needs grants. Fails if the node is not serving or has no free slot.
     pub(crate) fn admit_kv<M>(&self, method: Method, request: &Request<M>) -> Result<Unauthorized, Status> {
         self.admit(method, request).map(Unauthorized)
     }
@@ -144,6 +169,7 @@ impl Admission {
         let router = if matches!(method, Method::Admin) { self.router()? } else { self.kv_router()? };
         let acquired = match method {
             Method::Admin => self.limiter.acquire_admin(),
+            Method::KeepAlive => self.limiter.acquire_keep_alive(),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
             Method::Txn => self.limiter.acquire(1, Priority::High) == 1,
             _ => self.limiter.acquire(1, Priority::Normal) == 1,
@@ -151,7 +177,7 @@ impl Admission {
         if !acquired {
             return Err(too_many_requests());
         }
-        let slot = RequestSlot::new(self, method);
+        let slot = Slot::InFlight { _slot: RequestSlot::new(self, method) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
         Ok(Admitted { router, principal, deadline, _slot: Some(slot) })
     }
@@ -185,6 +211,26 @@ impl Admission {
         self.context.versions().ok_or_else(|| not_serving("node is starting"))
     }
 
+    /// Checks that the cluster version allows watches and coordination. Reads the version if necessary, because a node
+    /// that has just started does not know it yet.
+    pub(crate) async fn require_coordination(&self, admitted: &Admitted) -> Result<(), Status> {
+        if admitted.router.cluster_version() >= ClusterVersion::COORDINATION {
+            return Ok(());
+        }
+        let (versions, feature) = (self.versions()?, "watches, sessions, locks and queues");
+        let required = Box::pin(versions.require(ClusterVersion::COORDINATION, feature, admitted.deadline));
+        required.await.map_err(|error| system_status(&error))
+    }
+
+    /// Returns the coordinator for a request. Unless the user is an administrator, it accepts only that user's
+    /// sessions. Fails like [`Self::require_coordination`].
+    pub(crate) async fn coordinator(&self, admitted: &Admitted) -> Result<Coordinator, Status> {
+        self.require_coordination(admitted).await?;
+        let coordinator = self.context.coordinator().ok_or_else(|| not_serving("node is starting"))?;
+        let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
+        Ok(if is_admin { coordinator } else { coordinator.for_user(admitted.principal.user()) })
+    }
+
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives
     /// none.
     /// Range boundaries are keys, so the hint is limited to the user's grant around `key`.
@@ -211,8 +257,7 @@ impl Admission {
 
     /// Returns the timeout of an RPC, derived from its headers or the node's default.
     pub(crate) fn timeout(&self, metadata: &MetadataMap) -> Duration {
-        let header = metadata.get("grpc-timeout").or_else(|| metadata.get(EXECUTION_TIMEOUT_HEADER));
-        self.effective_timeout(header.and_then(|value| value.to_str().ok()).and_then(parse_timeout))
+        self.effective_timeout(client_timeout(metadata))
     }
 
     /// Returns the time available for executing a request: the client's timeout less a margin, or the node's default.
@@ -328,6 +373,36 @@ impl Admission {
         Err(error_status(Reason::TooLarge, &text))
     }
 
+    /// Validates the writes of a batch and reserves memory for them.
+    pub(crate) fn check_batch(&self, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
+        self.check_key_count(ops.len())?;
+        let (mut checked, mut bytes) = (Vec::with_capacity(ops.len()), 0);
+        for op in ops {
+            checked.push(match op.op {
+                Some(v1::batch_op::Op::Put(put)) => {
+                    self.check_value(&put.value)?;
+                    bytes += put.key.len() + put.value.len();
+                    BatchOp::Put { key: self.user_key(&put.key)?, value: put.value }
+                }
+                Some(v1::batch_op::Op::Delete(delete)) => {
+                    bytes += delete.key.len();
+                    BatchOp::Delete { key: self.user_key(&delete.key)? }
+                }
+                None => return Err(error_status(Reason::Invalid, "a batch operation must be a put or a delete")),
+            });
+        }
+        let memory = self.reserve_memory(bytes)?;
+        let mut keys: Vec<&Key> = checked.iter().map(BatchOp::key).collect();
+        keys.sort_unstable();
+        if keys.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(error_status(
+                Reason::Invalid,
+                "batch contains a duplicate key: each key may be written only once",
+            ));
+        }
+        Ok((checked, memory))
+    }
+
     /// Returns the size limit of a scan chunk, in bytes: `wanted` capped at the node's maximum. Zero selects the
     /// maximum.
     pub(crate) fn chunk_bytes(&self, wanted: u64) -> u64 {
@@ -402,7 +477,7 @@ impl Admitted {
     /// Waits until this node's clock has passed the causality token, which orders the request after the response that
     /// returned the token. The order holds on all nodes, because every message between nodes carries the sender's
     /// clock.
-    pub(crate) async fn wait_for_token(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
+    pub(crate) async fn wait_for_token(&self, token: Option<v1::Timestamp>) -> Result<(), Status> {
         let Some(token) = token else { return Ok(()) };
         self.router.wait_for_token(token.into(), self.deadline).await.map_err(|error| kv_status(&error))
     }
@@ -443,11 +518,13 @@ pub(crate) enum Method {
     Transact,
     Txn,
     Outcome,
+    Coordination,
+    KeepAlive,
     Admin,
 }
 
 impl Method {
-    const ALL: [(Self, &'static str); 12] = [
+    const ALL: [(Self, &'static str); 14] = [
         (Self::Get, "get"),
         (Self::Put, "put"),
         (Self::Delete, "delete"),
@@ -459,6 +536,8 @@ impl Method {
         (Self::Transact, "transact"),
         (Self::Txn, "txn"),
         (Self::Outcome, "outcome"),
+        (Self::Coordination, "coordination"),
+        (Self::KeepAlive, "keep_alive"),
         (Self::Admin, "admin"),
     ];
 
@@ -471,6 +550,7 @@ impl Method {
 struct Metrics {
     seconds: [Histogram; Method::ALL.len()],
     in_flight: Gauge,
+    waiting: Gauge,
     write_bytes: Counter,
 }
 
@@ -479,7 +559,8 @@ impl Metrics {
         let seconds = Method::ALL.map(|(_, name)| metrics::histogram!("flotilla_request_seconds", "method" => name));
         register_error_counters();
         let write_bytes = metrics::counter!("flotilla_request_write_bytes_total");
-        Self { seconds, in_flight: metrics::gauge!("flotilla_requests_in_flight"), write_bytes }
+        let waiting = metrics::gauge!("flotilla_requests_waiting");
+        Self { seconds, waiting, in_flight: metrics::gauge!("flotilla_requests_in_flight"), write_bytes }
     }
 }
 
@@ -520,6 +601,12 @@ pub(crate) fn too_many_requests() -> Status {
 /// Returns the error for a node that is running but cannot serve requests.
 pub(crate) fn not_serving(reason: &str) -> Status {
     error_status(Reason::NodeNotServing, &format!("node is not serving requests: {reason}"))
+}
+
+/// Returns the timeout in the headers of an RPC, if there is one.
+fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
+    let header = metadata.get("grpc-timeout").or_else(|| metadata.get(EXECUTION_TIMEOUT_HEADER));
+    parse_timeout(header?.to_str().ok()?)
 }
 
 /// Parses a `grpc-timeout` header: up to eight digits followed by a unit.

@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | a scan chunk, before it is read | 1/2 | the scan reads a small chunk |
 //! | a large result that can be read again | 3/4 | it is dropped, and read again when there is memory |
+//! | the next message of a watch, before it is read | 3/4 | the watch waits |
 //! | a large request, or any other result | the limit | the request fails |
 //! | a result of up to 1 KiB | always | |
 //!
@@ -21,10 +22,13 @@
 
 mod receive;
 mod send;
+mod unbuffered;
 
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +40,7 @@ use tonic::Status;
 
 pub(super) use self::receive::RequestBody;
 pub(super) use self::send::{Reserved, Responses};
+pub(super) use self::unbuffered::{Unbuffered, unbuffered_response};
 use super::status::{error_status, overloaded};
 use crate::lock::lock;
 
@@ -99,6 +104,28 @@ impl Buffers {
     /// Returns a reservation of no bytes, which can grow.
     pub(super) fn reservation(&self) -> Reservation {
         Reservation { buffers: self.clone(), bytes: 0 }
+    }
+
+    /// Waits for `message`, but polls it only while the pool has memory for a repeatable result. The caller must pass
+    /// the message to its connection without waiting, which counts it. Any number of streams then exceed that level by
+    /// at most one message per thread. Fails with `OVERLOADED` after waiting `timeout` for memory.
+    pub(super) async fn when_available<T>(
+        &self,
+        mut message: impl Future<Output = T> + Unpin,
+        timeout: Duration,
+    ) -> Result<T, Status> {
+        let level = self.0.limit / 4 * Level::RepeatableResults as usize;
+        loop {
+            let polled = poll_fn(|context| {
+                let has_memory = self.0.used.load(Ordering::SeqCst) < level;
+                if has_memory { Pin::new(&mut message).poll(context).map(Some) } else { Poll::Ready(None) }
+            });
+            if let Some(message) = polled.await {
+                return Ok(message);
+            }
+            self.0.shortages.increment(1);
+            Box::pin(tokio::time::timeout(timeout, self.reservation().wait_for(1))).await.map_err(|_| exhausted())?;
+        }
     }
 
     /// Returns the stall timeout that applies now to a stream that holds memory.

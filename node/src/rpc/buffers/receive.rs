@@ -22,7 +22,7 @@ use tonic::codegen::StdError;
 use super::{Buffers, Level, Reservation, SMALL_BYTES, exhausted, stalled};
 
 /// A gRPC message begins with a compression flag and its length, as a big-endian `u32`.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Returns whether the RPC at `path` has a stream of requests.
 pub(super) fn is_client_stream(path: &str) -> bool {

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Buffers, Reservation, SMALL_BYTES, receive, response_dropped, stalled};
+use super::{Buffers, Reservation, SMALL_BYTES, receive, response_dropped, stalled, unbuffered};
 use crate::lock::lock;
 
 /// The memory that a queued piece needs besides its data, including its share of the stream's state.
@@ -57,7 +57,8 @@ impl Responses {
     /// Returns a function that puts the response to the RPC at `path` under supervision.
     pub(crate) fn tracker(self: &Arc<Self>, path: &str) -> impl FnOnce(Response<Body>) -> Response<Body> + use<> {
         let (responses, may_idle) = (Arc::clone(self), receive::is_client_stream(path));
-        move |response| {
+        move |mut response| {
+            let may_idle = unbuffered::install_body(&mut response) || may_idle;
             if response.body().is_end_stream() {
                 return response;
             }

@@ -10,16 +10,19 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use flotilla_kv::ScanRequest;
+use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, kv_server::Kv};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use self::scan::{Scan, user_body};
+use self::scan::Scan;
+pub(super) use self::scan::user_body;
 use super::admission::{Admission, Admitted, Method};
 use super::buffers::Reserved;
-use super::status::kv_status;
+use super::coordination::convert::parse_fences;
+use super::status::{error_status, kv_status};
 use crate::auth::{Operation, Principal};
 
 /// Number of response messages that the task of a stream may produce ahead of the connection.
@@ -82,12 +85,19 @@ impl Kv for KvService {
         let admitted = unauthorized.authorize(&delete).await?;
         admitted.wait_for_token(delete.causality_token).await?;
         let span = self.admission.user_span(&delete.start, delete.end.as_ref())?;
+        let fences = parse_fences(&delete.fences)?;
+        if !fences.is_empty() {
+            if delete.resumable {
+                return Err(error_status(Reason::Invalid, "a resumable deletion cannot have fences: omit `resumable`"));
+            }
+            self.admission.require_coordination(admitted).await?;
+        }
         let work = pin!(async {
             let id = admitted.request_id(delete.request_id.as_ref())?;
             let deleted = if delete.resumable {
                 admitted.router.delete_range(id, span, delete.keys_max, admitted.deadline).await
             } else {
-                admitted.router.delete_range_atomically(id, span, delete.keys_max, admitted.deadline).await
+                admitted.router.delete_range_atomically(id, span, delete.keys_max, &fences, admitted.deadline).await
             };
             deleted.map_err(|error| kv_status(&error))
         });

@@ -3,15 +3,16 @@
 //! The values in a response carry their reservation of memory, however long the response is queued.
 
 use bytes::Bytes;
+use flotilla_coordination::WriteConditions;
 use flotilla_kv::GetResult;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
-use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Increment, Key, Write, WriteResult};
-use tokio::sync::OwnedSemaphorePermit;
+use flotilla_types::{Compare, ConditionalOp, ConditionalTxn, Increment, Write, WriteResult};
 use tonic::Status;
 
 use crate::rpc::admission::{Admission, Admitted, redact};
 use crate::rpc::buffers::{exhausted, response_dropped};
+use crate::rpc::coordination::convert::{coordination_status, write_conditions};
 use crate::rpc::status::{error_status, internal, kv_status};
 
 type OpResult<T> = Result<T, Status>;
@@ -43,7 +44,9 @@ pub(super) async fn put(admission: &Admission, admitted: &Admitted, put: v1::Put
     let key = admission.user_key(&put.key)?;
     admission.check_value(&put.value)?;
     let _memory = admission.reserve_memory(put.key.len() + put.value.len())?;
-    let (_, timestamp) = write(admitted, put.request_id.as_ref(), Write::Put { key, value: put.value }).await?;
+    let conditions = write_conditions(&put.fences, put.session.as_ref())?;
+    let (_, timestamp) =
+        write(admission, admitted, put.request_id.as_ref(), conditions, Write::Put { key, value: put.value }).await?;
     Ok(v1::PutResponse { timestamp })
 }
 
@@ -54,7 +57,9 @@ pub(super) async fn delete(
 ) -> OpResult<v1::DeleteResponse> {
     admitted.wait_for_token(delete.causality_token).await?;
     let key = admission.user_key(&delete.key)?;
-    let (_, timestamp) = write(admitted, delete.request_id.as_ref(), Write::Delete { key }).await?;
+    let conditions = write_conditions(&delete.fences, None)?;
+    let (_, timestamp) =
+        write(admission, admitted, delete.request_id.as_ref(), conditions, Write::Delete { key }).await?;
     Ok(v1::DeleteResponse { timestamp })
 }
 
@@ -70,7 +75,8 @@ pub(super) async fn compare_and_swap(
     let _memory =
         admission.reserve_memory(swap.key.len() + values.iter().flatten().map(|value| value.len()).sum::<usize>())?;
     let command = Write::CompareAndSwap { key, expected: swap.expected, new: swap.new };
-    let (result, timestamp) = write(admitted, swap.request_id.as_ref(), command).await?;
+    let conditions = write_conditions(&swap.fences, swap.session.as_ref())?;
+    let (result, timestamp) = write(admission, admitted, swap.request_id.as_ref(), conditions, command).await?;
     let (swapped, mut actual) = match result {
         WriteResult::Done => (true, None),
         WriteResult::ConditionFailed { actual } => (false, actual),
@@ -93,19 +99,25 @@ pub(super) async fn batch(
     batch: v1::BatchRequest,
 ) -> OpResult<v1::BatchResponse> {
     admitted.wait_for_token(batch.causality_token).await?;
-    let (ops, _memory) = check_batch(admission, batch.ops)?;
-    let (_, timestamp) = write(admitted, batch.request_id.as_ref(), Write::Batch { ops }).await?;
+    if batch.ops.is_empty() {
+        return Err(error_status(Reason::Invalid, "batch is empty: it must write at least one key"));
+    }
+    let (ops, _memory) = admission.check_batch(batch.ops)?;
+    let conditions = write_conditions(&batch.fences, batch.session.as_ref())?;
+    let (_, timestamp) =
+        write(admission, admitted, batch.request_id.as_ref(), conditions, Write::Batch { ops }).await?;
     Ok(v1::BatchResponse { timestamp })
 }
 
 pub(super) async fn increment(
     admission: &Admission,
     admitted: &Admitted,
-    v1::IncrementRequest { key, by, request_id, causality_token }: v1::IncrementRequest,
+    v1::IncrementRequest { key, by, request_id, causality_token, fences }: v1::IncrementRequest,
 ) -> OpResult<v1::IncrementResponse> {
     admitted.wait_for_token(causality_token).await?;
     let command = Write::Increment(Increment { key: admission.user_key(&key)?, by });
-    let (result, timestamp) = write(admitted, request_id.as_ref(), command).await?;
+    let (result, timestamp) =
+        write(admission, admitted, request_id.as_ref(), write_conditions(&fences, None)?, command).await?;
     let WriteResult::Number(value) = result else {
         return Err(internal("unexpected result type for an increment"));
     };
@@ -118,7 +130,7 @@ pub(super) async fn transact(
     admitted: &Admitted,
     request: v1::TransactRequest,
 ) -> OpResult<v1::TransactResponse> {
-    let v1::TransactRequest { compare, success, failure, request_id, causality_token } = request;
+    let v1::TransactRequest { compare, success, failure, request_id, causality_token, fences, session } = request;
     admitted.wait_for_token(causality_token).await?;
     admission.check_key_count(compare.len() + success.len() + failure.len())?;
     let mut bytes = 0;
@@ -140,8 +152,14 @@ pub(super) async fn transact(
     let _memory = admission.reserve_memory(bytes)?;
     let id = admitted.request_id(request_id.as_ref())?;
     let txn = ConditionalTxn { compares, success, failure };
-    let done = admitted.router.transact(id, &txn, admitted.deadline).await;
-    let done = done.map_err(|error| kv_status(&redact(&admitted.principal, error)))?;
+    let done = if let Some(conditions) = write_conditions(&fences, session.as_ref())? {
+        let coordinator = admission.coordinator(admitted).await?;
+        let done = Box::pin(coordinator.transact_if(id, &txn, &conditions, admitted.deadline)).await;
+        done.map_err(|error| coordination_status(&admitted.principal, error))?
+    } else {
+        let done = admitted.router.transact(id, &txn, admitted.deadline).await;
+        done.map_err(|error| kv_status(&redact(&admitted.principal, error)))?
+    };
     let mut results: Vec<_> =
         done.rows.into_iter().map(|row| v1::TransactResult { value: row.map(|row| row.value) }).collect();
     let read_bytes: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
@@ -186,43 +204,21 @@ fn conditional_op(admission: &Admission, op: v1::TransactOp) -> Result<(Conditio
     })
 }
 
-/// Validates the writes of a batch and reserves memory for them.
-fn check_batch(admission: &Admission, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
-    admission.check_key_count(ops.len())?;
-    let (mut checked, mut bytes) = (Vec::with_capacity(ops.len()), 0);
-    for op in ops {
-        checked.push(match op.op {
-            Some(v1::batch_op::Op::Put(put)) => {
-                admission.check_value(&put.value)?;
-                bytes += put.key.len() + put.value.len();
-                BatchOp::Put { key: admission.user_key(&put.key)?, value: put.value }
-            }
-            Some(v1::batch_op::Op::Delete(delete)) => {
-                bytes += delete.key.len();
-                BatchOp::Delete { key: admission.user_key(&delete.key)? }
-            }
-            None => return Err(error_status(Reason::Invalid, "a batch operation must be a put or a delete")),
-        });
-    }
-    let memory = admission.reserve_memory(bytes)?;
-    if checked.is_empty() {
-        return Err(error_status(Reason::Invalid, "batch is empty: it must write at least one key"));
-    }
-    let mut keys: Vec<&Key> = checked.iter().map(BatchOp::key).collect();
-    keys.sort_unstable();
-    if keys.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err(error_status(Reason::Invalid, "batch contains a duplicate key: each key may be written only once"));
-    }
-    Ok((checked, memory))
-}
-
 async fn write(
+    admission: &Admission,
     admitted: &Admitted,
     id: Option<&Bytes>,
+    conditions: Option<Box<WriteConditions>>,
     write: Write,
 ) -> Result<(WriteResult, Option<v1::Timestamp>), Status> {
     let id = admitted.request_id(id)?;
-    let written = admitted.router.write(id, write, admitted.deadline).await;
-    let (result, timestamp) = written.map_err(|error| kv_status(&error))?;
+    let (result, timestamp) = if let Some(conditions) = conditions {
+        let coordinator = admission.coordinator(admitted).await?;
+        // Boxed, because a transaction would enlarge the future of every plain write.
+        let written = Box::pin(coordinator.write_if(id, write, &conditions, admitted.deadline)).await;
+        written.map_err(|error| coordination_status(&admitted.principal, error))?
+    } else {
+        admitted.router.write(id, write, admitted.deadline).await.map_err(|error| kv_status(&error))?
+    };
     Ok((result, Some(timestamp.into())))
 }

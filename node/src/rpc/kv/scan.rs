@@ -83,6 +83,6 @@ pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status
 }
 
 /// Strips the user keyspace prefix from `key`.
-pub(super) fn user_body(key: &Key) -> Result<Bytes, Status> {
+pub(crate) fn user_body(key: &Key) -> Result<Bytes, Status> {
     keys::user_body(key).ok_or_else(|| internal("response contains a key outside the user keyspace"))
 }

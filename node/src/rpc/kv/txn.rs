@@ -13,12 +13,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_coordination::{Action, CoordinationError};
 use flotilla_kv::{
     AsOf, Committed, GetManyRequest, KeyWrite, KvError, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions,
 };
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
-use flotilla_types::{Key, Outcome, RecordReader, RecordWriter, RequestId, Row, TxnId, Wait, keys};
+use flotilla_types::{Key, Keyspace, Outcome, RecordReader, RecordWriter, RequestId, Row, TxnId, Wait, keys};
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -29,6 +30,7 @@ use super::stream::decode_error;
 use crate::auth::Principal;
 use crate::rpc::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
 use crate::rpc::buffers::{Reservation, exhausted};
+use crate::rpc::coordination::convert::{self, coordination_status, parse_fences};
 use crate::rpc::status::{denial_status, error_status, kv_status, reason};
 use crate::rpc::trace::Traced;
 
@@ -100,6 +102,15 @@ struct Session {
     /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
     /// partial transaction by accident.
     failures: u32,
+    fenced: Option<FencedStep>,
+}
+
+/// A `complete` or `acknowledge` step that failed with `FENCED`. It prevents the commit, whose writes would otherwise
+/// record the result of a task or message a second time.
+struct FencedStep {
+    message: String,
+    /// The number of open savepoints that precede the step. A rollback to one of them allows the commit again.
+    earlier_savepoints: usize,
 }
 
 /// The client's request stream. Pipelined steps are buffered here rather than in h2, which closes a connection that has
@@ -145,7 +156,8 @@ pub(super) async fn serve(
     let stop = admission.stop.clone();
     let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0 };
     let mut revoked = pin!(unauthorized.principal().privilege_lost());
-    let mut session = Session { admission, txn: None, savepoints: Vec::new(), unscoped_id: None, failures: 0 };
+    let mut session =
+        Session { admission, txn: None, savepoints: Vec::new(), unscoped_id: None, failures: 0, fenced: None };
     let ended = loop {
         // Shutdown and revocation interrupt every step except a commit, so the node can still roll the transaction
         // back. Revocation is checked first, so that no commit starts after it.
@@ -209,6 +221,10 @@ const fn step_name(step: Option<&Step>) -> &'static str {
         Some(Step::CompareAndSet(_)) => "txn.compare_and_set",
         Some(Step::Increment(_)) => "txn.increment",
         Some(Step::Savepoint(_) | Step::RollbackTo(_) | Step::Release(_)) => "txn.savepoint",
+        Some(Step::Enqueue(_)) => "txn.enqueue",
+        Some(Step::Complete(_)) => "txn.complete",
+        Some(Step::Publish(_)) => "txn.publish",
+        Some(Step::Acknowledge(_)) => "txn.acknowledge",
         Some(Step::Commit(_)) => "txn.commit",
         Some(Step::Rollback(_)) => "txn.rollback",
         None => "txn",
@@ -234,6 +250,9 @@ impl Session {
             return Err(error_status(Reason::Invalid, "transaction step is empty or of an unknown type").into());
         };
         if let Step::Begin(begin) = step {
+            if !begin.fences.is_empty() {
+                self.admission.require_coordination(admitted).await?;
+            }
             return self.begin(admitted, &begin);
         }
         if self.txn.is_none() {
@@ -244,6 +263,10 @@ impl Session {
         };
         match step {
             Step::Commit(v1::TxnCommit { failures }) => {
+                if let Some(FencedStep { message, .. }) = &self.fenced {
+                    let text = format!("transaction was not committed: {message}");
+                    return Err(error_status(Reason::Fenced, &text).into());
+                }
                 if failures < self.failures {
                     let text = format!(
                         "transaction was not committed: {} steps failed, but the commit acknowledges only {failures}; \
@@ -260,7 +283,7 @@ impl Session {
                 Ok(Reply::Done(v1::TxnDone {}))
             }
             step => {
-                let reply = self.execute(&mut txn, step, wait, deadline, timeout).await;
+                let reply = self.execute(admitted, &mut txn, step, wait, deadline, timeout).await;
                 self.txn = Some(txn);
                 reply
             }
@@ -282,7 +305,8 @@ impl Session {
         };
         self.admission.check_txn_priority(options.priority)?;
         let id = admitted.router.request_id()?;
-        let txn = admitted.router.begin_with_id(admitted.principal.scoped_id(id), options)?;
+        let mut txn = admitted.router.begin_with_id(admitted.principal.scoped_id(id), options)?;
+        parse_fences(&begin.fences)?.into_iter().try_for_each(|fence| txn.fence(fence))?;
         self.unscoped_id = Some(id);
         let txn_id = Bytes::copy_from_slice(&txn.id().0);
         self.txn = Some(txn);
@@ -291,6 +315,7 @@ impl Session {
 
     async fn execute(
         &mut self,
+        admitted: &Admitted,
         txn: &mut Txn,
         step: Step,
         wait: Wait,
@@ -353,6 +378,18 @@ impl Session {
             Step::Increment(v1::TransactIncrement { key, by }) => {
                 Reply::Number(txn.increment(admission.user_key(&key)?, by, wait, deadline).await?)
             }
+            Step::Enqueue(v1::TxnEnqueue { queue, tasks }) => {
+                self.execute_action(admitted, txn, convert::enqueue(&queue, tasks)?, deadline).await?
+            }
+            Step::Complete(v1::TxnComplete { queue, claims }) => {
+                self.execute_action(admitted, txn, convert::complete(&queue, &claims)?, deadline).await?
+            }
+            Step::Publish(v1::TxnPublish { topic, payloads }) => {
+                self.execute_action(admitted, txn, convert::publish(&topic, payloads)?, deadline).await?
+            }
+            Step::Acknowledge(acknowledgement) => {
+                self.execute_action(admitted, txn, convert::acknowledge(&acknowledgement)?, deadline).await?
+            }
             Step::Savepoint(name) => {
                 if self.savepoints.len() == SAVEPOINTS_MAX {
                     let text = format!("too many open savepoints: the limit is {SAVEPOINTS_MAX}; release some first");
@@ -369,12 +406,16 @@ impl Session {
                 let at = self.savepoint(&name)?;
                 txn.rollback_to(self.savepoints[at].1)?;
                 self.savepoints.truncate(at + 1);
+                self.fenced.take_if(|step| at < step.earlier_savepoints);
                 Reply::Done(v1::TxnDone {})
             }
             Step::Release(name) => {
                 let at = self.savepoint(&name)?;
                 txn.release(self.savepoints[at].1);
                 self.savepoints.truncate(at);
+                if let Some(step) = &mut self.fenced {
+                    step.earlier_savepoints = step.earlier_savepoints.min(at);
+                }
                 Reply::Done(v1::TxnDone {})
             }
             Step::Begin(_) | Step::Commit(_) | Step::Rollback(_) => {
@@ -383,6 +424,33 @@ impl Session {
                 );
             }
         })
+    }
+
+    /// Executes a step on a queue or a topic.
+    async fn execute_action(
+        &mut self,
+        admitted: &Admitted,
+        txn: &mut Txn,
+        action: Action,
+        deadline: Duration,
+    ) -> Result<Reply, StepError> {
+        let coordinator = self.admission.coordinator(admitted).await?;
+        let time_left = deadline.saturating_sub(admitted.router.clock().mono());
+        let _memory = self.admission.reserve_txn_memory(convert::payload_bytes(&action), time_left).await?;
+        match Box::pin(coordinator.execute_in(txn, std::slice::from_ref(&action), deadline)).await {
+            Ok(tasks) if matches!(action, Action::Enqueue(..)) => {
+                Ok(Reply::Enqueued(v1::TxnEnqueued { task_ids: tasks.into_iter().map(convert::task_bytes).collect() }))
+            }
+            Ok(_) => Ok(Reply::Done(v1::TxnDone {})),
+            Err(CoordinationError::Kv(error)) => Err(error.into()),
+            Err(error) => {
+                if let (CoordinationError::Fenced(message), None) = (&error, &self.fenced) {
+                    self.fenced =
+                        Some(FencedStep { message: message.clone(), earlier_savepoints: self.savepoints.len() });
+                }
+                Err(coordination_status(&admitted.principal, error).into())
+            }
+        }
     }
 
     /// Returns the index of the newest savepoint named `name`.
@@ -464,7 +532,8 @@ fn decode_handle(bytes: &[u8]) -> Result<(TxnHandle, RequestId), Status> {
         let anchored_at = record.timestamp().ok()?;
         let unscoped_id = RequestId(record.bytes().ok()?.try_into().ok()?);
         record.end().ok()?;
-        keys::user_body(&anchor).map(|_| (TxnHandle { id, anchor, anchored_at, commit_id: id.into() }, unscoped_id))
+        let is_valid = keys::user_body(&anchor).is_some() || anchor.keyspace() == Keyspace::Coordination;
+        is_valid.then(|| (TxnHandle { id, anchor, anchored_at, commit_id: id.into() }, unscoped_id))
     };
     read()
         .ok_or_else(|| error_status(Reason::Invalid, "invalid transaction handle: pass the bytes exactly as received"))
