@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_proto::v1::admin_client::AdminClient;
@@ -38,7 +39,16 @@ pub struct Client {
     /// See [`Options::hard_timeout`].
     pub(crate) hard_timeout: bool,
     /// The request id that all writes of this clone reuse. Set by [`Client::resuming`].
-    resumed: Option<RequestId>,
+    pub(crate) resumed: Option<RequestId>,
+    /// Set by [`Client::fenced`] and [`Client::owned_by`].
+    pub(crate) conditions: Option<Arc<WriteConditions>>,
+}
+
+/// The locks and the session that a client attaches to its writes.
+#[derive(Clone, Default)]
+pub(crate) struct WriteConditions {
+    pub(crate) fences: Vec<v1::Fence>,
+    pub(crate) session: Option<Bytes>,
 }
 
 /// State shared by all clones of a client.
@@ -86,6 +96,7 @@ impl Client {
             timeout,
             hard_timeout,
             resumed: None,
+            conditions: None,
         })
     }
 
@@ -151,6 +162,22 @@ impl Client {
         self.resumed.is_some()
     }
 
+    /// Returns the fences and the session for the next write.
+    pub(crate) fn conditions(&self) -> WriteConditions {
+        self.conditions.as_deref().cloned().unwrap_or_default()
+    }
+
+    /// Returns the fences for a write whose keys cannot belong to a session. Fails if this clone has a session, because
+    /// the keys would silently outlive it.
+    pub(crate) fn fences_without_session(&self) -> Result<Vec<v1::Fence>, Error> {
+        let WriteConditions { fences, session: None } = self.conditions() else {
+            let message = "a session cannot own the keys of this request: use put, compare_and_swap, batch or transact";
+            let (message, node) = (message.to_owned(), self.shared.pool.first().address.clone());
+            return Err(Error::Rejected { reason: Reason::Invalid, message, node, retry_after: None, conflict: None });
+        };
+        Ok(fences)
+    }
+
     /// Returns the request id for the next write. Fetches the cluster time first if it is unknown.
     pub(crate) async fn request_id(&self) -> Result<RequestId, Error> {
         if let Some(id) = self.resumed.or_else(|| self.shared.request_ids.next()) {
@@ -209,7 +236,7 @@ impl Client {
 
     /// Invalidates the estimate of the cluster time if `outcome` suggests that it has drifted. A range returns
     /// `AMBIGUOUS` for an id that is too old, and `FUTURE_TIMESTAMP` for one that is ahead of its clock.
-    fn check_clock_drift<T>(&self, outcome: Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn check_clock_drift<T>(&self, outcome: Result<T, Error>) -> Result<T, Error> {
         let reason = outcome.as_ref().err().and_then(Error::reason);
         if matches!(reason, Some(Reason::Ambiguous | Reason::FutureTimestamp)) && !self.is_resuming() {
             self.shared.request_ids.invalidate();
@@ -291,7 +318,7 @@ impl Client {
         timestamp(response)
     }
 
-    fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
+    pub(crate) fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
         let ambiguous = self.is_resuming() && matches!(safety, RetrySafety::Deduplicated(_));
         RetryPolicy {
             ambiguous,

@@ -6,7 +6,7 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::Timestamp;
 
-use crate::client::{Client, timestamp, unexpected_reply};
+use crate::client::{Client, WriteConditions, timestamp, unexpected_reply};
 use crate::error::Error;
 use crate::scan::Span;
 use crate::transport::retry::{Completed, RetrySafety};
@@ -38,7 +38,7 @@ pub enum Swap {
 /// as a transaction.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
-    ops: Vec<v1::BatchOp>,
+    pub(crate) ops: Vec<v1::BatchOp>,
 }
 
 impl Batch {
@@ -99,7 +99,8 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
-        let request = v1::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+        let WriteConditions { fences, session } = self.conditions();
+        let request = v1::PutRequest { key: key.into(), value: value.into(), fences, session, ..Default::default() };
         let (_, Completed { response, .. }) = self.write(Operation::Put(request)).await?;
         let Reply::Put(response) = response else { return Err(unexpected_reply()) };
         Ok(self.observe_timestamp(response.timestamp.as_ref()))
@@ -110,7 +111,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, Error> {
-        let request = v1::DeleteRequest { key: key.into(), ..Default::default() };
+        let request = v1::DeleteRequest { key: key.into(), fences: self.conditions().fences, ..Default::default() };
         let (_, Completed { response, .. }) = self.write(Operation::Delete(request)).await?;
         let Reply::Delete(response) = response else { return Err(unexpected_reply()) };
         Ok(self.observe_timestamp(response.timestamp.as_ref()))
@@ -126,14 +127,15 @@ impl Client {
         let (mut start, end) = (span.start, span.end);
         let (mut removed, mut renewed) = (0, false);
         loop {
-            let id = self.request_id().await?;
+            let (id, fences) = (self.request_id().await?, self.conditions().fences);
             let request = v1::DeleteRangeRequest {
                 start: start.clone(),
                 end: end.clone(),
                 keys_max: DELETE_PAGE,
                 request_id: Some(Bytes::copy_from_slice(&id.0)),
                 causality_token: None,
-                resumable: true,
+                resumable: fences.is_empty(),
+                fences,
             };
             let outcome = self
                 .kv(RetrySafety::Deduplicated(id), request, |mut kv, r| async move { kv.delete_range(r).await })
@@ -168,7 +170,9 @@ impl Client {
         expected: Option<Bytes>,
         new: Option<Bytes>,
     ) -> Result<Swap, Error> {
-        let request = v1::CompareAndSwapRequest { key: key.into(), expected, new, ..Default::default() };
+        let WriteConditions { fences, session } = self.conditions();
+        let request =
+            v1::CompareAndSwapRequest { key: key.into(), expected, new, fences, session, ..Default::default() };
         let (id, Completed { response, ambiguous, .. }) = self.write(Operation::CompareAndSwap(request)).await?;
         let Reply::CompareAndSwap(response) = response else { return Err(unexpected_reply()) };
         let written_at = self.observe_timestamp(response.timestamp.as_ref());
@@ -189,7 +193,8 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn batch(&self, batch: Batch) -> Result<Timestamp, Error> {
-        let request = v1::BatchRequest { ops: batch.ops, ..Default::default() };
+        let WriteConditions { fences, session } = self.conditions();
+        let request = v1::BatchRequest { ops: batch.ops, fences, session, ..Default::default() };
         let (_, Completed { response, .. }) = self.write(Operation::Batch(request)).await?;
         let Reply::Batch(response) = response else { return Err(unexpected_reply()) };
         Ok(self.observe_timestamp(response.timestamp.as_ref()))
@@ -202,7 +207,8 @@ impl Client {
     /// # Errors
     /// `INVALID` if the value is not 8 bytes long or the sum overflows. See also [`Error`].
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64, Error> {
-        let request = v1::IncrementRequest { key: key.into(), by, ..Default::default() };
+        let fences = self.fences_without_session()?;
+        let request = v1::IncrementRequest { key: key.into(), by, fences, ..Default::default() };
         let (_, Completed { response, .. }) = self.write(Operation::Increment(request)).await?;
         let Reply::Increment(response) = response else { return Err(unexpected_reply()) };
         self.observe_timestamp(response.timestamp.as_ref());

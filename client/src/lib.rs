@@ -50,6 +50,22 @@
 //! # }
 //! ```
 //!
+//! # Watches and coordination
+//!
+//! [`Client::watch`] streams committed changes. [`Client::session`] creates a [`Session`], which can hold locks, win
+//! elections, join groups and own keys. [`Client::fenced`] makes writes depend on a lock. See also [`Client::queue`],
+//! [`Client::topic`] and [`Client::barrier`].
+//!
+//! ```no_run
+//! # async fn example(client: flotilla_client::Client) -> Result<(), flotilla_client::Error> {
+//! let session = client.session(std::time::Duration::from_secs(10)).await?;
+//! let guard = session.lock("deploy").await?;
+//! client.fenced(guard.fence()).put("deployed", "v7").await?;
+//! guard.release().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Retries and ambiguous results
 //!
 //! The client retries failed attempts until [`Options::timeout`] expires, with these guarantees:
@@ -78,6 +94,7 @@
 mod admin;
 pub mod cli;
 mod client;
+mod coordination;
 mod error;
 mod kv;
 mod options;
@@ -93,6 +110,13 @@ mod txn_handle;
 pub use admin::readiness::{Readiness, readiness};
 pub use admin::{Access, NewUser};
 pub use client::Client;
+pub use coordination::barrier::{Barrier, DoubleBarrier};
+pub use coordination::group::GroupObserver;
+pub use coordination::lock::{Fence, Holder, LockGuard, LockObserver, LockOptions, LockState};
+pub use coordination::queue::{ClaimOptions, NewTask, Queue, Retry, Task};
+pub use coordination::session::{Session, SessionState};
+pub use coordination::topic::{Subscription, Topic};
+pub use coordination::watch::{Changes, Cursor, Event, TableWatch, Watch, WatchOptions};
 pub use error::{Conflict, Error};
 /// The machine-readable reason of an [`Error::Rejected`]. Reasons are stable across versions.
 pub use flotilla_proto::reason::Reason;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_types::{KeySpan, RequestId, Timestamp, milliseconds};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::request_id::bytes_of;
 use crate::transport::retry::RetrySafety;
 
 /// The parameters of [`Client::protect`].
@@ -81,8 +81,4 @@ impl Client {
 
 fn protection(response: Option<v1::Protection>) -> Result<v1::Protection, Error> {
     response.ok_or(Error::BadResponse { message: "the protection is missing" })
-}
-
-fn bytes_of(id: RequestId) -> Bytes {
-    Bytes::copy_from_slice(&id.0)
 }

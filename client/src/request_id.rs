@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_types::{RequestId, milliseconds};
 
@@ -61,6 +62,11 @@ impl RequestIdGenerator {
     fn elapsed_ms(&self) -> u64 {
         milliseconds(self.started.elapsed())
     }
+}
+
+/// Returns the wire form of an id.
+pub(crate) fn bytes_of(id: RequestId) -> Bytes {
+    Bytes::copy_from_slice(&id.0)
 }
 
 #[cfg(test)]

@@ -3,21 +3,17 @@
 //! A scan is a server-streaming RPC. If the stream breaks, the client resumes on any node, after the last chunk that it
 //! received and at the timestamp of the first chunk. The whole scan therefore reads one snapshot.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_types::Timestamp;
-use tonic::{Status, Streaming};
 
 use crate::client::{Client, timestamp};
 use crate::error::Error;
-use crate::transport::failure::{Failure, Next};
-use crate::transport::pool::{Connections, Node};
-use crate::transport::progress::Progress;
 use crate::transport::retry::{Completed, RetrySafety};
+use crate::transport::server_stream::{Opened, ServerStream};
 
 /// The half-open key interval `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -33,6 +29,13 @@ impl Span {
     #[must_use]
     pub fn all() -> Self {
         Self::default()
+    }
+
+    /// Returns the span that contains only `key`.
+    #[must_use]
+    pub fn key(key: impl Into<Bytes>) -> Self {
+        let start: Bytes = key.into();
+        Self { end: Some([&start[..], &[0]].concat().into()), start }
     }
 
     /// Returns the span of all keys that start with `prefix`.
@@ -81,54 +84,22 @@ pub struct Scan {
     options: ScanOptions,
     /// The maximum number of rows still to fetch, or `u64::MAX` for no limit.
     rows_left: u64,
-    stream: Option<ScanStream>,
+    stream: Option<ServerStream<v1::ScanResponse>>,
     /// Rows that have been fetched but not yet returned.
     rows: std::vec::IntoIter<v1::Row>,
     /// Whether the last chunk has been fetched.
     done: bool,
 }
 
-/// The open stream of a scan.
-struct ScanStream {
-    chunks: Streaming<v1::ScanResponse>,
-    progress: Progress,
-    node: Arc<Node>,
-    connections: Arc<Connections>,
-    opened: Instant,
-}
-
-/// A new stream and its first chunk.
-struct Opened {
-    first: v1::ScanResponse,
-    chunks: Streaming<v1::ScanResponse>,
-    progress: Progress,
-    /// When the request was sent.
-    sent: Instant,
-}
-
-impl ScanStream {
-    /// Returns the next chunk, or `None` if the scan should continue on a new stream. Leaves half of the client's
-    /// timeout for that.
-    async fn next_chunk(&mut self, client: &Client) -> Result<Option<v1::ScanResponse>, Error> {
-        let (options, timeout) = (&client.shared.options, client.timeout());
-        let limit = options.attempt_timeout.min(timeout / 2);
-        let next = pin!(client.receive(&self.progress, limit, timeout, self.chunks.message()));
-        let node_failed = match self.connections.unless_silent(options.silence_timeout.min(timeout / 4), next).await {
-            // A node ends a stream early if it is shutting down.
-            Some(Some(Ok(chunk))) => return Ok(chunk),
-            Some(Some(Err(status))) => match Failure::from_status(&status, &self.node.address) {
-                Failure { error, next: Next::GiveUp, .. } => return Err(error),
-                failure => failure.next == Next::OtherNode,
-            },
-            Some(None) => false,
-            None => true,
-        };
-        if node_failed {
-            client.shared.pool.mark_failed(&self.node);
-            self.node.reconnect(self.opened);
-        }
-        Ok(None)
-    }
+/// Returns the next chunk, or `None` if the scan should continue on a new stream. Leaves half of the client's timeout
+/// for that.
+async fn next_chunk(
+    client: &Client,
+    stream: &mut ServerStream<v1::ScanResponse>,
+) -> Result<Option<v1::ScanResponse>, Error> {
+    let (options, timeout) = (&client.shared.options, client.timeout());
+    let next = stream.next(options.attempt_timeout.min(timeout / 2), options.silence_timeout.min(timeout / 4));
+    if client.hard_timeout { tokio::time::timeout(timeout, next).await.unwrap_or(Ok(None)) } else { next.await }
 }
 
 impl Client {
@@ -184,7 +155,7 @@ impl Scan {
         let began = Instant::now();
         let mut client = self.client.clone();
         if let Some(mut stream) = self.stream.take() {
-            if let Some(chunk) = stream.next_chunk(&client).await? {
+            if let Some(chunk) = next_chunk(&client, &mut stream).await? {
                 self.stream = Some(stream);
                 return self.buffer_chunk(chunk);
             }
@@ -192,18 +163,18 @@ impl Scan {
             let spent = if client.hard_timeout { began.elapsed() } else { began.elapsed().min(client.timeout() / 2) };
             client = client.with_time_left(client.timeout().saturating_sub(spent));
         }
-        let Completed { response: Opened { first, chunks, progress, sent }, node, connections, .. } =
-            self.open(&client).await?;
+        let opened = self.open(&client).await?;
         // The node limits every chunk of a stream to the timeout that the stream was opened with. A stream opened close
         // to the deadline would produce small chunks, so it is used for only one.
-        let began_late = sent - began > self.client.timeout() / 2;
-        self.stream = (!began_late).then_some(ScanStream { chunks, progress, node, connections, opened: began });
+        let began_late = opened.response.sent - began > self.client.timeout() / 2;
+        let (first, stream) = ServerStream::new(Arc::clone(&client.shared.pool), opened);
+        self.stream = (!began_late).then_some(stream);
         self.buffer_chunk(first)
     }
 
     /// Opens a stream for the rest of the span. Its first chunk is part of the attempt, so that the scan is retried
     /// like any other request if the node cannot serve it.
-    async fn open(&self, client: &Client) -> Result<Completed<Opened>, Error> {
+    async fn open(&self, client: &Client) -> Result<Completed<Opened<v1::ScanResponse>>, Error> {
         let request = v1::ScanRequest {
             causality_token: None,
             start: self.rest.start.clone(),
@@ -214,12 +185,7 @@ impl Scan {
             at: self.options.at.map(Into::into),
         };
         let opened = client.kv_completed(RetrySafety::Idempotent, request, |mut kv, request| async move {
-            let sent = Instant::now();
-            let mut response = kv.scan(request).await?;
-            let progress = Progress::of(&response);
-            let first = response.get_mut().message().await?;
-            let first = first.ok_or_else(|| Status::unavailable("the scan's stream ended without data"))?;
-            Ok(response.map(|chunks| Opened { first, chunks, progress, sent }))
+            Opened::read(kv.scan(request)).await
         });
         opened.await
     }

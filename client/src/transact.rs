@@ -7,7 +7,7 @@ use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::transact_op::Op;
 use flotilla_types::Timestamp;
 
-use crate::client::{Client, unexpected_reply};
+use crate::client::{Client, WriteConditions, unexpected_reply};
 use crate::error::Error;
 use crate::transport::retry::Completed;
 
@@ -139,10 +139,13 @@ impl Client {
     /// `RETRY_TXN` or `TXN_ABORTED` if conflicts persisted until the deadline. See also [`Error`].
     pub async fn transact(&self, transact: Transact) -> Result<Transacted, Error> {
         let (success_writes, failure_writes) = (transact.success.writes(), transact.failure.writes());
+        let WriteConditions { fences, session } = self.conditions();
         let request = v1::TransactRequest {
             compare: transact.compare,
             success: transact.success.ops,
             failure: transact.failure.ops,
+            fences,
+            session,
             ..Default::default()
         };
         let (id, Completed { response, ambiguous, .. }) = self.write(Operation::Transact(request)).await?;

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may panic")]
 
 mod cli;
+mod coordination;
 #[allow(dead_code, reason = "the tests of flotilla-bench use other parts of this module")]
 mod fake;
 mod hung_nodes;

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use flotilla_types::{KeySpan, keys};
+use serde_json::Value;
 
 use super::args::{Encoding, SpanArgs};
 use super::failure::Failure;
@@ -46,6 +47,14 @@ impl Encoding {
             Self { base64: true, .. } => "_base64",
             _ => "",
         }
+    }
+
+    /// Adds `bytes` to a JSON object, in the field `name` with this encoding's suffix. Falls back to base64 if the
+    /// encoding is text and the bytes are not valid UTF-8.
+    pub(crate) fn with_field(self, mut object: Value, name: &str, bytes: &[u8]) -> Value {
+        let Some(text) = self.write(bytes) else { return Self::BASE64.with_field(object, name, bytes) };
+        object[format!("{name}{}", self.suffix())] = text.into();
+        object
     }
 
     /// Formats bytes for display, escaping control characters and invalid UTF-8.

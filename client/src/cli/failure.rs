@@ -1,6 +1,7 @@
 //! Command outcomes and errors, with their exit statuses and hints for the user.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use flotilla_proto::reason::Reason;
@@ -13,6 +14,14 @@ pub enum Outcome {
     Done,
     /// The result is negative, for example a missing key or a failed comparison (exit status 1).
     Negative,
+    /// The command ran another program, which exited with this status.
+    Exited(u8),
+}
+
+impl Outcome {
+    pub(crate) const fn of(succeeded: bool) -> Self {
+        if succeeded { Self::Done } else { Self::Negative }
+    }
 }
 
 /// The error of a command.
@@ -50,6 +59,20 @@ pub enum Failure {
     /// The printed result is incomplete or shows an inconsistency.
     #[error("{0}")]
     Data(String),
+    /// The user's program could not be started.
+    #[error("cannot run {program}: {error}")]
+    Spawn {
+        /// The program's name.
+        program: PathBuf,
+        /// The underlying error.
+        error: io::Error,
+    },
+    /// A lock or a membership was lost, or may have been.
+    #[error("{0}")]
+    Lost(String),
+    /// A signal ended the command. The value is the exit status: 128 plus the signal's number.
+    #[error("interrupted by a signal")]
+    Interrupted(u8),
     /// The reader closed the output pipe.
     #[error("the output was closed")]
     Closed,
@@ -79,7 +102,9 @@ impl Failure {
             Failed { .. } | BadResponse { .. } => {
                 Some("check that --host is the client address of a node with a compatible version")
             }
-            Ambiguous { request_id: None, .. } => Some("check with `flotilla range ls` whether the change was applied"),
+            Ambiguous { request_id: None, .. } => {
+                Some("check whether the change was applied; for a range, use `flotilla range ls`")
+            }
             Ambiguous { .. } | CommitUnknown { .. } => {
                 Some("check whether the write was applied, or repeat it if that is safe")
             }
@@ -105,6 +130,7 @@ impl Failure {
                 Reason::RangeNotFound => Some("list the ranges with `flotilla range ls`"),
                 Reason::NodeNotFound => Some("list the nodes with `flotilla node ls`"),
                 Reason::RoleNotFound => Some("list the names with `flotilla user ls` and `flotilla role ls`"),
+                Reason::SubscriptionNotFound => Some("create it with `flotilla topic subscribe`"),
                 Reason::JobNotFound => Some("list the jobs with `flotilla jobs ls`"),
                 Reason::DiskFull => {
                     Some("add disk space or move ranges to other stores; deleted data is reclaimed after gc.ttl")
@@ -116,7 +142,7 @@ impl Failure {
 
     /// Returns the process's exit status.
     #[must_use]
-    pub const fn status(&self) -> u8 {
+    pub fn status(&self) -> u8 {
         match self {
             Self::Cluster(crate::Error::Rejected {
                 reason: Reason::Unauthenticated | Reason::PermissionDenied,
@@ -127,7 +153,12 @@ impl Failure {
             | Self::Certificate(_)
             | Self::File { .. }
             | Self::TimedOut { .. }
-            | Self::Stopped(_) => 2,
+            | Self::Stopped(_)
+            | Self::Lost(_) => 2,
+            // Shells use the same two statuses.
+            Self::Spawn { error, .. } if error.kind() == io::ErrorKind::NotFound => 127,
+            Self::Spawn { .. } => 126,
+            Self::Interrupted(status) => *status,
             // The status of a process that SIGPIPE has killed. The reader has not received the whole result.
             Self::Closed => 141,
             Self::Data(_) => 1,

@@ -6,6 +6,7 @@
 mod args;
 mod cert;
 mod cluster;
+mod coordination;
 mod encoding;
 mod failure;
 mod kv;
@@ -30,7 +31,7 @@ pub use kv::fuzz;
 pub use placement::whatif::{PlannedLayout, Planner};
 
 use crate::{Client, Discovery, Options};
-use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, User, UserCommand};
+use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, Queue, QueueCommand, User, UserCommand};
 use output::{Output, print_stderr};
 
 /// How long a command retries while all addresses refuse its connections. It is short so that a wrong address is
@@ -46,6 +47,8 @@ const REFUSED_WAIT: Duration = Duration::from_secs(5);
 /// | 2 | invalid usage, or the command failed |
 /// | 3 | the user is not authenticated, or lacks a permission |
 /// | 141 | the reader closed the pipe before it had all keys and values |
+///
+/// A command that runs another program, such as `lock`, returns that program's status.
 #[must_use]
 pub fn run(command: Command, planner: Planner) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
@@ -72,8 +75,9 @@ fn exit_status(outcome: Result<Outcome, Failure>) -> ExitCode {
     match outcome {
         Ok(Outcome::Done) => ExitCode::SUCCESS,
         Ok(Outcome::Negative) => ExitCode::FAILURE,
+        Ok(Outcome::Exited(status)) => ExitCode::from(status),
         Err(failure) => {
-            if !matches!(failure, Failure::Closed) {
+            if !matches!(failure, Failure::Closed | Failure::Interrupted(_)) {
                 print_stderr(&format!("error: {failure}"));
             }
             if let Some(hint) = failure.hint() {
@@ -97,12 +101,19 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
     );
     let new_password_file = common.security.password_file.take_if(|_| sets_password);
     // Node discovery pays off only for commands that send many requests. A decommission needs it, because it may remove
-    // the node that --host names, and `txn` because it queries every node.
+    // the node that --host names, and `txn` because it queries every node. Commands that run indefinitely must
+    // outlast the node that they started with.
     let needs_discovery = matches!(
         &command,
         Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
             | Command::Txn(_)
+            | Command::Watch(_)
+            | Command::Lock(_)
+            | Command::Elect(_)
+            | Command::Group(_)
+            | Command::Barrier(_)
+            | Command::Queue(Queue { command: QueueCommand::Work(_), .. })
     );
     let discovery = if needs_discovery { common.discovery } else { Discovery::Never };
     // `ready` needs no credentials, so it must not prompt for a password.
@@ -116,6 +127,13 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
     let mut output = Output { to, json: common.json };
     let outcome = match command {
         Command::Kv(kv) => kv::run(&connect().await?, kv, &mut output).await,
+        Command::Watch(watch) => coordination::watch::run(&connect().await?, &watch, &mut output).await,
+        Command::Lock(lock) => coordination::lock::lock(&connect().await?, lock, &mut output).await,
+        Command::Elect(elect) => coordination::lock::elect(&connect().await?, elect, &mut output).await,
+        Command::Queue(queue) => coordination::queue::run(&connect().await?, queue, &mut output).await,
+        Command::Topic(topic) => coordination::topic::run(&connect().await?, topic, &mut output).await,
+        Command::Group(group) => coordination::group::run(&connect().await?, group.command, &mut output).await,
+        Command::Barrier(barrier) => coordination::barrier::run(&connect().await?, barrier.command, &mut output).await,
         Command::Node(node) => node::run(&connect().await?, node.command, &mut output).await,
         Command::Range(range) => cluster::range(&connect().await?, range.encoding, range.command, &mut output).await,
         Command::Placement(placement) => placement::run(&connect().await?, placement.command, &mut output).await,

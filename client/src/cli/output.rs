@@ -4,7 +4,9 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use comfy_table::{CellAlignment, Table, presets};
+use flotilla_types::Timestamp;
 use serde::Serialize;
+use serde_json::json;
 
 use super::failure::{Failure, printed};
 
@@ -21,6 +23,17 @@ impl Output<'_> {
         ignore_closed_pipe(if self.json { self.object(result) } else { printed(writeln!(self.to, "{}", text())) })
     }
 
+    /// Prints the result of a write, such as "deleted at TIMESTAMP".
+    pub(crate) fn committed(&mut self, verb: &str, at: Timestamp) -> Result<(), Failure> {
+        self.result(&json!({ format!("{verb}_at"): at.to_string() }), || format!("{verb} at {at}"))
+    }
+
+    /// Prints and flushes one record of a stream. Unlike [`Self::result`], fails if the pipe is closed.
+    pub(crate) fn record(&mut self, record: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        if self.json { self.object(record) } else { printed(writeln!(self.to, "{}", text())) }?;
+        printed(self.to.flush())
+    }
+
     /// Prints a list, as one JSON object per line or as a table.
     pub(crate) fn list<T: Serialize>(
         &mut self,
@@ -28,8 +41,19 @@ impl Output<'_> {
         items: &[T],
         row: impl Fn(&T) -> Vec<String>,
     ) -> Result<(), Failure> {
+        self.list_with(header, items, |item| item, row)
+    }
+
+    /// Like [`Self::list`], for items that `object` converts to JSON.
+    pub(crate) fn list_with<'a, T, O: Serialize>(
+        &mut self,
+        header: &[&str],
+        items: &'a [T],
+        object: impl Fn(&'a T) -> O,
+        row: impl Fn(&T) -> Vec<String>,
+    ) -> Result<(), Failure> {
         if self.json {
-            return ignore_closed_pipe(items.iter().try_for_each(|item| self.object(item)));
+            return ignore_closed_pipe(items.iter().try_for_each(|item| self.object(&object(item))));
         }
         ignore_closed_pipe(printed(writeln!(self.to, "{}", table_text(header, items.iter().map(row)))))
     }

@@ -42,6 +42,27 @@ pub(crate) enum Next {
     Elsewhere(Option<Duration>),
 }
 
+impl Next {
+    const fn for_reason(reason: Reason, after: Option<Duration>) -> Self {
+        match reason {
+            Reason::Ambiguous | Reason::RangeUnavailable | Reason::DriverUnavailable | Reason::DeadlineExceeded => {
+                Self::Elsewhere(after)
+            }
+            Reason::Overloaded | Reason::Locked | Reason::RetryTxn | Reason::TxnAborted | Reason::Stalled => {
+                Self::Later(after)
+            }
+            Reason::NodeNotServing | Reason::NotInitialized => Self::OtherNode,
+            _ => Self::GiveUp,
+        }
+    }
+}
+
+/// Returns whether a request that has used up its timeout with `error` may succeed later.
+pub(crate) fn is_transient(error: &Error) -> bool {
+    matches!(error, Error::Unreachable { .. })
+        || error.reason().is_some_and(|reason| Next::for_reason(reason, None) != Next::GiveUp)
+}
+
 impl Failure {
     /// Classifies the status of a failed RPC to `node`.
     pub(crate) fn from_status(status: &Status, node: &str) -> Self {
@@ -99,16 +120,7 @@ impl Failure {
     }
 
     fn rejected(reason: Reason, message: String, after: Option<Duration>, node: &str) -> Self {
-        let next = match reason {
-            Reason::Ambiguous | Reason::RangeUnavailable | Reason::DriverUnavailable | Reason::DeadlineExceeded => {
-                Next::Elsewhere(after)
-            }
-            Reason::Overloaded | Reason::Locked | Reason::RetryTxn | Reason::TxnAborted | Reason::Stalled => {
-                Next::Later(after)
-            }
-            Reason::NodeNotServing | Reason::NotInitialized => Next::OtherNode,
-            _ => Next::GiveUp,
-        };
+        let next = Next::for_reason(reason, after);
         let error = Error::Rejected { reason, message, node: node.to_owned(), retry_after: after, conflict: None };
         let (maybe_applied, node_healthy) =
             (matches!(reason, Reason::Ambiguous | Reason::Stalled), next != Next::OtherNode);

@@ -12,7 +12,10 @@ use super::progress::{Channel, PING_TIMEOUT_DISABLED};
 /// Interval between HTTP/2 pings on a silent connection. One that makes no progress for twice as long is closed.
 const KEEPALIVE: Duration = Duration::from_secs(3);
 /// HTTP/2 flow-control window per stream, in bytes. It allows several large values to be in flight.
-const STREAM_WINDOW: u32 = 4 << 20;
+pub(super) const STREAM_WINDOW: u32 = 4 << 20;
+/// The same for a watch. It bounds the memory of a watch that the application does not read, and takes 16,384 such
+/// watches to fill the connection's window.
+pub(super) const WATCH_STREAM_WINDOW: u32 = 128 << 10;
 /// HTTP/2 flow-control window per connection: the protocol's maximum, so that scans whose consumers have paused cannot
 /// block other responses.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
@@ -22,7 +25,6 @@ pub(super) fn lazy_channel(endpoint: Endpoint, connector: Connector) -> transpor
     // The connector has the timeout, and not the endpoint. tonic wraps only the connector's errors in `ConnectError`,
     // which is how failure.rs knows that a request was not sent.
     endpoint
-        .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(PING_TIMEOUT_DISABLED)

@@ -12,6 +12,8 @@
 //!
 //! `progress` provides the timeouts and keepalives, which do not end a transfer that is merely slow.
 //!
+//! `server_stream` reads the responses of a scan or a watch, and detects when it must continue on another node.
+//!
 //! `discovery` adds the other nodes to the pool, unless the client was given a gateway or a load balancer.
 //!
 //! The layer reports a write as not applied only if every attempt was either not sent or rejected by a node. Any
@@ -29,5 +31,6 @@ mod login;
 pub(crate) mod pool;
 pub mod progress;
 pub(crate) mod retry;
+pub(crate) mod server_stream;
 mod stream;
 mod window;

@@ -14,7 +14,7 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use tonic::transport::{self, Endpoint};
 
 use super::connector::Connector;
 use super::failure::Failure;
-use super::grpc::lazy_channel;
+use super::grpc::{STREAM_WINDOW, WATCH_STREAM_WINDOW, lazy_channel};
 use super::leaders::LeaderCache;
 use super::liveness::Liveness;
 use super::login::{Login, TokenId};
@@ -114,7 +114,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    fn new(address: &str, options: &Options, connector: &Connector) -> Result<Self, Error> {
+    fn new(address: &str, options: &Options, connector: &Connector, stream_window: u32) -> Result<Self, Error> {
         let invalid = || Error::BadEndpoint { endpoint: address.to_owned() };
         let bare = address.strip_prefix("http://").or(address.strip_prefix("https://")).unwrap_or(address);
         let bare = bare.trim_end_matches('/');
@@ -123,11 +123,16 @@ impl Node {
             return Err(invalid());
         }
         let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|_| invalid())?;
+        Ok(Self::with_endpoint(bare, endpoint, options, connector, stream_window))
+    }
+
+    fn with_endpoint(address: &str, endpoint: Endpoint, options: &Options, connector: &Connector, window: u32) -> Self {
+        let endpoint = endpoint.initial_stream_window_size(window);
         let connectors: Vec<_> =
             (0..options.connections_per_node.max(1)).map(|_| connector.for_new_channel()).collect();
         let connections = RwLock::new(Connections::new(&endpoint, &connectors));
-        Ok(Self {
-            address: bare.to_owned(),
+        Self {
+            address: address.to_owned(),
             stream: SharedStream::default(),
             window: Window::new(options),
             has_streams: AtomicBool::new(options.streams),
@@ -137,7 +142,7 @@ impl Node {
             cursor: AtomicUsize::new(0),
             failures: AtomicU32::new(0),
             excluded_until_ms: AtomicU64::new(0),
-        })
+        }
     }
 
     /// Returns one of the node's channels, round-robin, for one RPC.
@@ -234,7 +239,11 @@ pub(crate) struct Pool {
     /// The first seed node, which receives `init`.
     first: Arc<Node>,
     /// Present if the client has a password.
-    login: Option<Login>,
+    login: Option<Arc<Login>>,
+    /// The HTTP/2 flow-control window of each stream, in bytes.
+    stream_window: u32,
+    /// See [`Self::for_watches`].
+    watches: OnceLock<Arc<Self>>,
 }
 
 impl Pool {
@@ -242,7 +251,7 @@ impl Pool {
     pub(crate) fn new(addresses: &[String], options: &Options, connector: Connector) -> Result<Self, Error> {
         let mut nodes: Vec<Arc<Node>> = Vec::new();
         for address in addresses {
-            let node = Node::new(address.trim(), options, &connector)?;
+            let node = Node::new(address.trim(), options, &connector, STREAM_WINDOW)?;
             if nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(Arc::new(node));
             }
@@ -255,7 +264,7 @@ impl Pool {
         if options.credentials.is_some() {
             options.check_encrypted()?;
         }
-        let login = options.credentials.clone().map(Login::new);
+        let login = options.credentials.clone().map(Login::new).map(Arc::new);
         Ok(Self {
             login,
             options,
@@ -267,12 +276,46 @@ impl Pool {
             cursor,
             leaders,
             first,
+            stream_window: STREAM_WINDOW,
+            watches: OnceLock::new(),
         })
     }
 
+    /// Returns a pool with the same nodes and login, but with connections of its own. A client may have thousands of
+    /// watches and leave them unread. They must not use up the streams or the flow-control window that other requests,
+    /// and above all keepalives, need.
+    pub(crate) fn for_watches(&self) -> Arc<Self> {
+        let watches = self.watches.get_or_init(|| {
+            let (options, connector) = (self.options.clone(), self.connector.clone());
+            let copy = |node: &Arc<Node>| {
+                Node::with_endpoint(&node.address, node.endpoint.clone(), &options, &connector, WATCH_STREAM_WINDOW)
+            };
+            let seeds: Vec<_> = self.read()[..self.seed_count].iter().map(copy).map(Arc::new).collect();
+            Arc::new(Self {
+                options,
+                connector,
+                began: self.began,
+                first: Arc::clone(&seeds[0]),
+                nodes: RwLock::new(seeds),
+                seed_count: self.seed_count,
+                discovers: AtomicBool::new(false),
+                cursor: AtomicUsize::new(self.cursor.load(Ordering::Relaxed)),
+                leaders: LeaderCache::default(),
+                login: self.login.clone(),
+                stream_window: WATCH_STREAM_WINDOW,
+                watches: OnceLock::new(),
+            })
+        });
+        if self.discovers() {
+            let addresses: Vec<_> = self.read().iter().map(|node| node.address.clone()).collect();
+            watches.refresh(&addresses);
+        }
+        Arc::clone(watches)
+    }
+
     /// Returns the client's password and token, if it has a password.
-    pub(crate) const fn login(&self) -> Option<&Login> {
-        self.login.as_ref()
+    pub(crate) fn login(&self) -> Option<&Login> {
+        self.login.as_deref()
     }
 
     /// Returns the client's token, after logging in at `node` if necessary. Returns `None` if it has no password.
@@ -325,7 +368,7 @@ impl Pool {
         if self.read().iter().any(|node| node.address == address) {
             return;
         }
-        if let Ok(node) = Node::new(address, &self.options, &self.connector) {
+        if let Ok(node) = Node::new(address, &self.options, &self.connector, self.stream_window) {
             let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
             if nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(Arc::new(node));
@@ -369,7 +412,7 @@ impl Pool {
     pub(crate) fn at(&self, address: &str) -> Result<Arc<Node>, Error> {
         match self.read().iter().find(|node| node.address == address) {
             Some(node) => Ok(Arc::clone(node)),
-            None => Node::new(address, &self.options, &self.connector).map(Arc::new),
+            None => Node::new(address, &self.options, &self.connector, self.stream_window).map(Arc::new),
         }
     }
 

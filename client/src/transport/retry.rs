@@ -62,6 +62,8 @@ const TIME_NEEDED_MAX: Duration = Duration::from_millis(200);
 pub(crate) enum RetrySafety {
     /// Repeating the request is harmless, as for a read.
     Idempotent,
+    /// The request is a write without an id that can be repeated. Its failure may be ambiguous.
+    IdempotentWrite,
     /// The request is a write that the cluster deduplicates by this id.
     Deduplicated(RequestId),
     /// The request has side effects and no id. An ambiguous result is returned to the caller.
@@ -96,18 +98,18 @@ impl RetryPolicy {
 }
 
 /// Exponential backoff, with jitter so that clients do not retry in lockstep.
-struct Backoff {
+pub(crate) struct Backoff {
     next: Duration,
     max: Duration,
 }
 
 impl Backoff {
-    fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         Self { next: options.backoff_min, max: options.backoff_max }
     }
 
     /// Returns the next delay, which is at least the node's `retry_after` hint.
-    fn pause(&mut self, retry_after: Option<Duration>) -> Duration {
+    pub(crate) fn pause(&mut self, retry_after: Option<Duration>) -> Duration {
         let pause = self.next.mul_f64(rand::random_range(0.5..1.0));
         self.next = (self.next * 2).min(self.max);
         pause.max(retry_after.unwrap_or_default())
@@ -522,11 +524,8 @@ async fn attempt_operation(
         return Err(Failure::too_large(&node.address, bytes, bytes_max));
     }
     let method = |channel, mut request: Request<Operation>| {
-        // tonic would cancel a slow upload when `grpc-timeout` expires.
-        if bytes > STREAM_OPERATION_BYTES_MAX
-            && let Some(timeout) = request.metadata_mut().remove("grpc-timeout")
-        {
-            request.metadata_mut().insert(EXECUTION_TIMEOUT_HEADER, timeout);
+        if bytes > STREAM_OPERATION_BYTES_MAX {
+            limit_only_execution(&mut request);
         }
         call_unary(kv_client(channel, bytes_max), request)
     };
@@ -537,6 +536,14 @@ async fn attempt_operation(
         let maybe_applied = failure.maybe_applied || (failure.is_too_large() && may_return_values);
         Failure { maybe_applied, ..failure }
     })
+}
+
+/// Makes the timeout of `request` apply only to its execution. tonic would cancel a slow upload when `grpc-timeout`
+/// expires.
+pub(crate) fn limit_only_execution<M>(request: &mut Request<M>) {
+    if let Some(timeout) = request.metadata_mut().remove("grpc-timeout") {
+        request.metadata_mut().insert(EXECUTION_TIMEOUT_HEADER, timeout);
+    }
 }
 
 /// Returns how long the client waits for an attempt whose gRPC timeout is `timeout`. The extra time lets the node's own
@@ -553,7 +560,7 @@ fn final_error(safety: RetrySafety, maybe_applied: bool, error: Error) -> Error 
     }
     let request_id = match safety {
         RetrySafety::Deduplicated(id) => Some(id),
-        RetrySafety::Idempotent | RetrySafety::Unsafe => None,
+        RetrySafety::Idempotent | RetrySafety::IdempotentWrite | RetrySafety::Unsafe => None,
     };
     Error::Ambiguous { request_id, message: error.to_string() }
 }

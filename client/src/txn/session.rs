@@ -116,6 +116,7 @@ impl Session {
             at: if let Some(HistoricalRead::At(at)) = options.historical { Some(at.into()) } else { None },
             durable_locks: options.durable_locks,
             unbuffered: options.unbuffered,
+            fences: client.fences_without_session()?,
             staleness_ms: match options.historical {
                 // Zero would select a current read.
                 Some(HistoricalRead::Within(bound)) => milliseconds(bound).max(1),

@@ -239,7 +239,7 @@ impl Txn {
     }
 
     /// Executes a step and converts its reply with `extract`, which returns `None` for a reply of the wrong type.
-    pub(super) async fn execute<T>(&self, step: Step, extract: impl FnOnce(Reply) -> Option<T>) -> Result<T, Error> {
+    pub(crate) async fn execute<T>(&self, step: Step, extract: impl FnOnce(Reply) -> Option<T>) -> Result<T, Error> {
         let mut session = self.session.lock().await;
         let timeout = session.time_left();
         let reply = session.execute(step, self.wait, timeout).await?;
@@ -247,7 +247,7 @@ impl Txn {
     }
 
     /// Executes a step that returns no value.
-    pub(super) async fn execute_unit(&self, step: Step) -> Result<(), Error> {
+    pub(crate) async fn execute_unit(&self, step: Step) -> Result<(), Error> {
         let extract = |reply| match reply {
             Reply::Done(v1::TxnDone {}) => Some(()),
             _ => None,

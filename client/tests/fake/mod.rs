@@ -3,6 +3,7 @@
 #![allow(unreachable_pub)]
 
 mod admin;
+mod coordination;
 mod kv;
 mod stream;
 mod txn;
@@ -16,6 +17,9 @@ use bytes::Bytes;
 use flotilla_client::messages as v1;
 use flotilla_client::messages::admin_server::AdminServer;
 use flotilla_client::messages::kv_server::KvServer;
+use flotilla_client::messages::locks_server::LocksServer;
+use flotilla_client::messages::sessions_server::SessionsServer;
+use flotilla_client::messages::watches_server::WatchesServer;
 use flotilla_client::{Client, Discovery, Options, Reason};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -154,6 +158,9 @@ impl Cluster {
                 let incoming = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
                 let server = tonic::transport::Server::builder()
                     .add_service(KvServer::new(node.clone()))
+                    .add_service(LocksServer::new(node.clone()))
+                    .add_service(SessionsServer::new(node.clone()))
+                    .add_service(WatchesServer::new(node.clone()))
                     .add_service(AdminServer::new(node));
                 server.serve_with_incoming(incoming).await.unwrap();
             });

@@ -197,6 +197,7 @@ impl Session {
             Step::Commit(commit) if commit.failures < self.failures => Err(Reason::TxnFailed),
             Step::Commit(_) => self.commit(world),
             Step::Rollback(_) => done,
+            Step::Enqueue(_) | Step::Complete(_) | Step::Publish(_) | Step::Acknowledge(_) => Err(Reason::Invalid),
         }
     }
 
@@ -271,5 +272,6 @@ const fn name(step: &Step) -> &'static str {
         Step::Release(_) => "release",
         Step::Commit(_) => "commit",
         Step::Rollback(_) => "rollback",
+        Step::Enqueue(_) | Step::Complete(_) | Step::Publish(_) | Step::Acknowledge(_) => "txn messaging",
     }
 }

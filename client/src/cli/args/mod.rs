@@ -2,6 +2,8 @@
 
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
+mod coordination;
+mod messaging;
 mod node;
 pub(super) mod password;
 mod placement;
@@ -17,6 +19,8 @@ use flotilla_types::{RequestId, Timestamp};
 
 use crate::Discovery;
 
+pub(super) use self::coordination::*;
+pub(super) use self::messaging::*;
 pub(super) use self::node::*;
 pub(super) use self::placement::*;
 pub use self::security::*;
@@ -28,6 +32,25 @@ pub(super) use self::users::*;
 pub enum Command {
     /// Read, write, import and export keys.
     Kv(Kv),
+    /// Print the changes of keys or of a SQL table as they commit.
+    Watch(Watch),
+    /// Hold a lock while a command runs, or until interrupted.
+    ///
+    /// The command gets the fence NAME@TOKEN in FLOTILLA_FENCE, and is stopped if the lock may have been lost. Exits
+    /// with the command's status, or with status 1 if the wait for the lock ends first.
+    Lock(Lock),
+    /// Become the leader of an election, or print its leader.
+    ///
+    /// With VALUE, works like `flotilla lock`. Without it, exits with status 1 if there is no leader.
+    Elect(Elect),
+    /// Add tasks to a work queue, and process them.
+    Queue(Queue),
+    /// Publish messages, and receive them through durable subscriptions.
+    Topic(Topic),
+    /// Join a group of live members, and list them.
+    Group(Group),
+    /// Make processes wait for a condition or for each other.
+    Barrier(Barrier),
     /// List, drain and decommission nodes.
     Node(Node),
     /// List, split and move ranges.
@@ -124,6 +147,8 @@ pub struct Kv {
     pub common: Common,
     #[command(flatten)]
     pub encoding: Encoding,
+    #[command(flatten)]
+    pub fences: FenceArgs,
     #[command(subcommand)]
     pub command: KvCommand,
 }
@@ -421,6 +446,13 @@ impl Command {
     pub const fn common(&self) -> &Common {
         match self {
             Self::Kv(kv) => &kv.common,
+            Self::Watch(watch) => &watch.common,
+            Self::Lock(lock) => &lock.common,
+            Self::Elect(elect) => &elect.common,
+            Self::Queue(queue) => &queue.common,
+            Self::Topic(topic) => &topic.common,
+            Self::Group(group) => &group.common,
+            Self::Barrier(barrier) => &barrier.common,
             Self::Node(node) => &node.common,
             Self::Range(range) => &range.common,
             Self::Placement(placement) => &placement.common,

@@ -22,18 +22,16 @@ use crate::{Client, ScanOptions, Span, Swap, Timestamp};
 const DEFAULT_SCAN_ROWS: u64 = 100;
 
 pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let encoding = kv.encoding;
+    let (client, encoding) = (&kv.fences.apply(client), kv.encoding);
     match kv.command {
         KvCommand::Get { key, at } => get(client, encoding, &key, at, output).await,
         KvCommand::Put { key, value } => {
             let key = encoding.argument("<KEY>", &key)?;
-            let timestamp = client.put(key, read_value(encoding, &value)?).await?;
-            output.result(&json!({ "written_at": timestamp.to_string() }), || format!("written at {timestamp}"))?;
+            output.committed("written", client.put(key, read_value(encoding, "<VALUE>", &value)?).await?)?;
             Ok(Outcome::Done)
         }
         KvCommand::Del { key, to: None } => {
-            let timestamp = client.delete(encoding.argument("<KEY>", &key)?).await?;
-            output.result(&json!({ "deleted_at": timestamp.to_string() }), || format!("deleted at {timestamp}"))?;
+            output.committed("deleted", client.delete(encoding.argument("<KEY>", &key)?).await?)?;
             Ok(Outcome::Done)
         }
         KvCommand::Del { key, to: Some(to) } => {
@@ -137,10 +135,10 @@ async fn cas(
     }
 }
 
-/// Decodes a value argument, or reads all of standard input if it is `-`.
-fn read_value(encoding: Encoding, argument: &str) -> Result<Bytes, Failure> {
+/// Decodes the argument called `name`, or reads all of standard input if it is `-`.
+pub(super) fn read_value(encoding: Encoding, name: &str, argument: &str) -> Result<Bytes, Failure> {
     if argument != "-" {
-        return encoding.argument("<VALUE>", argument);
+        return encoding.argument(name, argument);
     }
     // No node accepts more, whatever its options, and the input may be endless.
     let (mut value, bytes_max) = (Vec::new(), Limits::default().request_bytes as u64);

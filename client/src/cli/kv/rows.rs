@@ -12,7 +12,7 @@ use std::path::Path;
 use bytes::Bytes;
 use flotilla_types::Timestamp;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::cli::args::{Encoding, Format};
 
@@ -212,10 +212,7 @@ impl<W: Write> RowWriter<W> {
     pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         match self {
             Self::Jsonl(to, encoding) => {
-                let mut object = Map::new();
-                field(&mut object, *encoding, "key", key);
-                field(&mut object, *encoding, "value", value);
-                writeln!(to, "{}", Value::Object(object))
+                writeln!(to, "{}", key_and_value(*encoding, key, value))
             }
             Self::Csv(writer, encoding) => {
                 let (Some(key_text), Some(value)) = (encoding.write(key), encoding.write(value)) else {
@@ -245,19 +242,13 @@ fn csv_error(error: csv::Error) -> io::Error {
 
 /// Returns a row as `--json` prints it.
 pub(crate) fn object(encoding: Encoding, key: &[u8], value: &[u8], written_at: Timestamp) -> Value {
-    let mut object = Map::new();
-    field(&mut object, encoding, "key", key);
-    field(&mut object, encoding, "value", value);
-    object.insert("written_at".to_owned(), written_at.to_string().into());
-    Value::Object(object)
+    let mut object = key_and_value(encoding, key, value);
+    object["written_at"] = written_at.to_string().into();
+    object
 }
 
-fn field(object: &mut Map<String, Value>, encoding: Encoding, name: &str, bytes: &[u8]) {
-    let (encoding, text) = match encoding.write(bytes) {
-        Some(text) => (encoding, text),
-        None => (Encoding::BASE64, Encoding::BASE64.write(bytes).unwrap_or_default()),
-    };
-    object.insert(format!("{name}{}", encoding.suffix()), text.into());
+fn key_and_value(encoding: Encoding, key: &[u8], value: &[u8]) -> Value {
+    encoding.with_field(encoding.with_field(json!({}), "key", key), "value", value)
 }
 
 #[cfg(test)]

@@ -1,0 +1,115 @@
+//! Barriers and double barriers.
+
+use std::time::Duration;
+
+use flotilla_proto::v1;
+use flotilla_proto::v1::barriers_client::BarriersClient;
+
+use super::call::{Method, WaitLimit, rpc};
+use super::session::Session;
+use crate::client::Client;
+use crate::error::Error;
+use crate::transport::retry::RetrySafety;
+
+/// A barrier, which blocks its waiters while it is raised. Created by [`Client::barrier`].
+#[derive(Clone)]
+pub struct Barrier {
+    client: Client,
+    name: String,
+}
+
+/// Lets a fixed number of sessions start and finish a computation together, any number of times. Created by
+/// [`Session::double_barrier`].
+#[derive(Clone)]
+pub struct DoubleBarrier {
+    session: Session,
+    name: String,
+    participants: u32,
+}
+
+impl Client {
+    /// Returns a handle to a barrier, without sending a request.
+    #[must_use]
+    pub fn barrier(&self, name: &str) -> Barrier {
+        Barrier { client: self.clone(), name: name.to_owned() }
+    }
+}
+
+impl Session {
+    /// Returns a handle to a double barrier for 1 to 4,096 participants, without sending a request.
+    #[must_use]
+    pub fn double_barrier(&self, name: &str, participants: u32) -> DoubleBarrier {
+        DoubleBarrier { session: self.clone(), name: name.to_owned(), participants }
+    }
+}
+
+impl Barrier {
+    /// Raises the barrier. With an `owner`, it is lowered when that session ends. Returns false, and changes nothing,
+    /// if it was already raised, possibly by an earlier attempt of this call.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn raise(&self, owner: Option<&Session>) -> Result<bool, Error> {
+        let request = v1::RaiseBarrierRequest { name: self.name.clone(), session: owner.map(Session::id) };
+        Ok(self.client.call(RetrySafety::IdempotentWrite, request, rpc!(BarriersClient::raise)).await?.raised)
+    }
+
+    /// Lowers the barrier, if it is raised.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn lower(&self) -> Result<(), Error> {
+        let request = v1::LowerBarrierRequest { name: self.name.clone() };
+        self.client.call(RetrySafety::IdempotentWrite, request, rpc!(BarriersClient::lower)).await.map(drop)
+    }
+
+    /// Waits until the barrier is not raised. Returns false after `wait`, which may be [`Duration::MAX`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn wait(&self, wait: Duration) -> Result<bool, Error> {
+        let request = |wait_ms| v1::WaitBarrierRequest { name: self.name.clone(), wait_ms };
+        pass(&self.client, RetrySafety::Idempotent, wait, request, rpc!(BarriersClient::wait)).await
+    }
+}
+
+impl DoubleBarrier {
+    /// Enters the barrier and waits until all participants have. Returns false after `wait`.
+    ///
+    /// The session still counts as a participant if the call returns false, fails or is cancelled. Call it again, call
+    /// [`Self::leave`], or close the session.
+    ///
+    /// # Errors
+    /// `INVALID` if the others gave a different number of participants. See also [`Error`].
+    pub async fn enter(&self, wait: Duration) -> Result<bool, Error> {
+        let Self { session, name, participants } = self;
+        let request = |wait_ms| v1::EnterBarrierRequest {
+            name: name.clone(),
+            session: session.id(),
+            participants: *participants,
+            wait_ms,
+        };
+        pass(session.client(), RetrySafety::IdempotentWrite, wait, request, rpc!(BarriersClient::enter)).await
+    }
+
+    /// Leaves the barrier and waits until all participants have left or their sessions have ended. Returns false after
+    /// `wait`.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn leave(&self, wait: Duration) -> Result<bool, Error> {
+        let Self { session, name, .. } = self;
+        let request = |wait_ms| v1::LeaveBarrierRequest { name: name.clone(), session: session.id(), wait_ms };
+        pass(session.client(), RetrySafety::IdempotentWrite, wait, request, rpc!(BarriersClient::leave)).await
+    }
+}
+
+async fn pass<M>(
+    client: &Client,
+    safety: RetrySafety,
+    wait: Duration,
+    request: impl Fn(u64) -> M,
+    method: Method<M, v1::BarrierResponse>,
+) -> Result<bool, Error> {
+    Ok(client.call_until(safety, WaitLimit::new(wait), request, method, |response| response.passed).await?.passed)
+}

@@ -1,0 +1,134 @@
+//! The retry policies of coordination requests.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_proto::v1;
+use flotilla_types::Timestamp;
+use tonic::codegen::BoxFuture;
+use tonic::{Request, Response, Status};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::request_id::bytes_of;
+use crate::transport::progress::Channel;
+use crate::transport::retry::{self, RetryPolicy, RetrySafety, limit_only_execution};
+
+/// The longest wait of one request. It bounds the delay that a node causes if it is cut off from the cluster.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Sends one attempt of an RPC. The second argument is the size limit for messages.
+pub(super) type Method<M, T> = fn(Channel, usize, Request<M>) -> BoxFuture<Response<T>, Status>;
+
+/// Returns the [`Method`] for a method of a generated stub.
+macro_rules! rpc {
+    ($stub:ident :: $method:ident) => {
+        |channel, bytes_max, request| {
+            let mut stub = $stub::new(channel).max_decoding_message_size(bytes_max);
+            Box::pin(async move { stub.$method(request).await })
+        }
+    };
+}
+pub(super) use rpc;
+
+/// The time for which the caller is willing to wait for a condition, possibly over several requests.
+#[derive(Clone, Copy)]
+pub(super) struct WaitLimit {
+    began: Instant,
+    limit: Duration,
+}
+
+impl WaitLimit {
+    pub(super) fn new(limit: Duration) -> Self {
+        Self { began: Instant::now(), limit }
+    }
+
+    fn left(self) -> Duration {
+        self.limit.saturating_sub(self.began.elapsed())
+    }
+}
+
+impl Client {
+    /// Sends a request that has no id and does not wait.
+    pub(super) async fn call<M: Clone, T>(
+        &self,
+        safety: RetrySafety,
+        message: M,
+        method: Method<M, T>,
+    ) -> Result<T, Error> {
+        let mut policy = self.policy(safety, self.shared.options.attempt_timeout);
+        // A second copy of a write without an id could be applied after the caller's next write.
+        policy.hedge_after.take_if(|_| safety == RetrySafety::IdempotentWrite);
+        self.call_with_policy(policy, || message.clone(), method).await
+    }
+
+    /// Sends a write that is applied at most once. `message` builds it from its request id.
+    pub(super) async fn call_once<M, T>(
+        &self,
+        message: impl Fn(Option<Bytes>) -> M,
+        method: Method<M, T>,
+    ) -> Result<T, Error> {
+        let mut renewed = false;
+        loop {
+            let id = self.request_id().await?;
+            let policy = self.policy(RetrySafety::Deduplicated(id), self.shared.options.attempt_timeout);
+            let outcome = self.call_with_policy(policy, || message(Some(bytes_of(id))), method).await;
+            if !self.should_renew_id(&outcome, &mut renewed) {
+                return outcome;
+            }
+        }
+    }
+
+    /// Like [`Self::call_once`], for a write that returns only its commit timestamp.
+    pub(super) async fn commit_once<M>(
+        &self,
+        message: impl Fn(Option<Bytes>) -> M,
+        method: Method<M, v1::CommitResponse>,
+    ) -> Result<Timestamp, Error> {
+        Ok(self.observe_timestamp(self.call_once(message, method).await?.timestamp.as_ref()))
+    }
+
+    /// Repeats a request that waits, until its response `is_done` or `wait` has run out. Returns the last response.
+    /// `message` builds each attempt from its `wait_ms`.
+    ///
+    /// The wait is added to the timeouts, and the request is not hedged. A node that hangs is still recognized, because
+    /// it does not respond to health checks.
+    pub(super) async fn call_until<M, T>(
+        &self,
+        safety: RetrySafety,
+        wait: WaitLimit,
+        message: impl Fn(u64) -> M,
+        method: Method<M, T>,
+        is_done: fn(&T) -> bool,
+    ) -> Result<T, Error> {
+        loop {
+            let this_wait = WaitLimit::new(wait.left().min(REQUEST_WAIT_MAX));
+            let policy = RetryPolicy {
+                timeout: self.timeout() + this_wait.limit,
+                hedge_after: None,
+                ..self.policy(safety, self.shared.options.attempt_timeout.saturating_add(this_wait.limit))
+            };
+            // Rounding down would end the wait just too early, and cost another request.
+            let attempt = || message(this_wait.left().as_micros().div_ceil(1000) as u64);
+            let response = self.call_with_policy(policy, attempt, method).await?;
+            if is_done(&response) || wait.left().is_zero() {
+                return Ok(response);
+            }
+        }
+    }
+
+    async fn call_with_policy<M, T>(
+        &self,
+        policy: RetryPolicy,
+        message: impl Fn() -> M,
+        method: Method<M, T>,
+    ) -> Result<T, Error> {
+        let options = &self.shared.options;
+        let attempt = |channel, mut request: Request<()>| {
+            limit_only_execution(&mut request);
+            method(channel, options.message_bytes_max, request.map(|()| message()))
+        };
+        let outcome = Box::pin(retry::call(&self.shared.pool, options, policy, (), attempt)).await;
+        Ok(self.check_clock_drift(outcome)?.response)
+    }
+}
