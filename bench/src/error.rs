@@ -27,6 +27,9 @@ pub(crate) enum BenchError {
     TpccNotLoaded,
     #[error("the schema tpcc already exists: pass --drop to replace it")]
     TpccExists,
+    /// The cluster did not deliver an event, a lock or a task as it must.
+    #[error("{0}")]
+    Check(String),
     #[error("interrupted by a signal")]
     Interrupted,
     #[error("a load generator task failed: {0}")]

@@ -56,7 +56,9 @@ use args::{Cli, Command, Options, Tpcc};
 use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
-use scenario::{breakdown, contention, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus};
+use scenario::{
+    breakdown, contention, coordination, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus,
+};
 use workload::{bank, consistency, counter, kv, tpcc, txn, ycsb};
 
 /// CPU time that the load generator uses is lost to servers on the same machine. With the system allocator, half of its
@@ -124,6 +126,7 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::Scaling(args) => scaling::run(&args).await,
         Command::Overload(args) => overload::run(&args).await,
         Command::Idle(args) => idle::run(&args).await,
+        Command::Coordination(args) => coordination::run(&args).await,
         Command::Failover(args) => failover::run(&args).await,
         Command::Geo(args) => geo::run(&args).await,
         Command::Soak(args) => soak::run(&args).await,

@@ -204,6 +204,28 @@ fn idle_reports_every_state() {
 
 #[test]
 #[ignore = "slow; run by `make test-scenarios`"]
+fn coordination_reports_every_part() {
+    let quick = ["--rounds", "1", "--round-duration", "1s", "--duration", "2s", "--warm-up", "0s", "--settle", "0s"];
+    let small = ["--rate", "50", "--ranges", "3", "--watchers", "50", "--idle-ranges", "20", "--workers", "2"];
+    let (lines, report) = run_scenario("coordination", &[quick, small].concat());
+    let figure = |part: &str, case: &str, name: &str| {
+        let line = lines.iter().find(|line| line.starts_with(&format!("ok=true part={part} case={case} ")));
+        field(line.unwrap_or_else(|| panic!("no case {case} of {part}: {lines:#?}")), name)
+    };
+    for case in ["flotilla-3", "etcd-3"] {
+        let [send, ack] = ["from_send_p50_ms", "from_ack_p50_ms"].map(|name| figure("watch-latency", case, name));
+        assert!(send > ack, "a put is sent before it is acknowledged: {lines:#?}");
+    }
+    assert_eq!(figure("watchers", "one-node", "watchers"), 50.0);
+    assert!(figure("idle-watch", "watched", "asleep_at_end") > 0.0, "{lines:#?}");
+    assert!(["batch-1", "batch-16"].iter().all(|case| figure("queue", case, "tasks") > 0.0), "{lines:#?}");
+    let lock = &report["parts"][3]["cases"];
+    let [flotilla, etcd, ratio] = [0, 1, 2].map(|case| lock[case]["handover_p50_ms"].as_f64().unwrap());
+    assert!((ratio - etcd / flotilla).abs() < 1e-6, "a ratio above 1 must favour Flotilla: {lock}");
+}
+
+#[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn failover_recovers_from_each_fault() {
     let (lines, _) = run_scenario("failover", &["--runs", "1", "--ranges", "3", "--settings", "short"]);
     let gaps: Vec<f64> = lines.iter().map(|line| field(line, "worst_ms")).collect();

@@ -1,6 +1,7 @@
 //! The command line. Doc comments on options and subcommands are the `--help` text.
 
 mod common;
+mod coordination;
 mod scenario;
 mod tpcc;
 mod versus;
@@ -12,6 +13,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use common::{ClusterArgs, Options, RunArgs};
+pub(crate) use coordination::{Coordination, CoordinationPart};
 pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
 };
@@ -68,6 +70,8 @@ pub(crate) enum Command {
     Scaling(Scaling),
     /// Measure the CPU, memory and network cost of idle ranges (starts a local cluster).
     Idle(Idle),
+    /// Measure watches, locks and work queues, and compare the first two with etcd (starts local clusters).
+    Coordination(Coordination),
     /// Measure how long writes are unavailable after a leader fails (starts local clusters).
     Failover(Failover),
     /// Measure latency across three simulated regions (starts a local cluster).

@@ -2,8 +2,9 @@
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
 //! is dropped. [`proxy`] adds latency or partitions between the nodes. The placement driver places the
-//! leaders, as directed by the policies of [`leaders`]. [`postgres`] starts PostgreSQL for comparison.
+//! leaders, as directed by the policies of [`leaders`]. [`etcd`] and [`postgres`] start those systems for comparison.
 
+pub(crate) mod etcd;
 mod leaders;
 pub(crate) mod postgres;
 mod program;

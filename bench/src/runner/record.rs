@@ -256,7 +256,7 @@ impl Recorder {
 }
 
 /// Creates a latency histogram with `digits` significant decimal digits.
-fn histogram(digits: u8) -> Histogram<u64> {
+pub(crate) fn histogram(digits: u8) -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MAX, digits)
         .expect("the histogram's bounds and precision are valid constants")
 }

@@ -50,14 +50,14 @@ const SLOW_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The combined resource usage of all nodes in one state.
 #[derive(Debug, Serialize)]
-struct Usage {
+pub(super) struct Usage {
     ranges: u64,
     state: &'static str,
     /// Number of ranges that were awake at the end of the observation.
     awake: u64,
     seconds: f64,
     /// CPU usage as a percentage of one core.
-    cpu_percent: f64,
+    pub(super) cpu_percent: f64,
     /// Average number of cores that other processes used during the observation.
     other_cpu_cores: Option<f64>,
     /// Transport frames sent between nodes per second. One frame can carry messages of many ranges.
@@ -168,7 +168,7 @@ async fn write(client: &Client, ranges: u64, count: u64) -> Result<(), BenchErro
 
 /// Waits until the replicas of `ranges` ranges are asleep, except for those that the consistency checker may keep
 /// awake.
-async fn wait_until_asleep(servers: &mut Servers, ranges: u64) -> Result<(), BenchError> {
+pub(super) async fn wait_until_asleep(servers: &mut Servers, ranges: u64) -> Result<(), BenchError> {
     let args = servers.args();
     let all = (ranges.saturating_sub(AWAKE_FOR_CHECKS) * args.host.len() as u64) as f64;
     let sleep = || async {
@@ -180,7 +180,7 @@ async fn wait_until_asleep(servers: &mut Servers, ranges: u64) -> Result<(), Ben
 }
 
 /// Measures the resource usage of all running nodes while `activity` runs.
-async fn observe(
+pub(super) async fn observe(
     servers: &Servers,
     ranges: u64,
     state: &'static str,

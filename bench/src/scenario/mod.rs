@@ -5,6 +5,7 @@
 
 pub(crate) mod breakdown;
 pub(crate) mod contention;
+pub(crate) mod coordination;
 pub(crate) mod failover;
 pub(crate) mod geo;
 pub(crate) mod idle;

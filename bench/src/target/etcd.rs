@@ -11,14 +11,18 @@ use crate::error::TargetError;
 /// An etcd client.
 pub(crate) type Etcd = RoundRobin<KvClient>;
 
+/// Creates a client of all of etcd's services on the node at `address`.
+pub(super) async fn connect(address: &str, args: &ClusterArgs) -> Result<Client, TargetError> {
+    // Use a plain channel, as the Flotilla SDK does. The default channel of `etcd-client` adds a load balancer, which
+    // costs extra client CPU.
+    Ok(Client::from_channel(Channel::Tonic(channel(address, args)?), None).await?)
+}
+
 impl Etcd {
     async fn connect(addresses: impl Iterator<Item = &str>, args: &ClusterArgs) -> Result<Self, TargetError> {
         let mut connections = Vec::new();
         for address in addresses {
-            // Use a plain channel, as the Flotilla SDK does. The default channel of `etcd-client` adds a load balancer,
-            // which costs extra client CPU.
-            let client = Client::from_channel(Channel::Tonic(channel(address, args)?), None).await?;
-            connections.push(client.kv_client());
+            connections.push(connect(address, args).await?.kv_client());
         }
         Ok(Self::new(connections))
     }

@@ -6,12 +6,14 @@
 
 mod api;
 mod channel;
+mod coordination;
 mod etcd;
 mod flotilla;
 mod plain;
 mod postgres;
 
 pub(crate) use api::{Target, open_each, require_found};
+pub(crate) use coordination::{Contender, EtcdContender, Watcher};
 pub(crate) use etcd::Etcd;
 pub(crate) use plain::Plain;
 pub(crate) use postgres::{Access, Postgres, Session};

@@ -21,7 +21,7 @@ pub(crate) async fn run(baseline: &Baseline) -> Result<bool, BenchError> {
 
 /// Returns the first word of `program --version` that starts with a digit. `option` is the command-line option that
 /// selects the program, for the error message.
-async fn version(program: &Path, option: &str) -> Result<String, ServerError> {
+pub(super) async fn version(program: &Path, option: &str) -> Result<String, ServerError> {
     let output = Command::new(program).arg("--version").output().await;
     let action = || format!("run {} (install it, or set its path with {option})", program.display());
     let output = output.map_err(|error| ServerError::System(action(), error))?;
@@ -32,7 +32,7 @@ async fn version(program: &Path, option: &str) -> Result<String, ServerError> {
 
 /// Returns the order of the sides in `round`. The first side rotates, and the order of the others is reversed after
 /// each full rotation.
-fn round_order<S: Clone>(sides: &[S], round: usize) -> Vec<S> {
+pub(super) fn round_order<S: Clone>(sides: &[S], round: usize) -> Vec<S> {
     let mut order = sides.to_vec();
     order.rotate_left(round % sides.len());
     if round / sides.len() % 2 == 1 {

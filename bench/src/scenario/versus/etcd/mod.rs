@@ -16,7 +16,6 @@
 //!   with the workloads that only read, and every other measurement waits until all clusters are idle.
 
 mod outcome;
-mod servers;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -111,9 +110,9 @@ impl Clusters {
     async fn start(args: &VersusEtcd, dir: &Path) -> Result<Self, BenchError> {
         let values = Arc::new(ValueGenerator::new(args.value_size, &mut StdRng::seed_from_u64(args.seed)));
         note!("starting and loading the clusters");
-        let mut etcd = servers::start(args, dir).await?;
+        let mut etcd = cluster::etcd::start(&args.etcd, dir).await?;
         load_rows(&Etcd::open(&etcd.args()).await?, Arc::new(NumberedRows(Arc::clone(&values))), args.keys).await?;
-        servers::restart(&mut etcd).await?;
+        cluster::etcd::restart(&mut etcd).await?;
         let flotilla = start(Side::Flotilla, args, &values, dir).await?;
         let mut sides = BTreeMap::from([(Side::Etcd, etcd), (Side::Flotilla, flotilla)]);
         if args.workloads.contains(&VersusWorkload::Put) {

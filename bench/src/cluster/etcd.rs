@@ -1,16 +1,16 @@
-//! Starts a three-node etcd cluster for the comparison.
+//! Starts a three-node etcd cluster for comparisons.
 
 use std::path::Path;
 
-use crate::args::VersusEtcd;
-use crate::cluster::{Ports, Program, Servers, free_ports};
+use super::program::Program;
+use super::servers::{Ports, Servers, free_ports};
 use crate::error::BenchError;
 use crate::report::versus::Side;
 use crate::target::{Etcd, Target};
 
 /// Starts etcd with default settings, except for a backend quota of 8 GiB, the recommended maximum in 3.4. With the
 /// default quota, etcd would reject writes during a long run.
-pub(super) async fn start(args: &VersusEtcd, dir: &Path) -> Result<Servers, BenchError> {
+pub(crate) async fn start(program: &Path, dir: &Path) -> Result<Servers, BenchError> {
     let ports = free_ports()?;
     let url = |address: &String| format!("http://{address}");
     let members: Vec<String> = ports.iter().enumerate().map(|(n, node)| format!("n{n}={}", url(&node.peer))).collect();
@@ -31,14 +31,14 @@ pub(super) async fn start(args: &VersusEtcd, dir: &Path) -> Result<Servers, Benc
         let ports = Ports { http: node.client.clone(), ..node.clone() };
         (ports, pairs.into_iter().flat_map(|(option, value)| [option.to_owned(), value]).collect())
     });
-    let mut servers = Servers::start(Side::Etcd.name(), Program::new(&args.etcd), nodes, dir)?;
+    let mut servers = Servers::start(Side::Etcd.name(), Program::new(program), nodes, dir)?;
     wait_for_leader(&mut servers).await?;
     Ok(servers)
 }
 
 /// Restarts all nodes, so that the initial load does not slow down etcd's reads. For each get, etcd 3.4 copies a buffer
 /// that is as large as its largest write batch so far, and loading creates large batches.
-pub(super) async fn restart(servers: &mut Servers) -> Result<(), BenchError> {
+pub(crate) async fn restart(servers: &mut Servers) -> Result<(), BenchError> {
     for node in 0..servers.args().host.len() {
         servers.kill(node).await?;
         servers.start_node(node)?;
