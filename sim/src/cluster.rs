@@ -5,8 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router, TxnConfig};
+use flotilla_coordination::Coordinator;
+use flotilla_kv::{KvError, Router, TxnConfig, WatchConfig};
 use flotilla_placement::{ClusterSnapshot, Status};
+use flotilla_range::raftstore::RangeStatus;
 use flotilla_sql_lite::Engine;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
@@ -74,6 +76,17 @@ impl Cluster {
         Self::warmed_up(world)
     }
 
+    /// Starts a cluster like [`Cluster::with_txn_config`], in which every node has the given limits on watches, and
+    /// the leader of the system range expires sessions.
+    #[must_use]
+    pub fn with_coordination(seed: u64, stores: u64, txn: TxnConfig, watch: WatchConfig) -> Self {
+        let mut world = World::new(seed, &Setup { watch, ..Setup::without_driver(stores) });
+        for host in world.hosts.values_mut() {
+            (host.txn, host.expires_sessions) = (Some(txn), true);
+        }
+        Self::warmed_up(world)
+    }
+
     /// Starts a cluster with one store per datacenter and the default transaction configuration.
     ///
     /// Every message between stores takes exactly `one_way` and every fsync takes the same short time, so the latency
@@ -99,7 +112,7 @@ impl Cluster {
     #[must_use]
     pub fn with_driver(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
         let settings = settings.iter().map(|(name, value)| Assignment::set(name, value).expect("a valid setting"));
-        let setup = Setup { stores, wan: Some(one_way), settings: Some(settings.collect()), has_sql: false };
+        let setup = Setup { wan: Some(one_way), settings: Some(settings.collect()), ..Setup::without_driver(stores) };
         // The driver allocates range ids from the bottom.
         Self { next_range: 1 << 32, ..Self::warmed_up(World::new(seed, &setup)) }
     }
@@ -122,6 +135,31 @@ impl Cluster {
         self.world.executor.spawn(store, event_writer.run());
         self.world.executor.spawn(store, runner.run());
         Some(engine)
+    }
+
+    /// Returns a store's coordinator, for use in calls on that store until it crashes. Returns `None` if it is down.
+    #[must_use]
+    pub fn coordinator(&self, store: u64) -> Option<Coordinator> {
+        Some(self.world.node(StoreId(store))?.coordinator.clone())
+    }
+
+    /// Returns a store's router, which may be used until the store crashes. Returns `None` if the store is down.
+    #[must_use]
+    pub fn router(&self, store: u64) -> Option<Router> {
+        Some(self.world.node(StoreId(store))?.router.clone())
+    }
+
+    /// Returns the state of each running replica of the range containing `key`.
+    #[must_use]
+    pub fn replicas(&self, key: &Key) -> Vec<RangeStatus> {
+        let nodes = self.world.hosts.values().filter_map(|host| host.node.as_ref());
+        nodes.flat_map(|node| node.raftstore.status()).filter(|status| status.descriptor.span.contains(key)).collect()
+    }
+
+    /// Returns the number of engine lookups and cursor moves that the running stores have made for requests.
+    #[must_use]
+    pub fn engine_reads(&self) -> u64 {
+        self.world.hosts.values().filter_map(|host| host.node.as_ref()).map(|node| node.reads.engine_reads()).sum()
     }
 
     /// Returns the virtual time since the cluster was created.

@@ -12,7 +12,7 @@
 //!
 //! ```text
 //!   run          schedules everything that happens in one seed
-//!    ├► workload   random clients: key-value operations, transactions and SQL
+//!    ├► workload   random clients: key-value operations, transactions, watches, coordination and SQL
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
 //!    ├► checks     linearizability, invariants, state after healing

@@ -2,8 +2,8 @@
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
 //! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split, replica
-//! move, leader transfer, successor change or driver failover, or lacks one of the main events of the SQL workload.
-//! `lib.rs` describes how the simulator works.
+//! move, leader transfer, successor change or driver failover, or lacks one of the main events of the coordination or
+//! SQL workload. `lib.rs` describes how the simulator works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -48,6 +48,16 @@ const DRIVER_COUNTERS: [(&str, &str); 5] = [
     ("leader_transfers", "driver leader transfers"),
     ("successor_changes", "driver successor changes"),
     ("driver_failovers", "driver failovers"),
+];
+/// The same for watches and coordination.
+const COORDINATION_COUNTERS: [(&str, &str); 7] = [
+    ("watch_events", "watch events checked"),
+    ("watched_ranges_asleep", "ranges that slept while watched"),
+    ("fenced_commits", "fenced writes committed"),
+    ("fenced_rejections", "fenced writes rejected"),
+    ("sessions_expired", "sessions expired"),
+    ("tasks_completed", "tasks completed"),
+    ("messages_consumed", "messages consumed"),
 ];
 /// The same for the SQL workload, of which only the seeds that run it count.
 const SQL_COUNTERS: [(&str, &str); 4] = [
@@ -106,7 +116,11 @@ fn main() -> ExitCode {
     }
     let (mut coverage, mut is_covered) = (String::new(), true);
     let count_of = |name| totals.counts.get(name).copied().unwrap_or(0);
-    for (counters, seeds) in [(&DRIVER_COUNTERS[..], args.seeds), (&SQL_COUNTERS[..], count_of("seeds with SQL"))] {
+    for (counters, seeds) in [
+        (&DRIVER_COUNTERS[..], args.seeds),
+        (&COORDINATION_COUNTERS[..], args.seeds),
+        (&SQL_COUNTERS[..], count_of("seeds with SQL")),
+    ] {
         for (key, name) in counters {
             coverage += &format!(" {key}={}", count_of(*name));
             if count_of(*name) == 0 && seeds >= COVERAGE_SEEDS && args.seconds >= 60 {

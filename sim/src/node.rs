@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{Router, RouterConfig, TxnConfig};
+use flotilla_coordination::Coordinator;
+use flotilla_kv::{Router, RouterConfig, TxnConfig, WatchConfig};
 use flotilla_range::check::hash;
 use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers};
 use flotilla_range::gc::GcConfig;
@@ -28,12 +29,13 @@ use flotilla_storage::keys;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
-    CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
+    Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
     ReplicaHash, StoreHealth, StoreId, Timestamp, VersionRange,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
+use crate::checks::versions::versions_in;
 use crate::clock_monitor::ClockMonitor;
 use crate::runtime::disk::{Disk, Submitter};
 use crate::runtime::network::Packet;
@@ -82,6 +84,8 @@ pub(crate) enum HostOutput {
         range: RangeId,
         reason: String,
     },
+    /// Adds a version that the store has written to the true history.
+    Version(Change),
     /// Adds to the named counter.
     Count(&'static str, u64),
     /// Schedules work at an absolute virtual time.
@@ -108,7 +112,7 @@ pub(crate) enum Work {
 
 /// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that old
 /// versions are removed during the run, often while clients still try to read them.
-const fn gc_config(seed: u64) -> GcConfig {
+pub(crate) const fn gc_config(seed: u64) -> GcConfig {
     // The number of stores depends on `seed % 3`. Dividing first makes the TTL independent of it.
     let ttl = match seed / 3 % 3 {
         0 => GcConfig::TTL,
@@ -140,6 +144,8 @@ pub(crate) struct Node {
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
+    pub(crate) coordinator: Coordinator,
+    transport: Arc<SimTransport>,
     /// `None` in a cluster without a placement driver.
     pub(crate) services: Option<Services>,
     /// Events queued for the raftstore's next step.
@@ -156,7 +162,7 @@ pub(crate) struct Node {
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
     /// The results of measurements that have not been reported to the raftstore yet.
     measured: VecDeque<Event>,
-    reads: ReadPool,
+    pub(crate) reads: ReadPool,
     /// Time of the next scheduled raftstore iteration. `liveness_at` and `flush_at` are the same for their work.
     iteration_at: Option<Duration>,
     liveness_at: Option<Duration>,
@@ -186,6 +192,10 @@ pub(crate) struct Host {
     pub(crate) fenced: Option<String>,
     /// The router's transaction configuration. If `None`, each start chooses one at random.
     pub(crate) txn: Option<TxnConfig>,
+    /// The router's limits on watches.
+    pub(crate) watch: WatchConfig,
+    /// Whether the node expires sessions while it leads the system range.
+    pub(crate) expires_sessions: bool,
 }
 
 /// The context of one call into a host: the true time, the random number generator, and the outputs produced.
@@ -218,6 +228,8 @@ impl Host {
             is_removed: false,
             fenced: None,
             txn: None,
+            watch: WatchConfig::default(),
+            expires_sessions: runs_services,
         }
     }
 
@@ -272,7 +284,7 @@ impl Host {
         // Some nodes have not learned yet that an upgrade was finalized, and must keep to the older operations.
         let is_current = self.knows_version || self.txn.is_some() || env.random.random_bool(0.85);
         let version = if is_current { VersionRange::BINARY.max } else { VersionRange::BINARY.min };
-        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone(), version });
+        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone(), version: version.into() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
         // Enable each commit optimisation independently, so that all combinations are tested.
         let drawn = TxnConfig {
@@ -285,8 +297,8 @@ impl Host {
             ..TxnConfig::default()
         };
         let txn = self.txn.unwrap_or(drawn);
-        let config = RouterConfig { seed: env.random.random(), txn, ..RouterConfig::default() };
-        let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
+        let config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
+        let router = Router::new(Arc::clone(&transport) as _, kv_clock, Arc::clone(&transport) as _, config);
         router.raise_cluster_version(version);
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
@@ -294,7 +306,9 @@ impl Host {
             raftstore,
             liveness,
             clock,
+            coordinator: Coordinator::new(router.clone()),
             router,
+            transport,
             services: None,
             // The services read the settings from the system range.
             events: if self.runs_services { Vec::new() } else { vec![settings_event(seed, RangeSettings::DEFAULT)] },
@@ -321,6 +335,15 @@ impl Host {
         self.schedule_iteration(env, Duration::ZERO);
         self.step_liveness(env, LivenessEvent::Tick);
         Ok(())
+    }
+
+    /// Makes the running node, and every later start, know the current cluster version.
+    pub(crate) fn learn_version(&mut self) {
+        self.knows_version = true;
+        if let Some(node) = &self.node {
+            *lock(&node.transport.version) = VersionRange::BINARY.max;
+            node.router.raise_cluster_version(VersionRange::BINARY.max);
+        }
     }
 
     /// Queues an event for the raftstore and schedules an iteration. Does nothing if the store is down.
@@ -477,6 +500,9 @@ impl Host {
                 // Writes to the in-memory engine do not fail.
                 if engine.write(&batch).is_ok() {
                     node.written += 1;
+                }
+                if self.runs_services {
+                    env.outputs.extend(versions_in(&batch, engine).into_iter().map(HostOutput::Version));
                 }
                 let soon = Duration::from_millis(env.random.random_range(300..3000));
                 self.schedule_flush(env, soon);

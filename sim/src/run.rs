@@ -15,11 +15,12 @@ use rand::seq::IndexedRandom;
 
 use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
-use crate::checks::{placement, recovery, sql};
+use crate::checks::{coordination, placement, recovery, sql};
 use crate::faults::{self, Fault, Profile};
 use crate::runtime::time::lock;
 use crate::setup::Setup;
 use crate::sql::with_stack;
+use crate::workload::coordination::{CoordinationWorkload, POLL_INTERVAL, Phase};
 use crate::workload::kv::{
     Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
     SCAN_TOO_OLD, draw, key, perform, possible_writes, start_time,
@@ -108,6 +109,8 @@ enum Plan {
     Transact(usize),
     /// Resolves transactions whose outcome is unknown.
     Resolve,
+    /// Polls the workload of watches and coordination.
+    Coordinate,
     /// Injects a random fault.
     Fault,
     /// Injects a fault that destroys synced data.
@@ -154,6 +157,7 @@ pub(crate) struct Run {
     seconds: u64,
     /// `None` if the seed runs no SQL, and after the checks of that workload.
     pub(crate) sql: Option<SqlWorkload>,
+    pub(crate) coordination: CoordinationWorkload,
     administrator: Administrator,
     /// Once set, no new faults are injected.
     faults_stopped: bool,
@@ -204,6 +208,7 @@ impl Run {
         let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew));
         world.trace.add("seeds with SQL", u64::from(setup.has_sql));
         let mut run = Self {
+            coordination: CoordinationWorkload::new(&world, profile.excessive_skew),
             world,
             profile,
             plans: BTreeMap::new(),
@@ -231,6 +236,7 @@ impl Run {
             run.plan(Duration::from_millis(700 + client as u64), Plan::Transact(client));
         }
         run.plan(Duration::from_secs(2), Plan::Resolve);
+        run.plan(Duration::from_millis(800), Plan::Coordinate);
         run.plan(Duration::from_secs(4), Plan::Fault);
         run.plan(Duration::from_millis(900), Plan::Change);
         run.plan(Duration::from_secs(2), Plan::Administer);
@@ -282,6 +288,10 @@ impl Run {
             Plan::Resolve => {
                 self.resolve_transactions();
                 self.plan(Duration::from_secs(2), Plan::Resolve);
+            }
+            Plan::Coordinate => {
+                self.coordination.poll(&mut self.world);
+                self.plan(POLL_INTERVAL, Plan::Coordinate);
             }
             _ if self.ending => {}
             Plan::Client(client) => self.operate(client),
@@ -519,6 +529,11 @@ impl Run {
         let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
         let at = if let Some(split_key) = first {
             split_key
+        } else if self.world.random.random_bool(0.25)
+            && let Some(coordination_key) = self.coordination.draw_key(&mut self.world.random)
+        {
+            self.world.trace.count("range changes in the coordination keyspace");
+            coordination_key
         } else if kind != 0
             && let Some(sql_key) = self.draw_sql_range()
         {
@@ -592,7 +607,7 @@ impl Run {
         let Some((client, gateway)) = next_commit else { return };
         let delay = Duration::from_micros(self.world.random.random_range(0..2000));
         self.run_until(self.world.now() + delay);
-        self.ending = true;
+        self.stop_workloads();
         self.world.inject(&Fault::Partition(vec![gateway]), ISOLATION_TIME_MAX);
         let limit = self.world.now() + ISOLATION_TIME_MAX;
         let is_connected = |sql: &SqlWorkload| sql.connected_clients().contains(&client);
@@ -604,9 +619,14 @@ impl Run {
         self.world.network.heal();
     }
 
+    fn stop_workloads(&mut self) {
+        self.ending = true;
+        self.coordination.enter(Phase::CatchingUp);
+    }
+
     /// Stops the workload, heals the cluster, runs all checks and builds the report.
     fn finish(mut self) -> Report {
-        self.ending = true;
+        self.stop_workloads();
         if self.world.failures.is_empty() {
             // Give in-flight operations time to finish. Those that do not are recorded as ambiguous.
             self.run_until(self.world.now() + Duration::from_secs(8));
@@ -653,17 +673,22 @@ impl Run {
         }
     }
 
-    /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, the SQL
-    /// workload ends cleanly, no locks remain, placement settles, replicas are identical, and the meta records are
-    /// correct.
+    /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, the
+    /// workloads end cleanly, no locks remain, placement settles, watched ranges sleep, replicas are identical, and
+    /// the meta records are correct.
     fn verify(&mut self) {
         self.world.heal();
         self.fail_orphaned_operations();
         recovery::leaders_elected(self);
         self.read_everything();
+        coordination::watchers_catch_up(self);
         sql::workload_ends(self);
         recovery::no_lock_left(self);
+        coordination::workload_ends(self);
         placement::driver_settles(self);
+        // The retries of a transaction whose outcome stays unknown would keep its ranges awake.
+        self.plans.retain(|_, plan| *plan != Plan::Resolve);
+        coordination::watched_ranges_sleep(self);
         recovery::replicas_equal(self);
         recovery::records_cover_all(self);
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_kv::WatchConfig;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Locality, StoreId, Tier};
 use rand::seq::IndexedRandom;
@@ -34,12 +35,14 @@ pub(crate) struct Setup {
     pub(crate) settings: Option<Vec<Assignment>>,
     /// Whether the SQL workload runs, for which all nodes must know the current cluster version.
     pub(crate) has_sql: bool,
+    /// The limits on the watches of each node.
+    pub(crate) watch: WatchConfig,
 }
 
 impl Setup {
     /// Returns a cluster without localities, whose ranges change only on request.
-    pub(crate) const fn without_driver(stores: u64) -> Self {
-        Self { stores, wan: None, settings: None, has_sql: false }
+    pub(crate) fn without_driver(stores: u64) -> Self {
+        Self { stores, wan: None, settings: None, has_sql: false, watch: WatchConfig::default() }
     }
 
     /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
@@ -49,7 +52,7 @@ impl Setup {
         let wan = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..8)));
         let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
-        Self { stores, wan, settings: Some(settings.into()), has_sql }
+        Self { stores, wan, settings: Some(settings.into()), has_sql, watch: draw_watch_config(random) }
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {
@@ -61,6 +64,15 @@ impl Setup {
 pub(crate) fn datacenter(n: u64) -> Locality {
     let name = DATACENTERS[n as usize % DATACENTERS.len()];
     Locality { tiers: vec![Tier { name: "dc".to_owned(), value: name.to_owned() }] }
+}
+
+/// Chooses the limits on watches. In half of the seeds, a buffer holds 3 to 30 changes, and a batch 1 to 15.
+fn draw_watch_config(random: &mut ChaCha8Rng) -> WatchConfig {
+    if random.random_bool(0.5) {
+        return WatchConfig::default();
+    }
+    let (memory_max, batch_bytes) = (1 << random.random_range(13..=16), 1 << random.random_range(8..=12));
+    WatchConfig { memory_max, batch_bytes, ..WatchConfig::default() }
 }
 
 /// Chooses a new value for a random setting.

@@ -5,6 +5,7 @@
 mod anomalies;
 mod checker;
 mod commit_faults;
+mod coordination;
 mod follower_reads;
 mod guards;
 mod historical_reads;

@@ -56,7 +56,28 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "quorum-at-risk",
     ];
     let read_pool = ["point reads in the read pool", "scans in the read pool", "flotilla_prefetches_total"];
-    for name in ["versions garbage-collected"].into_iter().chain(historical_scans).chain(placement).chain(read_pool) {
+    let coordination = [
+        "watch events checked",
+        "previous values checked",
+        "scans continued by a watch",
+        "watches resumed within a timestamp",
+        "watch batches that ended within a timestamp",
+        "watches below the GC threshold",
+        "stalled watchers",
+        "flotilla_watch_pushes_total",
+        "ranges that slept while watched",
+        "range changes in the coordination keyspace",
+        "fenced writes committed",
+        "fenced writes rejected",
+        "writes fenced after their session expired",
+        "sessions expired",
+        "tasks completed",
+        "dead letters",
+        "messages consumed",
+        "stale claims and cursors rejected",
+    ];
+    for name in [&["versions garbage-collected"][..], &historical_scans, &placement, &read_pool, &coordination].concat()
+    {
         assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name} in {operations} operations: {counts:?}");
     }
 }

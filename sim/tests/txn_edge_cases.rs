@@ -387,7 +387,7 @@ fn retried_empty_range_delete_deletes_nothing() {
     let id = id(&mut cluster, 0);
     let delete = move |router: Router, deadline: Duration| async move {
         let span = KeySpan::new(key("a"), key("z")).unwrap();
-        router.delete_range_atomically(id, span, 0, deadline).await.map(|response| response.keys)
+        router.delete_range_atomically(id, span, 0, &[], deadline).await.map(|response| response.keys)
     };
     let first = cluster.start(1, LONG, delete).unwrap();
     assert_eq!(wait(&mut cluster, &first), Some(Ok(Some(0))));

@@ -58,6 +58,23 @@ fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) 
     }
 }
 
+/// Runs the simulation and calls `check` every `interval` until it succeeds. Records a failure if `time` passes first.
+pub(super) fn eventually(
+    run: &mut Run,
+    time: Duration,
+    interval: Duration,
+    mut check: impl FnMut(&mut Run) -> Result<(), String>,
+) {
+    let limit = run.world.now() + time;
+    while run.world.failures.is_empty() {
+        match check(run) {
+            Ok(()) => return,
+            Err(problem) if run.world.now() > limit => run.world.fail(format!("{problem} (after healing)")),
+            Err(_) => run.run_until(run.world.now() + interval),
+        }
+    }
+}
+
 /// Checks that every range gets a leader within `LEADERS_WITHIN`.
 pub(crate) fn leaders_elected(run: &mut Run) {
     let all_have_leaders = |world: &World| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_system::jobs::Job;
 use rand::seq::IndexedRandom;
 
-use super::recovery::call;
+use super::recovery::{call, eventually};
 use crate::run::Run;
 use crate::workload::sql::{INDEX_BUILD, SqlWorkload};
 
@@ -24,22 +24,11 @@ pub(crate) fn workload_ends(run: &mut Run) {
     if run.sql.is_none() {
         return;
     }
-    eventually(run, sessions_ended);
-    eventually(run, jobs_finished);
-    eventually(run, audit);
-    run.sql = None;
-}
-
-/// Runs the simulation until `check` succeeds, and records a failure if `ENDED_WITHIN` passes first.
-fn eventually(run: &mut Run, check: fn(&mut Run) -> Result<(), String>) {
-    let limit = run.world.now() + ENDED_WITHIN;
-    while run.world.failures.is_empty() {
-        match check(run) {
-            Ok(()) => return,
-            Err(problem) if run.world.now() > limit => run.world.fail(format!("SQL: after healing, {problem}")),
-            Err(_) => run.run_until(run.world.now() + Duration::from_secs(1)),
-        }
+    for check in [sessions_ended, jobs_finished, audit] {
+        let check = |run: &mut Run| check(run).map_err(|problem| format!("SQL: {problem}"));
+        eventually(run, ENDED_WITHIN, Duration::from_secs(1), check);
     }
+    run.sql = None;
 }
 
 fn sessions_ended(run: &mut Run) -> Result<(), String> {

@@ -3,11 +3,11 @@
 //! Any read of the raftstore may miss the cache. A task keeps a real engine snapshot, runs after a random delay, and
 //! reports its result after another one, so that tasks overtake each other and everything else that happens.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_range::event::{FinishedRead, ReadTask};
+use flotilla_range::event::{FinishedRead, ReadClass, ReadTask};
 use flotilla_storage::engine::Reader;
 use flotilla_storage::nonblocking::NonBlocking;
 use rand::seq::IndexedRandom;
@@ -40,6 +40,7 @@ pub(crate) struct ReadPool {
     miss_rate: f64,
     tasks: BTreeMap<u64, Task>,
     next_id: u64,
+    engine_reads: Cell<u64>,
 }
 
 impl ReadPool {
@@ -47,13 +48,22 @@ impl ReadPool {
     pub(crate) fn new(seed: u64, has_faults: bool) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let miss_rate = MISS_RATES.choose(&mut random).copied().filter(|_| has_faults).unwrap_or_default();
-        Self { random: RefCell::new(random), has_faults, miss_rate, tasks: BTreeMap::new(), next_id: 0 }
+        let random = RefCell::new(random);
+        Self { random, has_faults, miss_rate, tasks: BTreeMap::new(), next_id: 0, engine_reads: Cell::new(0) }
+    }
+
+    /// Returns the number of lookups and cursor moves so far, without those of background tasks.
+    pub(crate) fn engine_reads(&self) -> u64 {
+        self.engine_reads.get()
     }
 
     /// Returns a reader of `engine` that misses the cache at random.
     pub(crate) fn cached<'a>(&'a self, engine: &'a dyn Reader, slow_disk: bool) -> impl Reader + 'a {
         let miss_rate = if slow_disk { SLOW_DISK_MISS_RATE } else { self.miss_rate };
-        NonBlocking::new(engine, move |_: &[u8]| !self.random.borrow_mut().random_bool(miss_rate))
+        NonBlocking::new(engine, move |_: &[u8]| {
+            self.engine_reads.set(self.engine_reads() + 1);
+            !self.random.borrow_mut().random_bool(miss_rate)
+        })
     }
 
     /// Queues a task. Returns its id, and the time after which to call [`Self::advance`].
@@ -73,7 +83,12 @@ impl ReadPool {
     pub(crate) fn advance(&mut self, id: u64) -> Option<Progress> {
         Some(match self.tasks.remove(&id)? {
             Task::Queued(task, snapshot) => {
-                self.tasks.insert(id, Task::Finished(task.run(snapshot.as_ref())));
+                let weight = u64::from(!matches!(task.class(), ReadClass::Background));
+                let finished = task.run(&NonBlocking::new(snapshot.as_ref(), |_: &[u8]| {
+                    self.engine_reads.set(self.engine_reads() + weight);
+                    true
+                }));
+                self.tasks.insert(id, Task::Finished(finished));
                 Progress::After(Duration::from_micros(self.random.get_mut().random_range(0..100)))
             }
             Task::Finished(read) => Progress::Finished(read),

@@ -158,7 +158,7 @@ pub(crate) struct SimTransport {
     pub(crate) gateway: StoreId,
     pub(crate) outbox: Outbox,
     /// The cluster version that the gateway knows to be active.
-    pub(crate) version: ClusterVersion,
+    pub(crate) version: Mutex<ClusterVersion>,
 }
 
 impl Tasks for SimTransport {
@@ -169,8 +169,12 @@ impl Tasks for SimTransport {
 
 impl SimTransport {
     fn call(&self, via: Option<StoreId>, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
+        let version = *lock(&self.version);
         if let Command::Txn { op: op @ (TxnOp::GetMany { .. } | TxnOp::Commit(_)), .. } = &request.command {
-            assert!(self.version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {}", self.version);
+            assert!(version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {version}");
+        }
+        if let Command::Feed(feed) = &request.command {
+            assert!(version >= ClusterVersion::COORDINATION, "{feed:?} was sent at version {version}");
         }
         if let Command::Txn { header, op } = &request.command {
             assert!(header.read <= header.limit, "a real peer would reject {op:?} with {header:?} as malformed");

@@ -373,7 +373,7 @@ async fn delete_range(router: &Router, op: &Op, span: &KeySpan) -> Outcome {
     };
     let deadline = router.clock().mono() + TIMEOUT * 2;
     if id.0[15].is_multiple_of(2) {
-        return match router.delete_range_atomically(id, span.clone(), 0, deadline).await {
+        return match router.delete_range_atomically(id, span.clone(), 0, &[], deadline).await {
             Ok(_) => (possible_writes(op), true, router.clock().mono(), None),
             Err(error @ KvError::Ambiguous { .. }) => {
                 (possible_writes(op), false, router.clock().mono(), Some(error.to_string()))

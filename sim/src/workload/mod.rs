@@ -1,7 +1,9 @@
 //! Random client workloads. Each records what its clients observed, so that the run can check it afterwards.
 
+pub(crate) mod coordination;
 pub(crate) mod grow_only;
 pub(crate) mod kv;
 pub(crate) mod one_shots;
+mod slot;
 pub(crate) mod sql;
 pub(crate) mod transactions;

@@ -27,7 +27,7 @@ use crate::workload::grow_only::{self, Added, number};
 use crate::workload::one_shots;
 
 /// Number of lists in the list-append workload.
-const LISTS: u8 = 8;
+pub(crate) const LISTS: u8 = 8;
 const ACCOUNTS: u8 = 6;
 /// Initial balance of every account.
 const INITIAL_BALANCE: i64 = 100;

@@ -1,12 +1,14 @@
 //! Connects the nodes' system services to the world: starts them, carries and serves their RPCs, and traces what the
 //! placement driver does.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_placement::{Notice, NoticeKind, Reason};
 use flotilla_system::nodes::Remaining;
 use flotilla_types::{RangeId, StoreId, StoreReport, Term};
+use futures::future::select;
 use rand::Rng;
 
 use super::{SimEvent, World};
@@ -14,6 +16,9 @@ use crate::runtime::control::{Call, Message, Responder, Response};
 use crate::runtime::network::Delivery;
 use crate::runtime::transport::TaskOutput;
 use crate::services::{Peers, Services};
+
+/// How often a node checks whether it should run the expiry of sessions.
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn start_services(&mut self, store: StoreId) {
@@ -23,6 +28,24 @@ impl World {
         let (services, tasks) = Services::new(node.router.clone(), peers, host.disk.boot, self.random.random());
         node.services = Some(services);
         tasks.into_iter().for_each(|task| self.executor.spawn(store, task));
+    }
+
+    /// Spawns the task that expires sessions whenever `store` leads the system range.
+    pub(super) fn start_session_expiry(&mut self, store: StoreId) {
+        let Some(node) = self.node(store).filter(|_| self.hosts[&store].expires_sessions) else { return };
+        let (coordinator, outbox, time) = (node.coordinator.clone(), self.outbox.clone(), Arc::clone(&self.time));
+        self.executor.spawn(store, async move {
+            let (outbox, time) = (&outbox, &time);
+            let until_leadership_is = |wanted: bool| async move {
+                while matches!(outbox.control(store, store, Call::Leadership).await, Ok(Some(_))) != wanted {
+                    time.sleep(LEADERSHIP_POLL_INTERVAL).await;
+                }
+            };
+            loop {
+                until_leadership_is(true).await;
+                select(pin!(coordinator.run_session_expiry()), pin!(until_leadership_is(false))).await;
+            }
+        });
     }
 
     pub(crate) fn services(&self, store: StoreId) -> Option<&Services> {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::SendError;
+use flotilla_kv::{SendError, WatchConfig};
 use flotilla_range::event::{CallerId, Event};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
@@ -35,6 +35,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::invariants::Invariants;
+use crate::checks::versions::Versions;
 use crate::faults::CrashTrigger;
 use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
 use crate::runtime::control::Message;
@@ -108,6 +109,8 @@ pub(crate) struct World {
     pub(crate) executor: Executor,
     pub(crate) trace: Trace,
     pub(crate) invariants: Invariants,
+    /// The versions that the stores have written. Empty in a cluster without a placement driver.
+    pub(crate) versions: Arc<Mutex<Versions>>,
     /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
@@ -121,6 +124,7 @@ pub(crate) struct World {
     has_driver: bool,
     /// Whether the SQL workload runs.
     has_sql: bool,
+    watch: WatchConfig,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
@@ -151,6 +155,7 @@ impl World {
             executor: Executor::default(),
             trace: Trace::default(),
             invariants: Invariants::default(),
+            versions: Arc::default(),
             damaged: BTreeSet::new(),
             changes: Arc::default(),
             failures: Vec::new(),
@@ -158,6 +163,7 @@ impl World {
             directory: Directory::default(),
             has_driver: setup.settings.is_some(),
             has_sql: setup.has_sql,
+            watch: setup.watch,
             driver_term: None,
             queue: BTreeMap::new(),
             next_seq: 0,
@@ -178,6 +184,7 @@ impl World {
         lock(&self.directory).insert(store, locality.clone());
         let mut host = Host::new(store, locality, self.has_driver);
         host.knows_version = self.has_sql;
+        host.watch = self.watch;
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
             for (key, value) in records {
@@ -328,6 +335,10 @@ impl World {
             HostOutput::Push { range, push_id, keys, push } => self.push(store, range, push_id, keys, *push),
             HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
             HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
+            HostOutput::Version(change) => {
+                let recorded = lock(&self.versions).record(change, self.now());
+                recorded.unwrap_or_else(|violation| self.fail(format!("{violation} (on {store})")));
+            }
             HostOutput::Count(name, by) => {
                 self.trace.add(name, by);
                 if name == "flotilla_replicas_diverged_total" {
@@ -693,6 +704,7 @@ impl World {
         self.outbox.set_peers(store, others.map(status).collect());
         self.poll_protected_timestamps(store);
         self.start_services(store);
+        self.start_session_expiry(store);
     }
 
     /// Spawns the task that periodically reads the protected timestamps and passes them to the raftstore.

@@ -14,7 +14,8 @@ impl World {
         self.trace.count(if request.range == RangeId(0) { "relayed probes" } else { "relayed requests" });
         let Some(clock) = self.node(relay).map(|node| Arc::clone(&node.clock)) else { return };
         // The gateway has checked the request against the cluster version.
-        let transport = SimTransport { gateway: relay, outbox: self.outbox.clone(), version: VersionRange::BINARY.max };
+        let transport =
+            SimTransport { gateway: relay, outbox: self.outbox.clone(), version: VersionRange::BINARY.max.into() };
         self.executor.spawn(relay, async move {
             let result = Box::new(flotilla_kv::relay(&transport, &*clock, to, request).await);
             transport.outbox.push(TaskOutput::Relayed { relay, gateway, call, result });

@@ -13,7 +13,7 @@ use flotilla_types::StoreId;
 use futures::lock::Mutex;
 
 /// Virtual time after which a statement counts as hung.
-const TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A cluster of three nodes, each with a SQL engine.
 pub(crate) struct SqlCluster {
@@ -44,6 +44,10 @@ impl SqlCluster {
         self.engines.insert(node, self.cluster.start_sql(node).expect("the node is down"));
     }
 
+    pub(crate) fn engine(&self, node: u64) -> Engine {
+        self.engines[&node].clone()
+    }
+
     /// Connects as `root` to the default database.
     pub(crate) fn connect(&mut self, node: u64) -> Connection {
         self.connect_as(node, "root", "flotilla").unwrap()
@@ -53,7 +57,7 @@ impl SqlCluster {
         self.connections += 1;
         let (user, database, process_id) = (user.to_owned(), database.to_owned(), self.connections);
         let options = ConnectOptions { user, database, process_id, ..ConnectOptions::default() };
-        let engine = self.engines[&node].clone();
+        let engine = self.engine(node);
         let session = self.call(node, async move { engine.connect(options).await })?;
         Ok(Connection { node, session: Arc::new(Mutex::new(session)) })
     }

@@ -3,6 +3,7 @@
 mod cases;
 mod concurrency;
 mod distribution;
+mod fences;
 mod foreign_keys;
 mod harness;
 mod limits;
@@ -11,3 +12,4 @@ mod privileges;
 mod races;
 mod random;
 mod schema_changes;
+mod table_watches;

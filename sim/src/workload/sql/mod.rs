@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use flotilla_system::jobs::JobId;
 use flotilla_types::StoreId;
-use futures::channel::oneshot;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -31,6 +30,7 @@ use rand_chacha::ChaCha8Rng;
 use self::client::{Client, Gateway};
 use self::model::Model;
 use self::schema_changes::Template;
+use super::slot::Slot;
 use crate::runtime::time::lock;
 use crate::world::World;
 
@@ -80,40 +80,6 @@ struct Shared {
     counts: Vec<&'static str>,
     violations: Vec<String>,
     build_owners: Vec<(JobId, StoreId)>,
-}
-
-/// A task on a node.
-struct Task {
-    gateway: StoreId,
-    /// Closed when the task has ended, or its node has crashed.
-    running: oneshot::Receiver<()>,
-}
-
-/// A task that is started again and again.
-#[derive(Default)]
-struct Slot {
-    task: Option<Task>,
-    next_start: Duration,
-}
-
-impl Slot {
-    /// Returns whether the next task should start, which is `pause` after the end of the last one.
-    fn is_due(&mut self, now: Duration, pause: Duration) -> bool {
-        if self.task.take_if(|task| task.running.try_recv().is_err()).is_some() {
-            self.next_start = now + pause;
-        }
-        self.task.is_none() && now >= self.next_start
-    }
-
-    fn start(&mut self, world: &mut World, gateway: StoreId, task: impl Future<Output = ()> + Send + 'static) {
-        let (sender, running) = oneshot::channel::<()>();
-        self.task = Some(Task { gateway, running });
-        world.executor.spawn(gateway, async move {
-            task.await;
-            drop(sender);
-        });
-        world.executor.run();
-    }
 }
 
 /// The state of the SQL workload of one run.
@@ -196,12 +162,12 @@ impl SqlWorkload {
     /// Returns the client that has sent `COMMIT` since the last call, with its gateway.
     pub(crate) fn take_committing(&mut self) -> Option<(usize, StoreId)> {
         let client = lock(&self.shared).committing.take()?;
-        Some((client, self.clients[client].task.as_ref()?.gateway))
+        Some((client, self.clients[client].gateway()?))
     }
 
     /// Returns the clients that have a session.
     pub(crate) fn connected_clients(&self) -> Vec<usize> {
-        (0..ROLES.len()).filter(|client| self.clients[*client].task.is_some()).collect()
+        (0..ROLES.len()).filter(|client| self.clients[*client].gateway().is_some()).collect()
     }
 
     /// Returns a random node, and a task for it that audits everything. It must run when all sessions and jobs have
