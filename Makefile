@@ -13,7 +13,7 @@ IMAGE ?= flotilla:local
 
 .PHONY: help demo test test-scenarios
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
-.PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql sqllogictest
+.PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -34,6 +34,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
+  e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
+                     paused. Takes two to three minutes.  ARGS="--help"
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
                      builds under faults; the disk space of dropped data. Default: all three, in about ten minutes.
                      SCENARIO=clients|faults|space  ARGS="--help"
@@ -46,7 +48,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-postgres|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|
-                     geo|soak|overload
+                     coordination|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
@@ -65,7 +67,7 @@ demo: build
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
 CRATES := $(filter-out fuzz,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml)))
-IO_CRATES := sql-lite node client bench proto security xtask
+IO_CRATES := coordination sql-lite node client bench proto security xtask
 OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 # Expands to the options that apply the profile setting $(1) to the crates $(2).
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))
@@ -130,6 +132,9 @@ endif
 
 e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
+
+e2e-coordination: build
+	@scripts/e2e/run coordination/faults $(ARGS)
 
 e2e-sql: build
 ifdef SCENARIO

@@ -1,5 +1,6 @@
 """Runs a cluster as child processes on this machine. By default, it has the three nodes of deploy/three-nodes."""
 
+import concurrent.futures
 import json
 import os
 import pathlib
@@ -9,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -26,6 +28,25 @@ class Failed(Exception):
 
 class TimedOut(Failed):
     """A condition did not become true in time."""
+
+
+def require(condition, violation):
+    if not condition:
+        raise Failed(violation)
+
+
+def in_background(function, *arguments):
+    """Returns the future of a call. Unlike an executor's, its thread does not keep a failed run from exiting."""
+    future = concurrent.futures.Future()
+
+    def call():
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=call, daemon=True).start()
+    return future
 
 
 def wait_for(description, condition, seconds=60, pause=0.05):

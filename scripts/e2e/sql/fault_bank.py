@@ -8,8 +8,8 @@ import threading
 
 import psycopg
 
-from cluster import Failed
-from sql_cluster import check_index, in_background, load, require, rows, say, value
+from cluster import Failed, in_background, require
+from sql_cluster import check_index, load, rows, say, value
 
 INITIAL_BALANCE = 1000
 # The ledger's rows are wide and its ranges small, so that it splits by size after a few hundred transfers.

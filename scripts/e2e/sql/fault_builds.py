@@ -4,8 +4,8 @@ import re
 
 import psycopg
 
-from cluster import Failed
-from sql_cluster import check_index, in_background, load, require, rows, say
+from cluster import Failed, in_background, require
+from sql_cluster import check_index, load, rows, say
 
 # An index build stores a checkpoint after at most this many rows (sql-lite/src/ddl/jobs/index_build.rs).
 CHECKPOINT_ROWS = 8192

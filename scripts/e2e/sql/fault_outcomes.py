@@ -7,7 +7,8 @@ import psycopg
 from psycopg.errors import StatementCompletionUnknown
 from psycopg.pq import TransactionStatus
 
-from sql_cluster import in_background, load, require, rows, say, value
+from cluster import in_background, require
+from sql_cluster import load, rows, say, value
 
 COMMIT_ATTEMPTS_MAX = 3
 INCREMENTS = 30

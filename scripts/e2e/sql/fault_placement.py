@@ -2,8 +2,8 @@
 
 import json
 
-from cluster import Failed
-from sql_cluster import load, require, rows, say
+from cluster import Failed, require
+from sql_cluster import load, rows, say
 
 RANGE_SIZE = "128KiB"
 # Each table has about 1 MiB.

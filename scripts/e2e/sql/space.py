@@ -14,8 +14,8 @@ import time
 
 import psycopg
 
-from cluster import Failed, run_script, wait_for
-from sql_cluster import SqlCluster, require, rows, say
+from cluster import Failed, require, run_script, wait_for
+from sql_cluster import SqlCluster, rows, say
 
 GC_TTL_SECONDS = 240
 PAYLOAD_BYTES = 2048

@@ -1,12 +1,10 @@
 """A cluster whose nodes serve SQL, and the checks that the fault scenarios share."""
 
-import concurrent.futures
 import json
-import threading
 
 import psycopg
 
-from cluster import Cluster, Failed, free_addresses, layout, wait_for
+from cluster import Cluster, Failed, free_addresses, layout, require, wait_for
 from servers import accepts_connections
 
 DATACENTERS = ["dc=east", "dc=central", "dc=west", "dc=north"]
@@ -16,31 +14,12 @@ def say(text):
     print(f"  {text}", flush=True)
 
 
-def require(condition, violation):
-    if not condition:
-        raise Failed(violation)
-
-
 def rows(connection, query, parameters=None):
     return connection.execute(query, parameters).fetchall()
 
 
 def value(connection, query, parameters=None):
     return connection.execute(query, parameters).fetchone()[0]
-
-
-def in_background(function, *arguments):
-    """Returns the future of a call. Unlike an executor's, its thread does not keep a failed run from exiting."""
-    future = concurrent.futures.Future()
-
-    def call():
-        try:
-            future.set_result(function(*arguments))
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=call, daemon=True).start()
-    return future
 
 
 def load(connection, table, columns, count, batch):
