@@ -123,10 +123,11 @@ pub(crate) async fn acknowledge(
         let message = format!("the cursor of subscription '{subscription}' is at {cursor}, not at {start}: pull again");
         return Err(CoordinationError::Fenced(message));
     }
+    let last = end.saturating_sub(1);
     // Reading the tail instead would conflict with every publisher.
-    if start >= end || rows.lock_row(&message_key(topic, end - 1)).await?.is_none() {
+    if start >= end || rows.lock_row(&message_key(topic, last)).await?.is_none() {
         let message =
-            format!("topic '{topic}' has no messages from offset {start} up to {end}: acknowledge what was pulled");
+            format!("topic '{topic}' does not have the offsets {start} to {last}: acknowledge what was pulled");
         return Err(CoordinationError::Invalid(message));
     }
     cursors.by_subscription.insert(subscription.to_string(), end);

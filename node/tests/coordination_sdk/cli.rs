@@ -79,6 +79,12 @@ const SESSIONS: &[(&str, &str)] = &[
     ),
     // A signal reaches the command's children.
     ("$F lock d -- sh -c 'sleep 600 & echo up >out; wait' & await up out; kill $!; wait $!; echo $?", "143"),
+    // A child that ignores the signal is killed. It would otherwise keep the script's pipes open.
+    (
+        r#"$F lock j --kill-after 50ms -- sh -c '(trap "" TERM; echo up >out; sleep 600) & wait' & await up out
+           kill $!; wait $!; echo $?"#,
+        "143",
+    ),
     // A holder that was paused for longer than its TTL kills a command that ignores SIGTERM.
     (
         r#"$F lock e --ttl 2s --kill-after 50ms -- sh -c 'trap "" TERM; echo up >out; sleep 600' & await up out

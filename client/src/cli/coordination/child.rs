@@ -9,7 +9,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::Stdio;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
@@ -21,12 +21,16 @@ use crate::cli::failure::Failure;
 
 /// Interval at which a process group that is being stopped is checked for remaining processes.
 const GROUP_POLL: Duration = Duration::from_millis(20);
+/// A signal that is repeated within this time counts once. timeout(1) signals both the process and its group, and the
+/// second signal must not interrupt the cleanup that the first has started.
+const REPEAT_WINDOW: Duration = Duration::from_millis(500);
 
 /// The signals that would otherwise end this process before it has cleaned up.
 pub(super) struct Signals {
     listeners: Vec<(Signal, unix::Signal)>,
     /// The latest signal that [`Self::next`] has returned.
     pub(super) received: Option<Signal>,
+    received_at: Instant,
 }
 
 impl Signals {
@@ -35,17 +39,31 @@ impl Signals {
         let hangup = (!ignores_hangup()).then_some(Signal::HUP);
         let listeners = [Signal::INT, Signal::TERM, Signal::QUIT].into_iter().chain(hangup).map(listen);
         let listeners = listeners.collect::<Result<_, _>>().map_err(Failure::file("install signal handlers"))?;
-        Ok(Self { listeners, received: None })
+        Ok(Self { listeners, received: None, received_at: Instant::now() })
     }
 
     pub(super) async fn next(&mut self) -> Signal {
-        let signal = poll_fn(|context| {
-            let mut listeners = self.listeners.iter_mut();
-            let ready = listeners.find_map(|(signal, queue)| queue.poll_recv(context).is_ready().then_some(*signal));
-            ready.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await;
-        *self.received.insert(signal)
+        loop {
+            let signal = poll_fn(|context| {
+                let mut listeners = self.listeners.iter_mut();
+                let ready =
+                    listeners.find_map(|(signal, queue)| queue.poll_recv(context).is_ready().then_some(*signal));
+                ready.map_or(Poll::Pending, Poll::Ready)
+            })
+            .await;
+            if self.record(signal, Instant::now()) {
+                return signal;
+            }
+        }
+    }
+
+    /// Records a signal, and returns `false` if it only repeats the previous one.
+    fn record(&mut self, signal: Signal, now: Instant) -> bool {
+        let is_new = self.received != Some(signal) || now >= self.received_at + REPEAT_WINDOW;
+        if is_new {
+            (self.received, self.received_at) = (Some(signal), now);
+        }
+        is_new
     }
 
     /// Runs `work`, but returns [`Failure::Interrupted`] if a signal arrives first.
@@ -91,19 +109,23 @@ pub(super) async fn run(
     let (mut feed, mut lost) = (pin!(feed), pin!(lost));
     loop {
         tokio::select! {
-            // If this process was paused, the command may have finished after the loss. That must not be a success.
-            biased;
-            failure = &mut lost => {
-                child.stop(args.kill_after).await;
-                return Err(failure);
-            }
-            signal = signals.next() => child.forward(signal),
-            status = child.process.wait() => {
-                let status = status.map_err(Failure::file("wait for the command"))?;
-                return Ok(status.signal().map_or(status.code().unwrap_or_default() as u8, status_of_signal));
-            }
-            () = &mut feed => {}
+                    // If this process was paused, the command may have finished after the loss. That must not be a success.
+                    biased;
+                    failure = &mut lost => {
+                        child.stop(args.kill_after).await;
+                        return Err(failure);
+                    }
+                    signal = signals.next() => child.forward(signal),
+                    status = child.process.wait() => {
+                        let status = status.map_err(Failure::file("wait for the command"))?;
+        if signals.received.is_some() {
+        // The rest of an interrupted command must not keep running after the lock is released.
+        child.stop(args.kill_after).await;
         }
+                        return Ok(status.signal().map_or(status.code().unwrap_or_default() as u8, status_of_signal));
+                    }
+                    () = &mut feed => {}
+                }
     }
 }
 
@@ -160,4 +182,17 @@ impl Child {
 /// Returns the id of a process, or `None` once its exit status has been collected.
 fn pid(process: &tokio::process::Child) -> Option<Pid> {
     Pid::from_raw(process.id()?.try_into().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signal_that_is_repeated_at_once_counts_once() {
+        let now = Instant::now();
+        let mut signals = Signals { listeners: Vec::new(), received: None, received_at: now };
+        let sent = [(Signal::TERM, now), (Signal::TERM, now), (Signal::INT, now), (Signal::INT, now + REPEAT_WINDOW)];
+        assert_eq!(sent.map(|(signal, at)| signals.record(signal, at)), [true, false, true, true]);
+    }
 }
