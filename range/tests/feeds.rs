@@ -193,3 +193,16 @@ fn duplicated_and_reordered_requests_are_rejected_and_lose_no_message() {
     }
     assert_changes(&feed.catch_up(), &["w/a"]);
 }
+
+/// A leader that resumes after a pause is past the end of its lease before it has had time to step down.
+#[test]
+fn a_leader_without_a_lease_resolves_nothing() {
+    let mut feed = Feed::started();
+    feed.catch_up();
+    World::isolate(&[1, 2, 3], feed.store, &mut feed.world.cut);
+    feed.world.ahead.insert(feed.store, Duration::from_secs(10));
+    let present = now(&feed.world).plus(Duration::from_secs(9));
+    feed.update(FeedUpdate::Resolve(present));
+    let messages = feed.poll_until(|message| *message == FeedMessage::Ended(SEGMENT) || resolves(message, present));
+    assert!(!messages.iter().any(|message| resolves(message, present)), "{messages:?}");
+}
