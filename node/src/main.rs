@@ -92,7 +92,7 @@ enum Command {
     /// Run SQL statements, interactively or from arguments, files or standard input.
     Sql(Box<SqlArgs>),
     #[command(flatten)]
-    Client(flotilla_client::cli::Command),
+    Client(Box<flotilla_client::cli::Command>),
 }
 
 fn main() -> ExitCode {
@@ -123,7 +123,7 @@ fn main() -> ExitCode {
         Command::Completion { shell } => print_completion(shell),
         Command::Sql(args) => runtime.block_on(shell::run(*args)),
         Command::Client(command) => {
-            let status = runtime.block_on(flotilla_client::cli::run(command, plan_topology));
+            let status = runtime.block_on(flotilla_client::cli::run(*command, plan_topology));
             // Waiting for a DNS lookup that hangs would exceed the command's --timeout.
             runtime.shutdown_background();
             return status;
