@@ -43,6 +43,8 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
     root.create_user("alice", NewUser { password: Some(password(PASSWORD)), ..NewUser::default() }).await.unwrap();
     root.set_setting("gc.ttl", "2h").await.unwrap();
     assert_rejected(root.set_setting("gc.ttl", "never").await, Reason::Invalid);
+    assert_rejected(root.backups("s3://bucket?key=s3-secret").await, Reason::Invalid);
+    root.backups("/no/backups").await.unwrap();
     let wrong = connect(Options::with_password(&certs.dir, "alice", password("a mistyped password"))).await;
     assert_rejected(wrong, Reason::Unauthenticated);
 
@@ -56,6 +58,10 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
         AdminClient::new(channel.clone()).split(request).await.unwrap_err();
     }
 
+    // The node writes its log in the background, in order, and may respond first.
+    let last_line = || async { lines().into_iter().find(|line| line["fields"]["result"] == "token_invalid") };
+    eventually("the last request to be logged", last_line).await;
+
     let summary = |line: Value| {
         let field = |name: &str| line["fields"][name].as_str().unwrap_or("-").to_owned();
         assert!(field("remote").starts_with("127.0.0.1:"), "{line}");
@@ -68,6 +74,8 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
         "root /flotilla.v1.Auth/CreateRole ok - name=alice",
         "root /flotilla.v1.System/SetSetting ok - SetSettingRequest { name: \"gc.ttl\", value: Some(\"2h\") }",
         "root /flotilla.v1.System/SetSetting INVALID",
+        "root /flotilla.v1.Backups/List INVALID",
+        "root /flotilla.v1.Backups/List ok - ListBackupsRequest { url: \"/no/backups\" }",
         "alice login login_failed",
         "alice login ok password",
         "alice /flotilla.v1.Admin/Split permission_denied",
@@ -87,9 +95,16 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
 
     let (text, signature) = (std::fs::read_to_string(&log).unwrap(), token.rsplit('.').next().unwrap());
     assert!(text.contains("\"DEBUG\""), "the log is not detailed");
-    for secret in
-        [PASSWORD, "a mistyped password", signature, "SCRAM-SHA-256$", "token_key", "PRIVATE KEY", "\"target\":\"h2::"]
-    {
+    for secret in [
+        PASSWORD,
+        "a mistyped password",
+        signature,
+        "SCRAM-SHA-256$",
+        "s3-secret",
+        "token_key",
+        "PRIVATE KEY",
+        "\"target\":\"h2::",
+    ] {
         assert!(!text.contains(secret), "the log contains {secret}");
     }
 }
