@@ -18,6 +18,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/v1/system.proto",
                 "proto/flotilla/v1/placement.proto",
                 "proto/flotilla/v1/nodes.proto",
+                "proto/flotilla/v1/recovery.proto",
+                "proto/flotilla/v1/backup.proto",
+                "proto/flotilla/v1/diagnostics.proto",
                 "proto/flotilla/v1/auth.proto",
                 "proto/flotilla/v1/watch.proto",
                 "proto/flotilla/v1/coordination.proto",
@@ -30,8 +33,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::create_dir_all(&internal)?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".flotilla.internal.v1.LoadSample")
+        .btree_map(".flotilla.internal.v1.DatacenterTraffic")
         .extern_path(".flotilla.v1", "crate::v1")
         .out_dir(internal)
-        .compile_protos(&["proto/flotilla/internal/v1/peer.proto"], &["proto"])?;
+        .compile_protos(
+            &[
+                "proto/flotilla/internal/v1/peer.proto",
+                "proto/flotilla/internal/v1/recovery.proto",
+                "proto/flotilla/internal/v1/console.proto",
+            ],
+            &["proto"],
+        )?;
     Ok(())
 }

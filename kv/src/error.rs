@@ -132,6 +132,14 @@ pub enum KvError {
         /// The affected range.
         range: RangeId,
     },
+    /// A restore job has taken the range offline. Retry when the job has ended.
+    #[error("{range} is offline for restore job {job}: try again when the job has ended; see `flotilla jobs ls`")]
+    Offline {
+        /// The affected range.
+        range: RangeId,
+        /// The id of the restore job.
+        job: u64,
+    },
     /// The transaction cannot continue, usually because of a conflict. It has no effects and should be restarted.
     #[error("the transaction must be retried: {message}")]
     RetryTxn {

@@ -44,6 +44,7 @@ mod protect;
 mod read;
 mod relay;
 mod replicas;
+mod restore;
 mod router;
 mod send;
 mod trace;
@@ -64,5 +65,5 @@ pub use txn::{
     AsOf, Committed, GetManyRequest, KeyWrite, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions,
     TxnResult,
 };
-pub use watch::{Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats};
+pub use watch::{ChangeScan, Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats};
 pub use write::DeleteResult;

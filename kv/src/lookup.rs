@@ -90,6 +90,23 @@ impl Router {
         }
     }
 
+    /// Divides `span` at the range boundaries in the addressing records. The parts are in key order and cover the span,
+    /// but each may have been split since.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub async fn divide_by_range(&self, span: &KeySpan, deadline: Duration) -> Result<Vec<KeySpan>, KvError> {
+        let (mut parts, mut rest) = (Vec::new(), span.clone());
+        for range in self.ranges(span, deadline).await? {
+            if range.span.end > rest.start && range.span.end < rest.end {
+                parts.push(KeySpan { start: rest.start, end: range.span.end.clone() });
+                rest.start = range.span.end;
+            }
+        }
+        parts.push(rest);
+        Ok(parts)
+    }
+
     async fn list(&self, span: &KeySpan, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
         let mut found: Vec<RangeDescriptor> = Vec::new();
         let mut at = span.start.clone();

@@ -217,14 +217,7 @@ impl Router {
     ) -> Result<(), KvError> {
         let mut pieces = Vec::new();
         for span in &protection.spans {
-            let mut rest = span.clone();
-            for range in self.ranges(span, deadline).await? {
-                if range.span.end > rest.start && range.span.end < rest.end {
-                    pieces.push(KeySpan { start: rest.start, end: range.span.end.clone() });
-                    rest.start = range.span.end;
-                }
-            }
-            pieces.push(rest);
+            pieces.extend(self.divide_by_range(span, deadline).await?);
         }
         let collect = |piece| self.collect_span_acks(piece, protection.timestamp, recorded, deadline);
         let acks: Vec<_> = pieces.into_iter().map(collect).collect();

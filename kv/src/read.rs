@@ -227,7 +227,10 @@ impl Router {
 
     /// Waits until this node's clock has passed `timestamp`. Fails at once if the clock is unavailable: unlike in a
     /// commit wait, the caller can simply try another node.
-    pub(crate) async fn wait_for(&self, timestamp: Timestamp, deadline: Duration) -> Result<(), KvError> {
+    ///
+    /// # Errors
+    /// Returns `Clock` or `DeadlineExceeded`.
+    pub async fn wait_for(&self, timestamp: Timestamp, deadline: Duration) -> Result<(), KvError> {
         loop {
             let now = self.shared.clock.now()?;
             if now > timestamp {

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
-    StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
+    RestoreOp, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
 };
 use futures::future::{Either, select};
 use smallvec::SmallVec;
@@ -286,7 +286,7 @@ fn describe(error: &RangeError, store: StoreId) -> String {
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
 fn only_reads(command: &Command) -> bool {
     match command {
-        Command::Read { .. } | Command::Feed(_) => true,
+        Command::Read { .. } | Command::Feed(_) | Command::Restore { op: RestoreOp::FirstRow(_), .. } => true,
         Command::Txn { op, .. } => !op.locks(),
         _ => false,
     }
@@ -624,6 +624,7 @@ impl Router {
                 attempts.reject(KvError::BelowGcThreshold { timestamp, threshold })
             }
             RangeError::Diverged { range } => attempts.reject(KvError::Diverged { range }),
+            RangeError::Offline { range, job } => attempts.reject(KvError::Offline { range, job }),
             RangeError::Invalid { message } => attempts.reject(KvError::Invalid { message }),
         }
     }

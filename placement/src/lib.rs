@@ -35,6 +35,7 @@ mod driver;
 mod feasibility;
 mod history;
 mod layout;
+mod listing;
 pub mod model;
 mod plan;
 mod policy;
@@ -49,6 +50,8 @@ pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_lea
 pub use config::{Config, Member, Membership, Settings, StoreState};
 pub use driver::Driver;
 pub use feasibility::check_decommission;
+pub use listing::{ListedRange, RangePage, RangeQuery};
+pub use plan::Problems;
 pub use policy::{FailureDomain, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy};
 pub use protocol::{Action, Command, CommandError, Event, Notice, NoticeKind, OperatorId, Reason};
 pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};

@@ -71,8 +71,12 @@ reasons! {
     NodeNotServing = "NODE_NOT_SERVING", Unavailable;
     /// The range's replicas differ and no majority of them agrees. An administrator must intervene.
     Diverged = "DIVERGED", Unavailable;
+    /// A restore job has taken the keys offline. The request had no effect. Retry when the job has ended.
+    RangeOffline = "RANGE_OFFLINE", FailedPrecondition;
     /// No placement driver responded before the deadline, usually because the system range has no leader.
     DriverUnavailable = "DRIVER_UNAVAILABLE", Unavailable;
+    /// The directory or bucket of a backup cannot be reached, despite the node's retries. The request had no effect.
+    StorageUnavailable = "STORAGE_UNAVAILABLE", Unavailable;
     /// The deadline expired, and the request had no effect.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;
     /// The client stopped sending its request or reading responses, so the node ended the stream. Writes whose

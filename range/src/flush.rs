@@ -32,6 +32,8 @@ pub(crate) enum PostFlushAction {
     PublishGc { range: RangeId, raised: RaisedThreshold },
     /// The split that created the range is durable, so its log no longer needs the split origin.
     ClearSplitOrigin { range: RangeId },
+    /// A change to the verdict of a consistency check is durable, so it may be acknowledged.
+    AcknowledgeVerdict,
 }
 
 /// The capacity that the queue retains when it shrinks.

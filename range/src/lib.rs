@@ -37,6 +37,7 @@
 //! | [`liveness`] | store liveness and clock monitoring |
 //! | [`snapshot`] | snapshot framing, sending and receiving |
 //! | [`check`], [`gc`] | replica hashing for consistency checks; the MVCC GC policy |
+//! | [`recovery`] | planning and applying the recovery from a lost quorum |
 //! | [`stats`] | the size and load of ranges, split keys, and backpressure |
 //! | [`event`], [`message`] | the interface to the I/O layer; the messages between stores |
 //! | `iteration`, `flush` | the output of one iteration; actions that wait for an engine flush |
@@ -70,6 +71,7 @@ pub mod liveness;
 pub mod message;
 pub mod raft;
 pub mod raftstore;
+pub mod recovery;
 mod replica;
 pub mod snapshot;
 pub mod stats;

@@ -7,6 +7,7 @@ pub mod atomic_file;
 pub mod authority;
 pub mod name;
 pub mod password;
+pub mod pseudonym;
 pub mod tls;
 pub mod token;
 

@@ -3,9 +3,9 @@
 //! The first byte of a key selects a region of the key space (unrelated to a TiKV region, which is a range here):
 //!
 //! ```text
-//! 00 name                                  store-local         flush mark, copy of the store's identity
+//! 00 name                                  store-local         flush mark, identity, verdicts, recovery plan
 //! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds,
-//!                                                              S successors
+//!                                                              R restore state, S successors
 //! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
 //! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
 //! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
@@ -59,6 +59,13 @@ pub fn store_local(name: &str) -> Vec<u8> {
     [&[STORE], name.as_bytes()].concat()
 }
 
+/// Returns the key of a range's [`crate::state::Verdict`]. The key is store-local, because a Raft snapshot replaces all
+/// of the range's own records.
+#[must_use]
+pub fn verdict(range: RangeId) -> Vec<u8> {
+    [&store_local("verdict/")[..], &range.0.to_be_bytes()].concat()
+}
+
 /// The kinds of record that are stored once per range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RangeRecord {
@@ -72,13 +79,22 @@ pub enum RangeRecord {
     Thresholds,
     /// The successor list; see [`crate::state::encode_successors`]. A range without this record has an empty list.
     Successors,
+    /// The restore state; see [`crate::state::encode_restore_state`]. Absent unless a restore job has used the range.
+    Restore,
     /// The id of this store's replica of the range. This record is not replicated.
     ReplicaId,
 }
 
 impl RangeRecord {
-    const ALL: [Self; 6] =
-        [Self::Applied, Self::Descriptor, Self::Thresholds, Self::Lease, Self::Successors, Self::ReplicaId];
+    const ALL: [Self; 7] = [
+        Self::Applied,
+        Self::Descriptor,
+        Self::Thresholds,
+        Self::Lease,
+        Self::Restore,
+        Self::Successors,
+        Self::ReplicaId,
+    ];
 
     const fn suffix(self) -> &'static [u8] {
         match self {
@@ -86,6 +102,7 @@ impl RangeRecord {
             Self::Descriptor => b"D",
             Self::Lease => b"L",
             Self::Thresholds => b"G",
+            Self::Restore => b"R",
             Self::Successors => b"S",
             Self::ReplicaId => b"zi",
         }
@@ -131,6 +148,18 @@ pub fn all_range_records() -> PhysicalSpan {
 #[must_use]
 pub fn replica_tombstone(range: RangeId) -> Vec<u8> {
     range_prefix(TOMBSTONE, range)
+}
+
+/// Returns the span that contains all replica tombstones.
+#[must_use]
+pub fn all_replica_tombstones() -> PhysicalSpan {
+    (vec![TOMBSTONE], vec![TOMBSTONE + 1])
+}
+
+/// Decodes a key written by [`replica_tombstone`]. Returns `None` for other keys.
+#[must_use]
+pub fn decode_replica_tombstone(key: &[u8]) -> Option<RangeId> {
+    Some(RangeId(u64::from_be_bytes(key.strip_prefix(&[TOMBSTONE])?.try_into().ok()?)))
 }
 
 /// Returns the key of a dedup record, which stores the result of a multi-key request for its retries.

@@ -1,7 +1,9 @@
 //! The per-range state records in the KV engine, and their encodings. Each record starts with a version byte.
 
 use bytes::Bytes;
-use flotilla_types::{LogIndex, RecordError, RecordReader, RecordWriter, ReplicaId, StoreId, Term, Timestamp};
+use flotilla_types::{
+    LogIndex, RecordError, RecordReader, RecordWriter, ReplicaId, RestorePhase, RestoreState, StoreId, Term, Timestamp,
+};
 
 use crate::log::LogPos;
 
@@ -139,6 +141,72 @@ pub fn decode_successors(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
     Ok(stores)
 }
 
+/// Encodes a range's restore state. The record needs cluster version 6.
+#[must_use]
+pub fn encode_restore_state(state: RestoreState) -> Bytes {
+    let phase = match state.phase {
+        RestorePhase::Loading => 1,
+        RestorePhase::Clearing => 2,
+        RestorePhase::Ended => 3,
+    };
+    RecordWriter::new(VERSION).u64(state.job).u8(phase).finish().into()
+}
+
+/// Decodes a record written by [`encode_restore_state`].
+///
+/// # Errors
+/// Fails if the record is malformed or has an unknown version.
+pub fn decode_restore_state(bytes: &[u8]) -> Result<RestoreState, RecordError> {
+    let mut record = RecordReader::new("restore state", VERSION, bytes)?;
+    let job = record.u64()?;
+    let phase = match record.u8()? {
+        1 => RestorePhase::Loading,
+        2 => RestorePhase::Clearing,
+        3 => RestorePhase::Ended,
+        _ => return record.reject("unknown phase"),
+    };
+    record.end()?;
+    Ok(RestoreState { job, phase })
+}
+
+/// What consistency checks have found about a store's replica of a range. The default, a healthy replica, is not
+/// stored. The record needs cluster version 6.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Verdict {
+    /// Describes how the replica differs from the majority, if it does.
+    pub inconsistency: Option<String>,
+    /// Whether the range's replicas differ and no majority of them agrees.
+    pub diverged: bool,
+}
+
+impl Verdict {
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let record = RecordWriter::new(VERSION).u8(u8::from(self.diverged));
+        let record = match &self.inconsistency {
+            Some(reason) => record.u8(1).bytes(reason.as_bytes()),
+            None => record.u8(0),
+        };
+        record.finish().into()
+    }
+
+    /// Decodes the record.
+    ///
+    /// # Errors
+    /// Fails if the record is malformed or has an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let mut record = RecordReader::new("verdict", VERSION, bytes)?;
+        let mut verdict = Self { diverged: record.flag()?, inconsistency: None };
+        if record.flag()? {
+            let Ok(reason) = str::from_utf8(record.bytes()?) else { return record.reject("the reason is not UTF-8") };
+            verdict.inconsistency = Some(reason.to_owned());
+        }
+        record.end()?;
+        Ok(verdict)
+    }
+}
+
 /// Encodes a replica id as a record. This is the format of both the replica id record and the replica tombstone, where
 /// it means that all lower ids are destroyed.
 #[must_use]
@@ -188,6 +256,12 @@ mod tests {
             prop_assert_eq!(Thresholds::decode(&thresholds.encode()), Ok(thresholds));
             let successors: Box<[StoreId]> = n.iter().copied().map(StoreId).collect();
             prop_assert_eq!(decode_successors(&encode_successors(&successors)), Ok(successors));
+            for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::Ended] {
+                let state = RestoreState { job: n[0], phase };
+                prop_assert_eq!(decode_restore_state(&encode_restore_state(state)), Ok(state));
+            }
+            let verdict = Verdict { inconsistency: (n[0] < n[1]).then(|| t.to_string()), diverged: flag };
+            prop_assert_eq!(Verdict::decode(&verdict.encode()), Ok(verdict));
         }
 
         #[test]

@@ -129,6 +129,14 @@ pub enum RangeError {
         /// The diverged range.
         range: RangeId,
     },
+    /// The range is offline, because a restore job is loading or clearing it.
+    #[error("{range} is offline for restore job {job}")]
+    Offline {
+        /// The offline range.
+        range: RangeId,
+        /// The id of the restore job.
+        job: u64,
+    },
     /// A transactional operation was rejected. The transaction coordinator handles this error.
     #[error(transparent)]
     Txn(#[from] TxnRejection),

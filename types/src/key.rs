@@ -205,6 +205,12 @@ pub mod keys {
         Key::new([b"\x03", name.as_bytes()].concat())
     }
 
+    /// Returns the key of the counter that holds the lowest unreserved range id, as a big-endian `u64`.
+    #[must_use]
+    pub fn range_id_counter() -> Key {
+        system("range_ids")
+    }
+
     /// Returns the key in the coordination keyspace that consists of `parts`.
     #[must_use]
     pub fn coordination(parts: &[&[u8]]) -> Key {

@@ -7,6 +7,7 @@
 //!   [`RangeError`]).
 //! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
 //! - Watches and coordination: [`FeedRequest`], [`Change`] and [`Fence`].
+//! - Offline ranges: [`RestoreState`] and [`RestoreOp`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
@@ -39,6 +40,7 @@ mod protection;
 mod record;
 mod report;
 mod request;
+mod restore;
 mod settings;
 mod txn;
 mod version;
@@ -66,6 +68,7 @@ pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
     ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,
 };
+pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,

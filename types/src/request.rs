@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 
 use crate::{
     AbortedBy, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation, Increment, Key,
-    KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged,
-    StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
+    KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve,
+    RestoreOp, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -64,6 +64,13 @@ pub enum Command {
     Admin(Admin),
     /// A request of the watch protocol. Needs cluster version 5.
     Feed(Box<FeedRequest>),
+    /// An operation of a restore job. Needs cluster version 6.
+    Restore {
+        /// The id of the job.
+        job: u64,
+        /// The operation to perform.
+        op: RestoreOp,
+    },
 }
 
 /// Selects the timestamp of a non-transactional read.
@@ -451,6 +458,7 @@ impl Command {
             Self::Record(op) => Some(op.span()),
             Self::Resolve(resolve) => resolve.span(),
             Self::Feed(_) => self.as_changes().map(|changes| changes.span.clone()),
+            Self::Restore { op, .. } => op.span(),
             Self::Admin(_) => None,
         }
     }
@@ -512,6 +520,7 @@ impl RangeRequest {
     pub fn approximate_bytes(&self) -> usize {
         let values = match &self.command {
             Command::Write { write, .. } => write_size(write),
+            Command::Restore { op: RestoreOp::Load(rows), .. } => rows.iter().map(|(_, value)| 64 + value.len()).sum(),
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
             Command::Txn { op: TxnOp::GetMany { keys, .. }, .. } => 64 * keys.len(),
             Command::Txn { op: TxnOp::Batch { writes }, .. } => writes_size(writes),

@@ -20,6 +20,8 @@ impl ClusterVersion {
     pub const SQL: Self = Self(4);
     /// Adds watches, the records of sessions, locks and queues, and the one-phase commit of one-shot transactions.
     pub const COORDINATION: Self = Self(5);
+    /// Adds backup and restore, offline ranges, stored consistency verdicts, and recovery from a lost quorum.
+    pub const RECOVERY: Self = Self(6);
 }
 
 impl Default for ClusterVersion {
@@ -45,7 +47,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports.
-    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::COORDINATION };
+    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::RECOVERY };
 
     /// Decodes a range from a message in which zero means that the sender predates versions.
     #[must_use]

@@ -78,6 +78,7 @@ pub(crate) struct Registry {
 struct Gauges {
     open: Gauge,
     locks: Gauge,
+    holder_age: Gauge,
     buffers: Gauge,
 }
 
@@ -118,9 +119,12 @@ impl Registry {
         open.collect()
     }
 
-    fn locks(&self) -> usize {
-        let all: Vec<_> = self.open.iter().map(|entry| Arc::clone(&entry.value().heartbeat)).collect();
-        all.iter().map(|heartbeat| heartbeat.locks().len()).sum()
+    /// Returns the number of locks, and the age of the oldest transaction that has any.
+    fn locks(&self, mono: Duration) -> (usize, Duration) {
+        let all: Vec<_> = self.open.iter().map(|entry| (entry.began, Arc::clone(&entry.heartbeat))).collect();
+        let all = all.iter().map(|(began, heartbeat)| (heartbeat.locks().len(), mono.saturating_sub(*began)));
+        let holders = all.filter(|(locks, _)| *locks > 0);
+        holders.fold((0, Duration::ZERO), |(sum, oldest), (locks, age)| (sum + locks, oldest.max(age)))
     }
 }
 
@@ -196,10 +200,13 @@ impl Router {
         let gauges = registry.gauges.get_or_init(|| Gauges {
             open: gauge!("flotilla_txn_open"),
             locks: gauge!("flotilla_txn_locks_held"),
+            holder_age: gauge!("flotilla_txn_lock_holder_age_seconds"),
             buffers: gauge!("flotilla_txn_buffer_bytes"),
         });
         gauges.open.set(registry.open.len() as f64);
-        gauges.locks.set(registry.locks() as f64);
+        let (locks, holder_age) = registry.locks(self.shared.clock.mono());
+        gauges.locks.set(locks as f64);
+        gauges.holder_age.set(holder_age.as_secs_f64());
         gauges.buffers.set(self.shared.buffer_memory.used() as f64);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_types::{
-    Change, ChangesRequest, Command, FeedReply, FeedRequest, KeySpan, RangeDescriptor, Reply, Timestamp,
+    Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp,
 };
 
 use super::buffer::ChangeBuffer;
@@ -48,15 +48,23 @@ pub(super) struct Backlog {
 }
 
 /// The position of a scan for the stored changes of a span.
-pub(super) struct ChangeScan {
+pub struct ChangeScan {
     rest: KeySpan,
     /// See `ChangesRequest::start_up_to`.
     start_up_to: Timestamp,
 }
 
 impl ChangeScan {
-    pub(super) const fn new(span: KeySpan) -> Self {
+    /// Starts a scan of `span`.
+    #[must_use]
+    pub const fn new(span: KeySpan) -> Self {
         Self { rest: span, start_up_to: Timestamp::MAX }
+    }
+
+    /// Returns the first key whose changes have not all been read. The scan ends when that lies beyond its span.
+    #[must_use]
+    pub const fn position(&self) -> &Key {
+        &self.rest.start
     }
 
     pub(super) fn is_finished(&self) -> bool {
@@ -65,7 +73,10 @@ impl ChangeScan {
 
     /// Reads the next page of the changes in (`after`, `up_to`]. `up_to` must be resolved. The interval may shrink from
     /// one call to the next. Also returns the range that was read.
-    pub(super) async fn next_page(
+    ///
+    /// # Errors
+    /// Returns `BelowGcThreshold` if `after` is too old. After any error, the position is unchanged.
+    pub async fn next_page(
         &mut self,
         router: &Router,
         after: Timestamp,

@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{Change, ClusterVersion, Key, KeySpan, SubscriptionId, Timestamp};
 
+pub use self::catch_up::ChangeScan;
 pub(crate) use self::registry::WatchRegistry;
 use self::subscription::{NextStep, Subscription, WatcherId};
 use crate::error::not_empty;

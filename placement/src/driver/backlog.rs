@@ -49,6 +49,11 @@ impl Backlog {
         }
     }
 
+    /// Returns the problems of all ranges in slot order. Ranges that have not been diagnosed yet have none.
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problems> {
+        self.problems.iter().copied().chain(std::iter::repeat(Problems::default()))
+    }
+
     /// Removes a range from all queues.
     pub(super) fn remove(&mut self, slot: Slot) {
         self.queues.retain(|_, queue| !(queue.ranges.remove(&slot) && queue.ranges.is_empty()));

@@ -6,8 +6,8 @@ use flotilla_types::{SplitAdvice, StoreId};
 
 use crate::view::{Range, View};
 use crate::{
-    ClusterSnapshot, DatacenterStatus, HotRange, Membership, Notice, NoticeKind, RangeSnapshot, StoreSnapshot,
-    StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
+    ClusterSnapshot, DatacenterStatus, HotRange, ListedRange, Membership, Notice, NoticeKind, Problems, RangePage,
+    RangeQuery, RangeSnapshot, StoreSnapshot, StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
 };
 
 pub(super) fn stores(view: &View) -> Vec<StoreStatus> {
@@ -57,6 +57,17 @@ pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
         split: range.details().split.clone(),
     };
     ranges.into_iter().take(limit).map(describe).collect()
+}
+
+pub(super) fn list_ranges(view: &View, problems: impl Iterator<Item = Problems>, query: &RangeQuery) -> RangePage {
+    let ranges = view.ranges().iter().zip(problems).map(|(range, problems)| (&range.descriptor, problems, range));
+    query.select(ranges, |range, problems| ListedRange {
+        descriptor: range.descriptor.clone(),
+        leader: view.live_leader(range),
+        size_bytes: Some(range.size_bytes),
+        requests: Some(range.load.requests),
+        problems,
+    })
 }
 
 pub(super) fn snapshot(view: &View) -> ClusterSnapshot {

@@ -27,7 +27,8 @@ use self::polling::Poller;
 use self::scheduler::Scheduler;
 use crate::view::View;
 use crate::{
-    Action, ClusterSnapshot, Config, Event, HotRange, Notice, NoticeKind, RangeCounts, Settings, Status, VoterProgress,
+    Action, ClusterSnapshot, Config, Event, HotRange, Notice, NoticeKind, RangeCounts, RangePage, RangeQuery, Settings,
+    Status, VoterProgress,
 };
 
 /// The pause between rounds while there is work to do, and otherwise.
@@ -140,6 +141,12 @@ impl Driver {
     #[must_use]
     pub fn hot_ranges(&self, limit: usize) -> Vec<HotRange> {
         inspect::hot_ranges(&self.view, limit)
+    }
+
+    /// Returns the page of ranges that `query` selects.
+    #[must_use]
+    pub fn list_ranges(&self, query: &RangeQuery) -> RangePage {
+        inspect::list_ranges(&self.view, self.scheduler.backlog.problems(), query)
     }
 
     /// Returns the number of ranges in `span` that their latest scatter skipped, because they were unavailable or their

@@ -10,11 +10,15 @@ use crate::view::{Range, View};
 
 /// The conditions of a range that are counted for status output and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Problems {
-    pub(crate) unavailable: bool,
-    pub(crate) under_replicated: bool,
-    pub(crate) over_replicated: bool,
-    pub(crate) violating: bool,
+pub struct Problems {
+    /// The live voters are not a quorum, or the replicas have diverged.
+    pub unavailable: bool,
+    /// There are fewer healthy replicas on live stores than the policy requires.
+    pub under_replicated: bool,
+    /// There are more voters than the policy requires.
+    pub over_replicated: bool,
+    /// The replicas or the leader violate the policy.
+    pub violating: bool,
 }
 
 /// The result of [`diagnose`].

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
 
-pub(crate) use self::diagnose::{Problems, diagnose};
+pub use self::diagnose::Problems;
+pub(crate) use self::diagnose::diagnose;
 pub(crate) use self::leader::{may_move_leader, successors_with};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;

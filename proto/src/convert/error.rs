@@ -59,6 +59,7 @@ impl From<RangeError> for wire::RangeError {
                 Self { range_id: range.0, timestamp: Some(floor.into()), ..of(Kind::TooOld) }
             }
             RangeError::Diverged { range } => Self { range_id: range.0, ..of(Kind::Diverged) },
+            RangeError::Offline { range, job } => Self { range_id: range.0, job_id: job, ..of(Kind::Offline) },
             RangeError::Txn(rejection) => txn::rejection_out(rejection),
             RangeError::Invalid { message } => Self { text: message, ..of(Kind::Invalid) },
         }
@@ -106,6 +107,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::Ambiguous => Self::Ambiguous { reason: error.text },
             Kind::TooOld => Self::TooOld { range, floor: timestamp()? },
             Kind::Diverged => Self::Diverged { range },
+            Kind::Offline => Self::Offline { range, job: error.job_id },
             Kind::Invalid => Self::Invalid { message: error.text },
             Kind::Unspecified => return Err(WireError::new("an error has no kind")),
             // `txn::rejection_in` has handled these kinds above.

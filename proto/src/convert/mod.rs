@@ -13,6 +13,7 @@ pub mod fuzz;
 mod reply;
 mod report;
 mod request;
+mod restore;
 #[cfg(any(test, feature = "fuzzing"))]
 mod samples;
 #[cfg(test)]

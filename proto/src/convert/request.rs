@@ -7,7 +7,7 @@ use flotilla_types::{
     StoreId, Write, nanoseconds,
 };
 
-use super::{WireError, key_out, required, txn};
+use super::{WireError, key_out, required, restore, txn};
 use crate::internal::{self as wire, range_request, write};
 
 impl From<&RangeRequest> for wire::RangeRequest {
@@ -19,6 +19,7 @@ impl From<&RangeRequest> for wire::RangeRequest {
             Command::Record(op) => txn::record_out(op),
             Command::Resolve(resolve) => txn::resolve_out(resolve),
             Command::Admin(admin) => admin_out(admin),
+            Command::Restore { job, op } => range_request::Command::Restore(restore::step_out(*job, op)),
             Command::Feed(feed) => range_request::Command::Feed((&**feed).into()),
         };
         Self { range_id: request.range.0, timeout_ns: nanoseconds(request.timeout), command: Some(command) }
@@ -126,6 +127,7 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
             C::Txn(step) => txn::step_in(step)?,
             C::Record(step) => txn::record_in(step)?,
             C::Resolve(resolve) => txn::resolve_in(resolve)?,
+            C::Restore(step) => restore::step_in(step)?,
             C::Split(split) => Command::Admin(Admin::Split {
                 generation: Generation(split.generation),
                 key: key_in(split.key)?,

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use flotilla_types::{
     Admin, BatchOp, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage, FeedReply,
     FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
-    ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row, ScanResult, SegmentId, StoreId, SubscriptionId,
-    Term, Timestamp, Write, WriteResult, keys,
+    ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, RestoreOp, RestorePhase, Row, ScanResult, SegmentId,
+    StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
 };
 
 use super::txn_samples;
@@ -75,6 +75,20 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
     .into_iter()
     .chain(txn_samples::commands())
     .chain(feed_requests().map(|request| Command::Feed(Box::new(request))))
+    .chain(restore_ops().map(|op| Command::Restore { job: 7, op }))
+}
+
+fn restore_ops() -> [RestoreOp; 6] {
+    let span = KeySpan { start: key(1), end: key(9) };
+    let set = |phase| RestoreOp::SetPhase { key: key(2), span: span.clone(), phase };
+    [
+        set(RestorePhase::Loading),
+        set(RestorePhase::Clearing),
+        set(RestorePhase::Ended),
+        RestoreOp::Load(vec![(key(1), Bytes::new()), (key(2), Bytes::from_static(b"value"))]),
+        RestoreOp::FirstRow(span.clone()),
+        RestoreOp::Clear(span),
+    ]
 }
 
 fn feed_requests() -> [FeedRequest; 3] {
@@ -145,6 +159,7 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::Ambiguous { reason: reason.clone() },
         RangeError::TooOld { range, floor: at(1) },
         RangeError::Diverged { range },
+        RangeError::Offline { range, job: 7 },
         RangeError::Invalid { message: reason },
     ]
     .into_iter()

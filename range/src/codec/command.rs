@@ -4,9 +4,10 @@
 //! bounds, so every replica makes the same change. The encoding is stored in the Raft log and must stay readable.
 
 use bytes::Bytes;
-use flotilla_storage::state::{decode_successors, encode_successors};
+use flotilla_storage::state::{decode_restore_state, decode_successors, encode_restore_state, encode_successors};
 use flotilla_types::{
-    CheckId, Key, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId, StoreId, Timestamp,
+    CheckId, Key, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId, RestoreState,
+    StoreId, Timestamp,
 };
 
 use crate::codec::edit::Edit;
@@ -24,6 +25,7 @@ const EDIT: u8 = 8;
 const GC: u8 = 9;
 const CLOSE: u8 = 10;
 const SET_SUCCESSORS: u8 = 11;
+const SET_RESTORE_STATE: u8 = 12;
 /// Encoded size of a `Write` without its changes, in bytes.
 const WRITE_HEADER_BYTES: usize = 18;
 /// Encoded size of a `Close`, in bytes. Many entries carry one, so its buffer is sized exactly.
@@ -102,6 +104,8 @@ pub enum Command {
         /// The stores that campaign first, in order.
         stores: Box<[StoreId]>,
     },
+    /// Advances the restore state (docs/design/durability.md, "Offline ranges"). Needs cluster version 6.
+    SetRestoreState(RestoreState),
 }
 
 /// MVCC versions that one request writes atomically.
@@ -170,6 +174,9 @@ impl Command {
             }
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
             Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
+            Self::SetRestoreState(state) => {
+                record.u8(SET_RESTORE_STATE).bytes(&encode_restore_state(*state)).finish().into()
+            }
             Self::SetSuccessors { stores } => {
                 record.u8(SET_SUCCESSORS).bytes(&encode_successors(stores)).finish().into()
             }
@@ -205,6 +212,7 @@ impl Command {
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
             SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },
+            SET_RESTORE_STATE => Self::SetRestoreState(decode_restore_state(record.bytes()?)?),
             _ => return record.reject("unknown command type"),
         };
         record.end()?;

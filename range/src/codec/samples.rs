@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use flotilla_types::{
     CheckId, Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, RequestId,
-    StoreId, Timestamp, TxnId, keys,
+    RestorePhase, RestoreState, StoreId, Timestamp, TxnId, keys,
 };
 
 use super::command::{Command, Versions};
@@ -48,6 +48,7 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::DedupGc { floor_ms: 7, records: vec![(keys::user(b"a"), RequestId([7; 16]))] },
         Command::Gc { threshold: timestamp, garbage: 7, tombstone_gc: true },
         Command::SetSuccessors { stores: [StoreId(3), StoreId(1)].into() },
+        Command::SetRestoreState(RestoreState { job: 7, phase: RestorePhase::Clearing }),
         Command::Close { at: timestamp },
     ]
 }

@@ -13,6 +13,7 @@ mod outcome;
 pub(crate) mod reads;
 pub(crate) mod recent_writes;
 pub(crate) mod request_index;
+pub(crate) mod restore;
 pub(crate) mod txn;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use flotilla_storage::keys as physical;
 use flotilla_storage::mvcc::{self, MvccError, ReadWindow, ScanBounds};
 use flotilla_types::{
     BatchOp, Increment, Key, KeySpan, RangeDescriptor, RangeError, RangeReply, Read, RecordError, RecordReader,
-    RecordWriter, Reply, RequestId, Timestamp, TxnDedupRecord, Write, WriteResult,
+    RecordWriter, Reply, RequestId, ScanResult, Timestamp, TxnDedupRecord, Write, WriteResult,
 };
 
 use crate::codec::command::{Command, Versions};
@@ -189,18 +190,33 @@ fn delete_range(
         }
         return Ok(Evaluated::Respond(decode_dedup_record(&result, &span.end)?));
     }
-    let bounds = ScanBounds { reverse: false, rows_max: keys_max.max(1), bytes_max: DELETE_CHUNK_BYTES };
-    let found = mvcc::scan(reader, span, ReadWindow::exactly(Timestamp::MAX), bounds);
-    let found = found.map_err(|error| match error {
-        MvccError::Engine(error) => EvalError::from(error),
-        MvccError::Uncertain { .. } => unreachable!("no version is above the highest timestamp"),
-    })?;
+    let (mut versions, reply) = delete_chunk(reader, floor, span, keys_max)?;
+    versions.dedup_record = Some((span.start.clone(), encode_dedup_record(&reply, &span.end)));
+    Ok(Evaluated::Propose(Command::Write(versions), reply))
+}
+
+/// Returns the MVCC tombstones for at most `keys_max` keys at the start of `span`, and the response.
+fn delete_chunk(
+    reader: &dyn Reader,
+    floor: Timestamp,
+    span: &KeySpan,
+    keys_max: u64,
+) -> Result<(Versions, RangeReply), EvalError> {
+    let found = scan_newest(reader, span, keys_max.max(1))?;
     let timestamp = found.rows.iter().map(|row| row.timestamp.next()).fold(floor, Timestamp::max);
     let keys = found.rows.len() as u64;
     let reply = done(timestamp, WriteResult::Deleted { keys, resume: found.resume });
     let changes = found.rows.into_iter().map(|row| (row.key, None)).collect();
-    let dedup_record = Some((span.start.clone(), encode_dedup_record(&reply, &span.end)));
-    Ok(Evaluated::Propose(Command::Write(Versions { timestamp, changes, dedup_record }), reply))
+    Ok((Versions { timestamp, changes, dedup_record: None }, reply))
+}
+
+/// Scans one chunk of `span` for keys whose newest version has a value, whatever its timestamp.
+fn scan_newest(reader: &dyn Reader, span: &KeySpan, rows_max: u64) -> Result<ScanResult, EvalError> {
+    let bounds = ScanBounds { reverse: false, rows_max, bytes_max: DELETE_CHUNK_BYTES };
+    mvcc::scan(reader, span, ReadWindow::exactly(Timestamp::MAX), bounds).map_err(|error| match error {
+        MvccError::Engine(error) => EvalError::from(error),
+        MvccError::Uncertain { .. } => unreachable!("no version is above the highest timestamp"),
+    })
 }
 
 /// Encodes the dedup record of a `DeleteRange`, including the key at which the chunk ended. After a split, a retry may

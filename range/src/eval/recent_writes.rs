@@ -125,6 +125,12 @@ impl RecentWrites {
             && ![&self.young, &self.old].iter().any(|generation| generation.requests.contains(&request))
     }
 
+    /// Returns an upper bound for the timestamps of all versions in the range. Returns `None` if the summary may lack a
+    /// version at or above `floor`: a write above the bound would then have to wait for the clock, usually needlessly.
+    pub(crate) fn newest(&self, floor: Timestamp) -> Option<Timestamp> {
+        (floor > self.complete_above).then(|| self.complete_above.max(self.old.newest).max(self.young.newest))
+    }
+
     /// Returns the hint for a blind write to `keys`. Earlier attempts, and all versions that matter to the write, must
     /// be above `above`.
     pub(crate) fn hint<'a>(

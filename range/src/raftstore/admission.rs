@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     BatchOp, Command, ConditionalOp, Increment, Key, Priority, RangeError, RangeId, RangeRequest, ReplicaDescriptor,
-    StoreId, TxnOp, Write, keys,
+    RestoreOp, StoreId, TxnOp, Write, keys,
 };
 
 use super::health::StoreHealth;
@@ -86,7 +86,11 @@ fn required_full_disk(ctx: &Ctx<'_>, disk_full: bool, replicas: &ReplicaTable, r
 /// Returns the engine backlog at which the command is rejected, in percent of the level at which the engine stalls
 /// writes. All limits are below 100, because a write stall would block every range of the store.
 fn backlog_max(command: &Command) -> u8 {
-    let priority = if let Command::Txn { header, .. } = command { header.meta.priority } else { Priority::Normal };
+    let priority = match command {
+        Command::Txn { header, .. } => header.meta.priority,
+        Command::Restore { .. } => Priority::Low,
+        _ => Priority::Normal,
+    };
     match priority {
         Priority::Low => 50,
         Priority::Normal => 75,
@@ -100,6 +104,7 @@ fn adds_data(command: &Command) -> bool {
     let write = match command {
         Command::Write { write, .. } => write,
         Command::Txn { op, .. } => return written_key(op).is_some_and(|key| *key >= keys::SQL),
+        Command::Restore { op, .. } => return matches!(op, RestoreOp::Load(_)),
         _ => return false,
     };
     let key = match write {

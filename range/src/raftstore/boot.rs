@@ -11,7 +11,7 @@ use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{
-    Applied, LeaseState, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
+    Applied, LeaseState, Thresholds, decode_replica_id, decode_restore_state, decode_successors, encode_replica_id,
 };
 use flotilla_types::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind,
@@ -22,6 +22,10 @@ use thiserror::Error;
 use super::destroy::is_tombstoned;
 use crate::raft::LogRead;
 use crate::replica::apply::{INITIAL, RangeState};
+
+/// The boundaries of the ranges with which a cluster starts.
+pub(crate) const INITIAL_BOUNDARIES: [Key; 6] =
+    [Key::MIN, logical::META2, logical::SYSTEM, logical::SQL, logical::USER, Key::MAX];
 
 /// An error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -53,7 +57,7 @@ pub enum BootError {
 /// The caller must write and flush the engine batch first, and then write the log operations.
 #[must_use]
 pub fn bootstrap(stores: &[StoreId], local_store: StoreId) -> (WriteBatch, Vec<LogOp>) {
-    let bounds = [Key::MIN, logical::META2, logical::SYSTEM, logical::SQL, logical::USER, Key::MAX];
+    let bounds = INITIAL_BOUNDARIES;
     let replicas = stores.iter().zip(1..).map(|(store, replica)| ReplicaDescriptor {
         replica: ReplicaId(replica),
         store: *store,
@@ -138,7 +142,8 @@ pub(crate) fn find(
     Ok(found)
 }
 
-fn ranges(engine: &dyn Reader) -> Result<Vec<RangeId>, BootError> {
+/// Returns the ranges that have records in the engine, in order of id.
+pub(crate) fn ranges(engine: &dyn Reader) -> Result<Vec<RangeId>, BootError> {
     let (start, end) = keys::all_range_records();
     let mut cursor = engine.cursor(&start, &end);
     let mut ranges = Vec::new();
@@ -216,10 +221,13 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let successors = engine.get(&keys::range_record(range, RangeRecord::Successors))?;
     let successors = successors.map(|bytes| decode_successors(&bytes)).transpose().map_err(failed)?;
     let (thresholds, successors) = (thresholds.unwrap_or_default(), successors.unwrap_or_default());
-    Ok(RangeState { descriptor, applied, lease, thresholds, successors })
+    let restore = engine.get(&keys::range_record(range, RangeRecord::Restore))?;
+    let restore = restore.map(|bytes| decode_restore_state(&bytes).map(Box::new)).transpose().map_err(failed)?;
+    Ok(RangeState { descriptor, applied, lease, thresholds, successors, restore })
 }
 
-fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {
+/// Reads a record that every initialized replica has.
+pub(crate) fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {
     let missing = BootError::Contradiction { range, message: "a required range record is missing" };
     engine.get(&keys::range_record(range, record))?.ok_or(missing)
 }

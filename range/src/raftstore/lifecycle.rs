@@ -30,6 +30,7 @@ use super::snapshots::Snapshots;
 use super::splits::PendingSplits;
 use super::table::{ReplicaTable, Unstartable};
 use super::truncate::LogTruncator;
+use super::verdicts::Verdicts;
 use super::{RaftStore, RaftStoreConfig};
 use crate::event::{Effect, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
@@ -43,7 +44,8 @@ impl RaftStore {
     /// Loads the store's replicas from the engine and from `heads`, the heads of all Raft logs. The returned effects
     /// must be executed before the first [`step`](Self::step).
     ///
-    /// A replica whose log does not match its state is quarantined, and does not prevent the start.
+    /// A replica whose log does not match its state, or that was found inconsistent, is quarantined. It does not
+    /// prevent the start.
     ///
     /// # Errors
     /// Fails if the engine cannot be read or is inconsistent. The store must not start then.
@@ -71,6 +73,7 @@ impl RaftStore {
             reporter: Reporter::new(config.boot, mono),
             follower_reads: FollowerReads::default(),
             feeds: super::Feeds::default(),
+            verdicts: Verdicts::load(engine, found.keys().copied())?,
         };
         let (mut effects, mut repairs) = (Vec::new(), Vec::new());
         for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
@@ -106,7 +109,9 @@ impl RaftStore {
         effects: &mut Vec<Effect>,
     ) {
         repairs.extend(repair);
-        let group = head.map_err(str::to_owned).and_then(|head| {
+        let verdict = self.verdicts.get(range);
+        let head = verdict.inconsistency.map_or_else(|| head.map_err(str::to_owned), Err);
+        let group = head.and_then(|head| {
             if head.split_origin.is_some() {
                 repairs.push(LogOp::ClearSplitOrigin { range });
             }
@@ -117,6 +122,7 @@ impl RaftStore {
             Ok(group) => {
                 effects.extend(mvcc_gc::publish(&state.descriptor, state.thresholds.gc, 0));
                 let mut replica = Replica::new(group, state);
+                replica.set_diverged(verdict.diverged);
                 replica.retention_mut().flushed = replica.state().applied.pos.index;
                 // `boot` reports the peers once, after all replicas have started.
                 let _ = self.replicas.insert(replica);
@@ -183,6 +189,7 @@ impl RaftStore {
             return destroy::delete_spans(&state.descriptor, out);
         }
         state.write_records(me, &mut out.batch);
+        self.verdicts.inherit(parent, range, out);
         let head = self.pending_splits.take(range, me).unwrap_or_else(|| self.create_child_log(range, me, origin, out));
         out.post_flush.push(PostFlushAction::ClearSplitOrigin { range });
         match self.replicas.start_group(&state, me, head, self.pending_splits.proven_commit(range, me), ctx.mono) {
@@ -364,6 +371,7 @@ impl RaftStore {
         } else if let Some(replica) = self.replicas.remove_unstartable(range, next) {
             let damaged = true;
             self.destroyer.destroy_data(&replica.descriptor, next, damaged, out);
+            self.verdicts.remove(range, out);
         } else if self.replicas.uninit_id(range).is_some_and(|id| id < next) && !self.snapshots.is_receiving(range) {
             self.replicas.remove_uninit(range);
             self.destroyer.destroy_empty(range, next, out);
@@ -387,6 +395,7 @@ impl RaftStore {
         replica.shut_down(ctx, &mut out.effects);
         out.effects.extend(peers);
         self.destroyer.destroy_data(replica.descriptor(), next, damaged, out);
+        self.verdicts.remove(range, out);
         self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
     }
 }

@@ -22,6 +22,7 @@
 //! | `snapshots` | sending, validating and ingesting snapshots |
 //! | `splits` | split children that wait for their parent's replay after a crash |
 //! | `destroy` | deleting removed replicas |
+//! | `verdicts` | storing the results of consistency checks |
 //! | `truncate`, `cache_budget` | bounding the Raft logs on disk and in memory |
 //! | `mvcc_gc`, `tombstone_gc` | garbage collection of old versions |
 //! | `feeds` | the changes and resolved timestamps that gateways poll for their watches |
@@ -48,6 +49,7 @@ mod status;
 mod table;
 mod tombstone_gc;
 mod truncate;
+mod verdicts;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +84,7 @@ use splits::PendingSplits;
 pub use status::RangeStatus;
 use table::ReplicaTable;
 use truncate::LogTruncator;
+use verdicts::Verdicts;
 
 /// The settings of a [`RaftStore`].
 #[derive(Debug, Clone)]
@@ -115,6 +118,7 @@ pub struct RaftStore {
     reporter: Reporter,
     follower_reads: FollowerReads,
     feeds: Feeds,
+    verdicts: Verdicts,
 }
 
 /// The iteration.
@@ -217,15 +221,21 @@ impl RaftStore {
                 self.reporter.on_measured(self.replicas.get_mut(range), number, result.ok(), ctx.mono, out);
             }
             Event::Damaged { range, replica, reason } => self.quarantine_damaged(ctx, range, replica, reason),
-            Event::Inconsistent { range, replica: id, reason } => {
+            Event::Inconsistent { range, replica: id, reason, persist } => {
                 self.wake(ctx, range);
                 if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
+                    if persist {
+                        self.verdicts.set_inconsistent(range, reason.clone(), out);
+                    }
                     replica.mark_inconsistent(reason, ctx.mono);
                     self.scheduler.enqueue(range);
                 }
             }
-            Event::Diverged { range, diverged } => {
+            Event::Diverged { range, diverged, persist } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
+                    if persist {
+                        self.verdicts.set_diverged(range, diverged, out);
+                    }
                     replica.set_diverged(diverged);
                     self.reporter.activate(range, ctx.mono);
                 }
@@ -379,6 +389,7 @@ impl RaftStore {
                     }
                     self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
                 }
+                PostFlushAction::AcknowledgeVerdict => self.verdicts.flushed(),
                 PostFlushAction::RemoveLog { range } => self.destroyer.flushed(range, out),
                 PostFlushAction::ClearSplitOrigin { range } => {
                     if self.replicas.get(range).is_some() {
@@ -803,6 +814,20 @@ impl RaftStore {
         }
         unhealthy.extend(self.pending_splits.orphans(&self.replicas).map(|(range, head)| (range, head.replica)));
         unhealthy
+    }
+
+    /// Returns the status of the replicas that reject requests because their range has diverged. Quarantined replicas
+    /// are left out.
+    #[must_use]
+    pub fn diverged_ranges(&self) -> Vec<RangeStatus> {
+        let diverged = self.replicas.iter().filter(|replica| replica.is_diverged());
+        diverged.map(RangeStatus::of).filter(|status| !status.is_quarantined).collect()
+    }
+
+    /// Returns whether everything written for [`Event::Inconsistent`] and [`Event::Diverged`] would survive a crash.
+    #[must_use]
+    pub const fn verdicts_are_durable(&self) -> bool {
+        self.verdicts.are_durable()
     }
 
     fn awake_leaders(&self) -> impl Iterator<Item = &Replica> {

@@ -9,9 +9,12 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id, encode_successors};
+use flotilla_storage::state::{
+    Applied, LeaseState, Thresholds, encode_replica_id, encode_restore_state, encode_successors,
+};
 use flotilla_types::{
-    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, StoreId, Term, Timestamp, TxnId,
+    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term, Timestamp,
+    TxnId,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
@@ -34,6 +37,8 @@ pub(crate) struct RangeState {
     pub(crate) thresholds: Thresholds,
     /// The stores that campaign first when the range loses its leader, in order.
     pub(crate) successors: Box<[StoreId]>,
+    /// The latest restore job that has used the range. Boxed, because most ranges have none.
+    pub(crate) restore: Option<Box<RestoreState>>,
 }
 
 /// The right-hand side of a split that was just applied.
@@ -142,6 +147,18 @@ impl RangeState {
         if !self.successors.is_empty() {
             batch.put(record(RangeRecord::Successors), encode_successors(&self.successors));
         }
+        if let Some(state) = self.restore_state() {
+            batch.put(record(RangeRecord::Restore), encode_restore_state(state));
+        }
+    }
+
+    pub(crate) fn restore_state(&self) -> Option<RestoreState> {
+        self.restore.as_deref().copied()
+    }
+
+    /// Returns the restore job for which the range is offline, if any.
+    pub(crate) fn offline_job(&self) -> Option<u64> {
+        self.restore_state().filter(|state| state.is_offline()).map(|state| state.job)
     }
 
     /// Rejects a read at or below the GC threshold. The threshold itself is excluded, because the tombstone of a key
@@ -225,6 +242,7 @@ impl RangeState {
             // This command takes no latches, so a split may have been applied since it was proposed. It would then
             // delete records of the right-hand side but raise the dedup floor only on the left.
             Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
+            Command::SetRestoreState(state) => state.may_follow(self.restore_state()),
             Command::Check { .. }
             | Command::EndLease { .. }
             | Command::Gc { .. }
@@ -289,6 +307,7 @@ impl RangeState {
                     lease,
                     thresholds: self.thresholds,
                     successors: self.successors.clone(),
+                    restore: self.restore.clone(),
                 };
                 outcome.split = Some(Box::new(SplitChild { at: pos.index, state }));
             }
@@ -319,6 +338,10 @@ impl RangeState {
                 );
                 self.successors = stores;
                 outcome.successors_changed = true;
+            }
+            Command::SetRestoreState(state) => {
+                batch.put(keys::range_record(self.descriptor.range, RangeRecord::Restore), encode_restore_state(state));
+                self.restore = Some(Box::new(state));
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }
@@ -357,6 +380,7 @@ mod tests {
             lease: LeaseState { term, ..LeaseState::default() },
             thresholds,
             successors: Box::default(),
+            restore: None,
         };
         let mut expires = |anchor: &[u8]| {
             let finished = vec![(user(anchor), RequestId::new(1, 1, 1))];

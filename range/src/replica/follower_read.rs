@@ -35,7 +35,7 @@ pub(crate) enum FollowerRead {
     NeedsPool(ReadTask, ReadHandle<FollowerResult>),
     /// The read needs this timestamp to be closed, and it is not closed yet.
     NotClosed(Timestamp),
-    /// The request is not a historical read above the GC threshold, or this replica is unhealthy.
+    /// The request is not a historical read above the GC threshold, or this replica is unhealthy or offline.
     NeedsLeaseholder,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn serve(
 ) -> FollowerRead {
     let Some(oldest) = command.historical_timestamp() else { return FollowerRead::NeedsLeaseholder };
     let Ok(span) = core.validate(command) else { return FollowerRead::NeedsLeaseholder };
-    if core.group.quarantine_reason().is_some() || core.health.is_inconsistent() {
+    if core.group.quarantine_reason().is_some() || core.health.is_inconsistent() || core.state.offline_job().is_some() {
         return FollowerRead::NeedsLeaseholder;
     }
     let oldest = match command {

@@ -555,6 +555,10 @@ impl Replica {
         self.core.health.set_diverged(diverged);
     }
 
+    pub(crate) const fn is_diverged(&self) -> bool {
+        self.core.health.is_diverged()
+    }
+
     /// Quarantines the replica if it is marked inconsistent. A leader first gets some time to transfer leadership.
     pub(crate) fn quarantine_if_inconsistent(&mut self, ctx: &Ctx<'_>) {
         if self.group().role().role == Role::Leader && self.core.health.in_transfer_grace(ctx.mono) {

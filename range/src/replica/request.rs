@@ -28,6 +28,7 @@ pub(super) fn overloaded(queue: &'static str) -> RangeError {
 pub(super) fn read_class(command: &Command) -> ReadClass {
     let reads_span = match command {
         Command::Read { read: Read::Scan { .. }, .. }
+        | Command::Restore { .. }
         | Command::Write { write: Write::DeleteRange { .. }, .. }
         | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::DeleteRange { .. }, .. } => true,
         Command::Txn { op: TxnOp::Refresh { span, .. }, .. } => !span.is_point(),

@@ -14,7 +14,10 @@ use flotilla_types::{
 };
 
 use crate::keys::{self, RangeRecord};
-use crate::state::{Applied, LeaseState, Thresholds, decode_successors, encode_successors};
+use crate::state::{
+    Applied, LeaseState, Thresholds, Verdict, decode_restore_state, decode_successors, encode_restore_state,
+    encode_successors,
+};
 
 const RANGE: RangeId = RangeId(7);
 
@@ -40,6 +43,8 @@ pub fn check(input: &[u8]) -> bool {
         | round_trip(input, LeaseState::decode, LeaseState::encode)
         | round_trip(input, Thresholds::decode, Thresholds::encode)
         | round_trip(input, decode_successors, |stores| encode_successors(stores))
+        | round_trip(input, decode_restore_state, |state| encode_restore_state(*state))
+        | round_trip(input, Verdict::decode, Verdict::encode)
 }
 
 /// Checks that a physical key is the only encoding of what it decodes to.

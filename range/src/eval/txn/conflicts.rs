@@ -110,6 +110,12 @@ pub(crate) fn in_span(
     Ok(blockers)
 }
 
+/// Returns the locks that block a non-transactional write of all keys in `span`. Every lock does, so the first ones
+/// found are enough and truncating the search cannot hide a conflict.
+pub(crate) fn for_span_write(locks: LockView<'_>, span: &KeySpan) -> Result<Vec<Blocker>, EngineError> {
+    in_span(locks, span, false, &mut ScanResult::default(), |key, lock| blocking_lock(key, lock, None, false))
+}
+
 /// Returns the locks that block a non-transactional write.
 pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
     let conflict = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, false);
@@ -119,9 +125,7 @@ pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocke
         | Write::CompareAndSwap { key, .. }
         | Write::Increment(Increment { key, .. })
         | Write::PutMeta { key, .. } => on_key(locks, key, conflict),
-        // Every lock blocks the deletion, so the first ones found are enough and truncating the search cannot hide a
-        // conflict.
-        Write::DeleteRange { span, .. } => in_span(locks, span, false, &mut ScanResult::default(), conflict),
+        Write::DeleteRange { span, .. } => for_span_write(locks, span),
         Write::ConditionalTxn(conditional) => {
             let mut blockers = Vec::new();
             for (key, writes) in conditional.accessed_keys() {

@@ -29,6 +29,7 @@ use super::dedup_gc::{self, DedupGc};
 use super::gc::{self, GarbageTracker};
 use super::lock_waits::LockWaits;
 use super::metered_reader::MeteredReader;
+use super::offline;
 use super::txn_state::TxnState;
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
@@ -56,7 +57,7 @@ const MAX_FORWARD_RETRIES: u32 = 4;
 #[derive(Default)]
 pub(super) struct LeaseCaches {
     pub(super) reads: TimestampCache,
-    writes: RecentWrites,
+    pub(super) writes: RecentWrites,
     pub(super) requests: RequestIndex,
     pub(super) txns: TxnState,
 }
@@ -127,6 +128,10 @@ impl Evaluator<'_> {
         if !self.core.span().covers(&span) {
             return Err(self.core.range_mismatch(span).into());
         }
+        if let Some(job) = self.core.state.offline_job().filter(|_| offline::rejects(&request.command)) {
+            let offline = RangeError::Offline { range: self.core.range(), job };
+            return self.confirm_restore_state(window, proof).ok_or_else(|| offline.into());
+        }
         match &request.command {
             RangeCommand::Read { at, read } => {
                 if let (Some(window), Some(uncertain)) = (window.as_mut(), pool.uncertain) {
@@ -139,6 +144,10 @@ impl Evaluator<'_> {
             RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
             RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
+            RangeCommand::Restore { job, op } => match self.confirm_restore_state(window, proof) {
+                Some(wait) => Ok(wait),
+                None => self.restore_op(&span, *job, op),
+            },
             RangeCommand::Admin(_) | RangeCommand::Feed(_) => {
                 unreachable!("admin commands and feed requests are not evaluated")
             }
@@ -235,8 +244,7 @@ impl Evaluator<'_> {
             return Ok(Evaluated::Blocked(blockers));
         }
         let state = &self.core.state;
-        let floor =
-            ctx.now.max(state.lease.start).max(self.caches.reads.floor(span, None)).max(state.thresholds.gc.next());
+        let floor = self.min_write_timestamp(span);
         // These writes may leave no version behind, so only a dedup record identifies a retry, and records expire.
         let needs_dedup_record = match write {
             Write::DeleteRange { .. } => true,
@@ -279,6 +287,12 @@ impl Evaluator<'_> {
             Evaluated::Respond(reply) => self.finish_no_op_write(span, reply),
             evaluated => evaluated,
         })
+    }
+
+    /// Returns the lowest timestamp at which the keys in `span` may be written outside a transaction.
+    pub(super) fn min_write_timestamp(&self, span: &KeySpan) -> Timestamp {
+        let state = &self.core.state;
+        self.ctx.now.max(state.lease.start).max(self.caches.reads.floor(span, None)).max(state.thresholds.gc.next())
     }
 
     /// Finishes a write that changes nothing, such as a failed compare-and-swap. Its reply reveals the current value,

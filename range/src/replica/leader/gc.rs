@@ -123,7 +123,12 @@ impl GarbageTracker {
         let overwritten =
             if matches!(write, Write::DeleteRange { .. }) { reader.scan_bytes() } else { reader.point_bytes() };
         let sample_weight = if let WriteHint::Sampled(writes) = hint { writes } else { 1 };
-        let mut garbage = Overwrite { at: versions.timestamp, bytes: overwritten * sample_weight, tombstones: 0 };
+        self.record_versions(versions, overwritten * sample_weight);
+    }
+
+    /// Records the MVCC tombstones among `versions`, and the `overwritten` bytes of older versions.
+    pub(super) fn record_versions(&mut self, versions: &Versions, overwritten: u64) {
+        let mut garbage = Overwrite { at: versions.timestamp, bytes: overwritten, tombstones: 0 };
         for (key, _) in versions.changes.iter().filter(|(_, value)| value.is_none()) {
             garbage.bytes += key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES;
             garbage.tombstones += 1;

@@ -611,7 +611,7 @@ fn is_shared(pending: &PendingRequest) -> bool {
 fn uses_queue(pending: &PendingRequest) -> bool {
     match &pending.request.command {
         RangeCommand::Txn { op, .. } => op.locks() && !is_nowait(pending),
-        RangeCommand::Write { .. } => true,
+        RangeCommand::Write { .. } | RangeCommand::Restore { .. } => true,
         _ => false,
     }
 }

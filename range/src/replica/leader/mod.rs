@@ -31,6 +31,7 @@ mod evaluator;
 mod gc;
 mod lock_waits;
 mod metered_reader;
+mod offline;
 mod one_phase;
 mod pool_tasks;
 mod proposals;
@@ -319,7 +320,10 @@ impl Leader {
         let engine: &dyn Reader = group;
         let lock_waits = &mut self.sequencer.lock_waits;
         let may_have_locks = !core.has_no_replicated_locks();
-        if let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, may_have_locks)) {
+        // An offline range rejects a client without making it wait for a lock first.
+        if core.state.offline_job().is_none()
+            && let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, may_have_locks))
+        {
             lock_waits.wait_in_queue(*pending, &key, ctx.mono, effects);
             return None;
         }

@@ -21,7 +21,7 @@ use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::RecordContext;
 use crate::eval::txn::{one_phase, resolve};
-use crate::eval::{self, Blocker, EvalError, Evaluated, reads};
+use crate::eval::{self, Blocker, EvalError, Evaluated, reads, restore};
 use crate::event::{ReadHandle, ReadTask, Waiter};
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{PendingRequest, read_class};
@@ -116,6 +116,7 @@ impl DetachedRequest {
             }
             RangeCommand::Record(op) => drop(rules.decide(reader, op)),
             RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, now)),
+            RangeCommand::Restore { op, .. } => drop(restore::evaluate(self.locks(reader), op, now, None)),
             command @ (RangeCommand::Read { .. } | RangeCommand::Admin(_) | RangeCommand::Feed(_)) => {
                 unreachable!("{command:?} needs no prefetch")
             }

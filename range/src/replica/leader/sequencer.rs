@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, TxnMeta, TxnOp, Write,
+    Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, RestoreOp, TxnMeta, TxnOp, Write,
 };
 
 use super::lock_waits::LockWaits;
@@ -303,7 +303,9 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         RangeCommand::Write { write: Write::ConditionalTxn(txn), .. } => {
             txn.accessed_keys().into_iter().map(|(key, writes)| (KeySpan::point(key.clone()), access(writes))).collect()
         }
-        RangeCommand::Write { .. } => vec![(span, Access::Write)],
+        // No write or split may be in flight between the evaluation of a phase change and its application.
+        RangeCommand::Restore { op: RestoreOp::SetPhase { .. }, .. } => vec![(KeySpan::ALL, Access::Write)],
+        RangeCommand::Write { .. } | RangeCommand::Restore { .. } => vec![(span, Access::Write)],
         RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
             let reads = commit.read_spans().iter().map(|span| (span.clone(), Access::Read));
             commit.keys().map(write_latch).chain(reads).chain(record_latches(&header.meta)).collect()

@@ -1,0 +1,61 @@
+//! Conversions for the operations of a restore job.
+
+use flotilla_types::{Command, KeySpan, RestoreOp, RestorePhase};
+
+use super::request::key_in;
+use super::{WireError, key_out, required};
+use crate::internal as wire;
+use crate::internal::restore_step::{Load, Op, Phase, Row, SetPhase, Span};
+
+pub(super) fn step_out(job: u64, op: &RestoreOp) -> wire::RestoreStep {
+    let op = match op {
+        RestoreOp::SetPhase { key, span, phase } => {
+            let phase = match phase {
+                RestorePhase::Loading => Phase::Loading,
+                RestorePhase::Clearing => Phase::Clearing,
+                RestorePhase::Ended => Phase::Ended,
+            };
+            Op::SetPhase(SetPhase { key: key_out(key), span: Some(span_out(span)), phase: phase.into() })
+        }
+        RestoreOp::Load(rows) => {
+            let rows = rows.iter().map(|(key, value)| Row { key: key_out(key), value: value.clone() });
+            Op::Load(Load { rows: rows.collect() })
+        }
+        RestoreOp::FirstRow(span) => Op::FirstRow(span_out(span)),
+        RestoreOp::Clear(span) => Op::Clear(span_out(span)),
+    };
+    wire::RestoreStep { job_id: job, op: Some(op) }
+}
+
+pub(super) fn step_in(step: wire::RestoreStep) -> Result<Command, WireError> {
+    let op = match required(step.op, "a restore's operation")? {
+        Op::SetPhase(set) => {
+            let phase = match set.phase() {
+                Phase::Loading => RestorePhase::Loading,
+                Phase::Clearing => RestorePhase::Clearing,
+                Phase::Ended => RestorePhase::Ended,
+                Phase::Unspecified => return Err(WireError::new("a restore has no phase")),
+            };
+            RestoreOp::SetPhase {
+                key: key_in(set.key)?,
+                span: span_in(required(set.span, "a restore's span")?)?,
+                phase,
+            }
+        }
+        Op::Load(load) => {
+            let rows = load.rows.into_iter().map(|row| Ok((key_in(row.key)?, row.value)));
+            RestoreOp::Load(rows.collect::<Result<_, WireError>>()?)
+        }
+        Op::FirstRow(span) => RestoreOp::FirstRow(span_in(span)?),
+        Op::Clear(span) => RestoreOp::Clear(span_in(span)?),
+    };
+    Ok(Command::Restore { job: step.job_id, op })
+}
+
+fn span_out(span: &KeySpan) -> Span {
+    Span { start: key_out(&span.start), end: key_out(&span.end) }
+}
+
+fn span_in(Span { start, end }: Span) -> Result<KeySpan, WireError> {
+    wire::KeySpan { start, end }.try_into()
+}
