@@ -41,6 +41,7 @@ mod write;
 use std::sync::Arc;
 
 use flotilla_kv::Router;
+use flotilla_types::{KeySpan, keys};
 
 pub use action::{Action, Executed};
 pub use error::CoordinationError;
@@ -48,7 +49,7 @@ pub use group::{GroupObserver, Member};
 pub use lock::{Acquired, Candidate, Holder, LockObserver, LockState};
 pub use name::Name;
 pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, TaskId};
-pub use session::{EXPIRY_GRACE, SessionId, SessionLease, TTL_DEFAULT};
+pub use session::{EXPIRY_GRACE, SessionId, SessionLease, TTL_DEFAULT, owned_version, ownership_span};
 pub use topic::{Message, TopicState};
 pub use write::WriteConditions;
 
@@ -76,4 +77,11 @@ impl Coordinator {
     pub fn for_user(&self, user: &str) -> Self {
         Self { user: Some(user.into()), ..self.clone() }
     }
+}
+
+/// Returns the spans of all queues and topics, in key order. Their rows refer to no session, so they can be restored
+/// into another cluster.
+#[must_use]
+pub fn message_spans() -> [KeySpan; 2] {
+    [b"queue/", b"topic/"].map(|kind| KeySpan::prefix(keys::coordination(&[kind])))
 }

@@ -30,6 +30,9 @@ pub enum SystemError {
     /// The request is well-formed, but the current state of the cluster does not allow it.
     #[error("{0}")]
     Rejected(String),
+    /// A storage outside the cluster, such as the bucket of a backup, cannot be reached. The caller may retry.
+    #[error("{0}")]
+    StorageUnavailable(String),
     /// A stored record cannot be decoded. An operator must intervene.
     #[error("the system record {key} is corrupt, or was written by an incompatible version: {message}")]
     Corrupt {
@@ -56,13 +59,14 @@ impl SystemError {
                     | KvError::DeadlineExceeded { .. }
                     | KvError::Overloaded { .. }
                     | KvError::DiskFull { .. }
+                    | KvError::Offline { .. }
                     | KvError::FutureTimestamp { .. }
                     | KvError::GenerationMismatch { .. }
                     | KvError::RetryTxn { .. }
                     | KvError::TxnAborted { .. }
                     | KvError::Locked(_)
                     | KvError::Clock(_)
-            )
+            ) | Self::StorageUnavailable(_)
         )
     }
 }

@@ -62,11 +62,14 @@ pub(crate) const KINDS: &[&str] = &[
     "range.replicas_changed",
     "range.split",
     "range.unsplittable",
+    "recovery.completed",
     "replica.quarantined",
     "role.created",
     "role.dropped",
     "role.granted",
     "role.revoked",
+    "schedule.removed",
+    "schedule.set",
     "schema.altered",
     "schema.created",
     "schema.dropped",
@@ -74,6 +77,7 @@ pub(crate) const KINDS: &[&str] = &[
     "user.created",
     "user.dropped",
     "user.password_changed",
+    "user.restored",
     "version.finalized",
 ];
 

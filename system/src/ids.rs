@@ -72,11 +72,17 @@ pub struct RangeIds(IdAllocator);
 
 impl Default for RangeIds {
     fn default() -> Self {
-        Self(IdAllocator::new(keys::system("range_ids"), FIRST_RANGE_ID, RANGE_ID_BLOCK))
+        Self(IdAllocator::new(keys::range_id_counter(), FIRST_RANGE_ID, RANGE_ID_BLOCK))
     }
 }
 
 impl RangeIds {
+    /// Ensures that no ID below `first` is reserved from now on.
+    pub(crate) async fn skip_to(&self, router: &Router, first: RangeId, deadline: Duration) -> Result<(), KvError> {
+        let next = self.0.reserve_block(router, 0, deadline).await?.end;
+        self.0.reserve_block(router, first.0.saturating_sub(next), deadline).await.map(drop)
+    }
+
     /// Returns an unused ID, reserving a new block if necessary.
     ///
     /// # Errors

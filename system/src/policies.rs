@@ -28,8 +28,42 @@ pub enum SetError {
     Record(#[from] SystemError),
 }
 
-fn key() -> Key {
+/// Returns the key of the record.
+#[must_use]
+pub fn key() -> Key {
     records::key("policies", &[])
+}
+
+/// Decodes a value of [`key`].
+///
+/// # Errors
+/// Fails if the record is corrupt.
+pub fn decode(value: &[u8]) -> Result<PolicySet, SystemError> {
+    records::decode_value(&key(), value)
+}
+
+/// Lets `merge` add the policies of a backup, as part of `txn`, and returns its notes on those that it left out.
+///
+/// The policies are not checked against the members: a cluster that is being rebuilt may not have all its nodes yet.
+///
+/// # Errors
+/// Fails if a step fails or the record is corrupt.
+pub async fn import_in(
+    txn: &records::Transaction,
+    events: &EventLog,
+    merge: impl FnOnce(&mut PolicySet) -> Vec<String>,
+) -> Result<Vec<String>, SystemError> {
+    let before: PolicySet = txn.get_for_update(&key()).await?.unwrap_or_default();
+    let mut after = before.clone();
+    let notes = merge(&mut after);
+    if records::encode(&after)?.len() > RECORD_BYTES_MAX {
+        return Ok(vec![format!("no policy was restored: all together would exceed {RECORD_BYTES_MAX} bytes")]);
+    }
+    if after != before {
+        txn.put(&key(), &after).await?;
+        events.append(txn, Event::new("policy.set", "policies were restored from a backup")).await?;
+    }
+    Ok(notes)
 }
 
 /// Reads all policies. This writes nothing and does not wake the system range.

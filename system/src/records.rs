@@ -114,8 +114,11 @@ const fn scan_request(span: KeySpan) -> ScanRequest {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, SystemError> {
-    serde_json::from_slice(&row.value)
-        .map_err(|error| SystemError::Corrupt { key: row.key.clone(), message: error.to_string() })
+    decode_value(&row.key, &row.value)
+}
+
+pub(crate) fn decode_value<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, SystemError> {
+    serde_json::from_slice(value).map_err(|error| SystemError::Corrupt { key: key.clone(), message: error.to_string() })
 }
 
 pub(crate) fn encode<T: Serialize + ?Sized>(record: &T) -> Result<Bytes, SystemError> {

@@ -18,11 +18,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("security", &[]),
     ("system", &["kv", "placement", "security", "types"]),
     ("coordination", &["kv", "types"]),
-    ("sql-lite", &["kv", "placement", "security", "system", "types"]),
+    ("backup", &["coordination", "kv", "placement", "system", "types"]),
+    ("sql-lite", &["backup", "kv", "placement", "security", "system", "types"]),
     ("client", &["proto", "security", "types"]),
     (
         "node",
         &[
+            "backup",
             "client",
             "coordination",
             "kv",
@@ -37,7 +39,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("check", &[]),
-    ("sim", &["coordination", "sql-lite", "kv", "range", "placement", "storage", "system", "check", "types"]),
+    ("sim", &["backup", "coordination", "sql-lite", "kv", "range", "placement", "storage", "system", "check", "types"]),
     ("bench", &["client", "check", "security", "types"]),
     ("xtask", &[]),
 ];
@@ -51,6 +53,7 @@ const BANNED: &[(&str, &[&str])] = &[
     ("security", &["tokio", "tonic", "rocksdb"]),
     ("system", &["tokio", "tonic", "rocksdb"]),
     ("coordination", &["tokio", "tonic", "rocksdb"]),
+    ("backup", &["tokio", "tonic", "rocksdb"]),
     ("sql-lite", &["tokio", "tonic", "rocksdb"]),
     ("check", &["tokio", "tonic", "rocksdb"]),
     ("storage", &["tokio", "tonic"]),

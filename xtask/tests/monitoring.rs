@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The crates that run in a node and record metrics.
-const CRATES: [&str; 7] = ["coordination", "kv", "node", "range", "sql-lite", "storage", "system"];
+const CRATES: [&str; 8] = ["backup", "coordination", "kv", "node", "range", "sql-lite", "storage", "system"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -54,6 +54,8 @@ fn reference_lists_exactly_the_metrics_in_the_code() {
     let (mut recorded, documented) = (BTreeSet::new(), documented());
     CRATES.iter().for_each(|name| collect_literals(&root().join(name).join("src"), &mut recorded));
     recorded.retain(|name| !name.ends_with('_'));
+    // The console reads the buckets of histograms.
+    recorded.retain(|name| !name.strip_suffix("_bucket").is_some_and(|histogram| documented.contains(histogram)));
     let (undocumented, unused): (Vec<_>, Vec<_>) =
         (recorded.difference(&documented).collect(), documented.difference(&recorded).collect());
     assert!(undocumented.is_empty(), "add these metrics to docs/reference/metrics.md: {undocumented:?}");

@@ -17,6 +17,7 @@ use crate::{Candidate, CoordinationError, Coordinator, Name, Result, barrier, lo
 /// Maximum number of keys that one transaction deletes, and maximum size of their rows in the list.
 const PAGE_LIMITS: (usize, u64) = (4096, 4 << 20);
 
+const LIST_PREFIX: &[u8] = b"session/owns/";
 const KEY: u8 = 1;
 const LOCK: u8 = 2;
 const DOUBLE_BARRIER: u8 = 3;
@@ -60,7 +61,20 @@ impl Owned {
 }
 
 fn list_key(session: SessionId, suffix: &[&[u8]]) -> Key {
-    keys::coordination(&[b"session/owns/", &session.0, &suffix.concat()])
+    keys::coordination(&[LIST_PREFIX, &session.0, &suffix.concat()])
+}
+
+/// Returns the span that lists what all sessions own.
+#[must_use]
+pub fn ownership_span() -> KeySpan {
+    KeySpan::prefix(keys::coordination(&[LIST_PREFIX]))
+}
+
+/// Returns the key and timestamp of the version that a row of [`ownership_span`] attaches to a session, if any.
+#[must_use]
+pub fn owned_version(row: &Row) -> Option<(Key, Timestamp)> {
+    let suffix = row.key.as_bytes().strip_prefix(ownership_span().start.as_bytes())?.get(size_of::<SessionId>()..)?;
+    if let Owned::Key(key) = Owned::parse(suffix)? { Some((key, row.timestamp)) } else { None }
 }
 
 impl Coordinator {

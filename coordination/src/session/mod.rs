@@ -24,6 +24,7 @@ use flotilla_types::{
 };
 
 pub(crate) use self::cleanup::Owned;
+pub use self::cleanup::{owned_version, ownership_span};
 pub use self::expiry::EXPIRY_GRACE;
 use crate::error::check_range;
 use crate::rows::{Rows, decode, encode};

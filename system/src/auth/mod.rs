@@ -12,6 +12,7 @@
 //! The record contains password verifiers and the key that signs tokens. It is safe in the system keyspace only because
 //! no public RPC returns values from there, not even to an administrator.
 
+mod backup;
 mod catalog;
 mod change;
 mod role;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_types::{Key, RequestId, keys};
 
+pub use self::backup::{export, import_in};
 pub use self::catalog::Catalog;
 pub use flotilla_security::name::NAME_BYTES_MAX;
 
@@ -54,8 +56,7 @@ fn version_key() -> Key {
 /// # Errors
 /// Fails if the record is corrupt.
 pub fn decode_catalog(value: Option<&[u8]>) -> Result<Catalog, SystemError> {
-    let record = value.map(serde_json::from_slice::<Record>).transpose();
-    let record = record.map_err(|error| SystemError::Corrupt { key: catalog_key(), message: error.to_string() })?;
+    let record = value.map(|value| records::decode_value(&catalog_key(), value)).transpose()?;
     Ok(Catalog::new(record.unwrap_or_default()))
 }
 
@@ -122,7 +123,10 @@ pub async fn change_in(
 /// Checks the size of the record after `change`. Removals have twice the limit, so that access can still be revoked
 /// when the record is full.
 fn check_size(record: &Record, change: &Change) -> Result<(), SystemError> {
-    let limit = if change.only_removes() { 2 * RECORD_BYTES_MAX } else { RECORD_BYTES_MAX };
+    check_limit(record, if change.only_removes() { 2 * RECORD_BYTES_MAX } else { RECORD_BYTES_MAX })
+}
+
+fn check_limit(record: &Record, limit: usize) -> Result<(), SystemError> {
     match records::encode(record)?.len() {
         bytes if bytes > limit => Err(SystemError::Rejected(format!(
             "all users, roles and grants together would take {bytes} bytes, and the limit is {limit}: drop some \

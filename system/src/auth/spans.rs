@@ -64,7 +64,7 @@ impl SpanSet {
     }
 
     /// Removes the keys of `span`, and returns whether the set changed.
-    pub(super) fn remove(&mut self, span: &KeySpan) -> bool {
+    pub fn remove(&mut self, span: &KeySpan) -> bool {
         let changed = self.0.iter().any(|held| held.overlaps(span));
         let outside =
             [KeySpan { start: Key::MIN, end: span.start.clone() }, KeySpan { start: span.end.clone(), end: Key::MAX }];

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use futures::future::BoxFuture;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::job::{Job, Progress, to_json};
@@ -38,6 +39,7 @@ pub trait JobKind: Send + Sync + 'static {
 pub struct JobUpdate {
     checkpoint: Option<Value>,
     progress: Option<Progress>,
+    forbids_cancel: bool,
     finished: bool,
 }
 
@@ -56,6 +58,12 @@ impl JobUpdate {
         // JSON cannot represent NaN, which is the result of 0 done out of 0.
         let fraction = if fraction.is_nan() { 0.0 } else { fraction.clamp(0.0, 1.0) };
         Self { progress: Some(Progress { fraction, status: status.into() }), ..self }
+    }
+
+    /// Makes the job reject all later requests to cancel it. It can still be paused, and it can still fail.
+    #[must_use]
+    pub fn forbid_cancel(self) -> Self {
+        Self { forbids_cancel: true, ..self }
     }
 
     /// Gives the job its final state, atomically with the other writes of the transaction. This must be the last thing
@@ -91,6 +99,22 @@ impl JobContext {
         &self.jobs.events
     }
 
+    /// Returns the node's handle to all jobs.
+    #[must_use]
+    pub const fn jobs(&self) -> &Jobs {
+        &self.jobs
+    }
+
+    /// Reads the current checkpoint, such as one that the body of [`JobContext::transact`] has computed.
+    ///
+    /// # Errors
+    /// Returns `JobInterrupted` if the job must stop. Also fails if the record is unavailable or corrupt.
+    pub async fn stored_checkpoint<T: DeserializeOwned>(&self) -> Result<Option<T>, SystemError> {
+        let job = self.jobs.get(self.job.id, self.router().clock().mono() + UPDATE_TIMEOUT).await?;
+        let continues = job.is_owned_at(self.job.epoch) && job.state == self.job.state;
+        if continues { job.checkpoint() } else { Err(SystemError::JobInterrupted) }
+    }
+
     /// Stores a checkpoint or progress.
     ///
     /// # Errors
@@ -116,10 +140,11 @@ impl JobContext {
             if before.state != self.job.state {
                 return Err(SystemError::JobInterrupted);
             }
-            let JobUpdate { checkpoint, progress, finished } = body(txn.share()).await?;
+            let JobUpdate { checkpoint, progress, forbids_cancel, finished } = body(txn.share()).await?;
             let mut job = before.clone();
             job.checkpoint = checkpoint.or(job.checkpoint);
             job.progress = progress.unwrap_or(job.progress);
+            job.cancel_forbidden |= forbids_cancel;
             if finished {
                 job.finish(records::now(router));
             }

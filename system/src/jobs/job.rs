@@ -152,6 +152,9 @@ pub struct Job {
     pub lease: Option<Lease>,
     /// The number of adoptions so far. It is the fencing token: an owner may write only while the epoch is its own.
     pub epoch: u64,
+    /// Whether the job has begun work that it cannot undo.
+    #[serde(default)]
+    pub cancel_forbidden: bool,
 }
 
 impl Job {
@@ -170,6 +173,7 @@ impl Job {
             error: None,
             lease: None,
             epoch: 0,
+            cancel_forbidden: false,
         }
     }
 
@@ -227,6 +231,10 @@ impl Job {
             (Control::Pause, Pending | Running | Paused) => Paused,
             (Control::Resume, Paused) if self.lease.is_some() => Running,
             (Control::Resume, Paused) => Pending,
+            (Control::Cancel, Pending | Running | Paused) if self.cancel_forbidden => {
+                let message = format!("cannot cancel job {}: its last step cannot be undone, so let it finish", self.id);
+                return Err(SystemError::Rejected(message));
+            }
             (Control::Cancel, Pending | Running | Paused) => Cancelling,
             (Control::Resume, Pending | Running) | (Control::Cancel, Cancelling | Cancelled) => self.state,
             (_, state) => {

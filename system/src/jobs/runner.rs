@@ -61,6 +61,8 @@ impl JobRunner {
 
     /// Registers the code for jobs of kind `name`. The name is stored in job records, so it must never change.
     pub fn register(&mut self, name: &'static str, kind: impl JobKind) {
+        // An alert on the increase of a counter would miss the first event of a series that did not exist before.
+        metrics::counter!("flotilla_jobs_finished_total", "kind" => name, "state" => "failed").increment(0);
         let kind = RegisteredKind { code: Box::new(kind), running: AtomicUsize::new(0) };
         assert!(self.kinds.insert(name, kind).is_none(), "job kind {name} is registered twice");
     }

@@ -13,6 +13,9 @@ use crate::events::{Event, EventLog};
 use crate::jobs::{self, JobId, JobState};
 use crate::records::{self, Transaction};
 
+/// Stands for the job of a node that a recovery has removed. Job ids begin at 1.
+pub(super) const NO_JOB: JobId = JobId(0);
+
 /// The membership of all nodes at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Memberships {
@@ -106,7 +109,8 @@ impl Memberships {
             Membership::Removed => ("node.removed", "was removed from the cluster"),
         };
         let event = Event::new(kind, format!("node {} {change} {cause}", store.0)).with_store(store);
-        events.append(txn, Event { job: entry.or(old).map(|entry| entry.job.0), ..event }).await
+        let job = entry.or(old).filter(|entry| entry.job != NO_JOB).map(|entry| entry.job.0);
+        events.append(txn, Event { job, ..event }).await
     }
 }
 

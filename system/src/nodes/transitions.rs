@@ -8,15 +8,15 @@ use flotilla_placement::{
     ClusterSnapshot, Config, Member, Membership, StoreState, check_decommission, ranges_without_other_leader,
     ranges_without_quorum,
 };
-use flotilla_types::{RangeId, StoreId};
+use flotilla_types::{Key, KeySpan, RangeId, StoreId};
 
 use super::jobs::{DECOMMISSION, DRAIN, Payload};
 use super::progress::some_ranges;
-use super::record::{Entry, Memberships};
-use crate::SystemError;
-use crate::events::EventLog;
+use super::record::{Entry, Memberships, NO_JOB};
+use crate::events::{Event, EventLog};
 use crate::jobs::{Control, JobId, JobState, Jobs, NewJob};
 use crate::records::{self, Transaction};
+use crate::{RangeIds, SystemError};
 
 /// Whether a request must pass its safety checks.
 #[derive(Debug, Clone, Copy)]
@@ -202,6 +202,48 @@ impl Nodes {
         .await
     }
 
+    /// Returns whether [`Nodes::record_recovery`] has succeeded for the recovery plan with the id `plan`.
+    ///
+    /// # Errors
+    /// See [`Nodes`].
+    pub async fn is_recovery_recorded(&self, plan: &str, deadline: Duration) -> Result<bool, SystemError> {
+        Ok(records::get::<u64>(&self.router, &recovery_key(plan), deadline).await?.is_some())
+    }
+
+    /// Records a recovery from a lost quorum, once: reserves the range ids below `next_range`, which the plan has used,
+    /// and marks the `lost` stores as removed. The placement driver then replaces their remaining replicas.
+    ///
+    /// # Errors
+    /// See [`Nodes`].
+    pub async fn record_recovery(
+        &self,
+        plan: &str,
+        lost: &BTreeSet<StoreId>,
+        next_range: RangeId,
+        deadline: Duration,
+    ) -> Result<(), SystemError> {
+        RangeIds::default().skip_to(&self.router, next_range, deadline).await?;
+        let (key, cause) = (&recovery_key(plan), &format!("by recovery plan {plan}"));
+        records::transact(&self.router, deadline, |txn| async move {
+            let mut record = Memberships::lock(&txn).await?;
+            if txn.get::<u64>(key).await?.is_some() {
+                return Ok(());
+            }
+            let already_removed: BTreeSet<_> = record.removed().collect();
+            for &store in lost.difference(&already_removed) {
+                if let Some(job) = self.continuing_job(&txn, &record, store).await? {
+                    self.jobs.control_in(&txn, job, Control::Cancel).await?;
+                }
+                let entry = Entry { membership: Membership::Removed, job: NO_JOB, boot: None };
+                record.set(&txn, &self.events, store, Some(entry), cause).await?;
+            }
+            let message = format!("recovered from a lost quorum with plan {plan}; writes may have been lost");
+            self.events.append(&txn, Event::new("recovery.completed", message)).await?;
+            txn.put(key, &records::now(&self.router)).await
+        })
+        .await
+    }
+
     async fn activate(
         &self,
         txn: &Transaction,
@@ -245,6 +287,20 @@ pub fn check_known(members: &[Member], stores: &BTreeSet<StoreId>) -> Result<(),
         Some(unknown) => Err(SystemError::NodeNotFound(format!("node {} is not in the cluster", unknown.0))),
         None => Ok(()),
     }
+}
+
+/// Returns when the last recovery from a lost quorum was recorded, in nanoseconds since the Unix epoch, or `None` if
+/// there has been none.
+///
+/// # Errors
+/// Fails if the system range is unavailable or a record is corrupt.
+pub async fn last_recovery(router: &Router, deadline: Duration) -> Result<Option<u64>, SystemError> {
+    Ok(records::scan(router, KeySpan::prefix(recovery_key("")), deadline).await?.into_iter().max())
+}
+
+/// Returns the key of the record that holds the time at which a recovery was completed.
+fn recovery_key(plan: &str) -> Key {
+    records::key(&format!("recoveries/{plan}"), &[])
 }
 
 fn removed(store: StoreId) -> SystemError {

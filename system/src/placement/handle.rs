@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_placement::{ClusterSnapshot, Config, Driver, HotRange, Member, Status};
+use flotilla_placement::{ClusterSnapshot, Config, Driver, HotRange, Member, RangePage, RangeQuery, Status};
 use flotilla_types::{KeySpan, RangeDescriptor};
 use futures::channel::{mpsc, oneshot};
 use thiserror::Error;
@@ -143,6 +143,14 @@ impl PlacementHandle {
     /// See [`DriverError`].
     pub async fn hot_ranges(&self, limit: usize, deadline: Duration) -> Result<Vec<HotRange>, DriverError> {
         self.query_when_ready(deadline, move |driver| driver.hot_ranges(limit)).await
+    }
+
+    /// Returns the page of ranges that `query` selects.
+    ///
+    /// # Errors
+    /// See [`DriverError`].
+    pub async fn list_ranges(&self, query: RangeQuery, deadline: Duration) -> Result<RangePage, DriverError> {
+        self.query_when_ready(deadline, move |driver| driver.list_ranges(&query)).await
     }
 
     /// Returns a copy of the driver's view of the cluster.

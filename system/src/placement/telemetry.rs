@@ -26,9 +26,9 @@ pub(super) fn record(notice: &Notice, log: &EventLog) {
     let reason = operator.map(|(reason, _)| reason.name());
     // A new node can cause thousands of operators, which the event log lists.
     if matches!(operator, Some((_, "done"))) {
-        tracing::debug!(range, store, reason, "{}", notice.message);
+        tracing::debug!(range, store, reason, "placement driver: {}", notice.message);
     } else {
-        tracing::info!(range, store, reason, "{}", notice.message);
+        tracing::info!(range, store, reason, "placement driver: {}", notice.message);
     }
     if let Some(kind) = kind {
         let message = match reason {

@@ -60,6 +60,13 @@ const fn days(count: u64) -> Duration {
 }
 
 settings! {
+    /// The number of ranges that a backup reads, or a restore writes, at a time. A change applies to new jobs.
+    "backup.concurrency" => backup_concurrency: u32 = 4, Some(1..=32);
+    /// The percentage of its time that a backup spends reading each of those ranges. It pauses for the rest, so it
+    /// slows down when the cluster is busy.
+    "backup.duty_cycle" => backup_duty_cycle: u32 = 20, Some(1..=100);
+    /// The amount of data per second, before compression, that a backup reads or a restore writes at most.
+    "backup.max_rate" => backup_max_rate: ByteSize = ByteSize::mib(128), Some(ByteSize::kib(16)..=ByteSize::gib(16));
     /// How often the replicas of each range are compared by checksum. 0s disables the checks.
     "consistency_check.interval" => consistency_check_interval: Duration = days(1), Some(Duration::ZERO..=days(365));
 

@@ -1,0 +1,222 @@
+//! The job that takes a backup.
+//!
+//! 1. It chooses the backup's start and end timestamps, and sets a protected timestamp at the start.
+//! 2. It exports several ranges at a time. Its checkpoint is the manifest so far.
+//! 3. It writes the manifest. From just before this step, the job cannot be cancelled.
+//! 4. For a schedule, it protects the start of the next backup, and deletes expired ones.
+//!
+//! All ranges are read at the same timestamps, so a backup holds each transaction completely or not at all.
+
+mod export;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use flotilla_kv::KvError;
+use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate};
+use flotilla_system::{SystemError, nodes};
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryFutureExt};
+use serde::{Deserialize, Serialize};
+
+use self::export::Exporter;
+use crate::abandoned::release_abandoned_ranges;
+use crate::collection::{Collection, format_time};
+use crate::environment::Environment;
+use crate::payload::{BackupMode, Payload};
+use crate::protection::{self, Owner};
+use crate::throttle::Throttle;
+use crate::{BackupId, Manifest, Result, schedule};
+
+/// Limits how long a paused job can block MVCC garbage collection. The job fails if it is resumed too late.
+const PROTECTION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A restore holds one file of each backup of the chain in memory.
+const INCREMENTALS_MAX: u32 = 100;
+
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    manifest: Manifest,
+    /// The number of finished export tasks, for the progress report.
+    tasks_done: usize,
+    is_exported: bool,
+}
+
+pub(crate) struct BackupJob(pub(crate) Arc<Environment>);
+
+impl JobKind for BackupJob {
+    fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(run(&self.0, context).or_else(|error| release_abandoned_ranges(&self.0, context.jobs(), error)))
+    }
+
+    fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            protection::release_for_job(&self.0, context).await?;
+            // The storage may be the reason why the job ends, so it must not hold up the clean-up.
+            if let Err(error) = delete_unfinished(&self.0, context).await {
+                tracing::warn!(%error, "cannot delete the files of an unfinished backup");
+            }
+            Ok(())
+        })
+    }
+}
+
+async fn delete_unfinished(env: &Environment, context: &JobContext) -> Result<()> {
+    let Payload::<BackupMode> { url, .. } = context.job().payload()?;
+    match context.job().checkpoint()? {
+        Some(Checkpoint { manifest, is_exported: false, .. }) => env.open(&url).await?.delete(manifest.id).await,
+        // After the export, a former owner may still write the manifest, and the backup must then be intact.
+        _ => Ok(()),
+    }
+}
+
+async fn run(env: &Environment, context: &JobContext) -> Result<()> {
+    let (job, Payload { url, work: mode }) = (context.job().id, context.job().payload()?);
+    let collection = env.open(&url).await?;
+    let mut checkpoint = match context.job().checkpoint()? {
+        Some(checkpoint) => checkpoint,
+        None => {
+            let manifest = plan(env, job, &collection, &mode).await?;
+            let checkpoint = Checkpoint { manifest, tasks_done: 0, is_exported: false };
+            context.update(JobUpdate::default().checkpoint(&checkpoint)?.progress(0.0, "exporting")).await?;
+            checkpoint
+        }
+    };
+    if !checkpoint.is_exported {
+        export(env, context, &collection, &mut checkpoint).await?;
+    }
+    let manifest = &checkpoint.manifest;
+    if !manifest.is_full() {
+        // Check that the previous backup is visible: the job may have moved to a node that does not share the files.
+        collection.manifest(manifest.start).await?;
+    }
+    collection.commit(manifest).await?;
+    let (time, size) = (format_time(manifest.id.timestamp()), ByteSize(manifest.bytes));
+    let mut status = vec![format!("{} backup as of {time}: {} versions, {size}", manifest.kind(), manifest.versions)];
+    if let BackupMode::Scheduled { name, .. } = &mode {
+        status.extend(schedule::after_backup(env, context, &collection, name, manifest).await?);
+    }
+    protection::release_for_job(env, context).await?;
+    context.update(JobUpdate::default().progress(1.0, status.join("; ")).finish()).await
+}
+
+/// Chooses the kind of backup and its timestamps, and protects its start. Returns a manifest without files.
+async fn plan(env: &Environment, job: JobId, collection: &Collection, mode: &BackupMode) -> Result<Manifest> {
+    // No write that has been acknowledged is ahead of this node's clock by more than the maximum offset.
+    let clock = env.router.clock();
+    let id = BackupId::above(clock.now().map_err(KvError::Clock)?.plus(clock.max_offset()));
+    env.router.wait_for(id.timestamp(), env.deadline()).await?;
+    let full = Manifest {
+        id,
+        start: id,
+        full: id,
+        incrementals: 0,
+        cluster: env.cluster.clone(),
+        cluster_version: env.router.cluster_version().0,
+        schedule: if let BackupMode::Scheduled { name, .. } = mode { Some(name.clone()) } else { None },
+        files: 0,
+        versions: 0,
+        bytes: 0,
+        index: None,
+    };
+    let previous = match protect_previous(env, job, collection, id).await {
+        Ok(previous) => previous,
+        Err(error) if error.is_transient() => return Err(error),
+        Err(error) if *mode == BackupMode::Incremental => return Err(needs_full_backup(&error.to_string())),
+        Err(_) => return Owner::Job(job).protect(env, job, id, PROTECTION_LIFETIME).await.map(|()| full),
+    };
+    // A full backup also includes the changes since the previous backup, so that any time between them can be restored.
+    let full = Manifest { start: previous.id, ..full };
+    if !extends_chain(mode, &previous, id)? {
+        return Ok(full);
+    }
+    Ok(Manifest { full: previous.full, incrementals: previous.incrementals + 1, schedule: previous.schedule, ..full })
+}
+
+fn needs_full_backup(reason: &str) -> SystemError {
+    SystemError::Rejected(format!("a full backup is needed, because {reason}"))
+}
+
+/// Returns the newest backup, and protects the changes since. Fails if backup `id` cannot continue from it.
+async fn protect_previous(env: &Environment, job: JobId, collection: &Collection, id: BackupId) -> Result<Manifest> {
+    let previous = collection.chain(collection.require_latest().await?).await?.swap_remove(0);
+    let rejected = |reason| Err(SystemError::Rejected(format!("the newest backup, {}, {reason}", previous.id)));
+    if previous.cluster != env.cluster {
+        return rejected("is from another cluster");
+    }
+    if was_recovered_since(env, previous.id).await? {
+        return rejected("predates a recovery from a lost quorum");
+    }
+    if previous.id >= id {
+        return rejected("is ahead of this node's clock");
+    }
+    match Owner::Job(job).protect(env, job, previous.id, PROTECTION_LIFETIME).await {
+        Err(SystemError::Kv(KvError::BelowGcThreshold { .. })) => {
+            rejected("is older than the setting gc.ttl, and changes since then have been garbage-collected")
+        }
+        result => result.map(|()| previous),
+    }
+}
+
+/// Returns whether the cluster has recovered from a lost quorum since `start`. A recovery discards writes without
+/// leaving tombstones, so files from before and after it would combine into a state that never existed.
+async fn was_recovered_since(env: &Environment, start: BackupId) -> Result<bool> {
+    Ok(nodes::last_recovery(&env.router, env.deadline()).await? >= Some(start.timestamp().wall))
+}
+
+/// Returns whether backup `id` should be an incremental one.
+fn extends_chain(mode: &BackupMode, previous: &Manifest, id: BackupId) -> Result<bool> {
+    let has_capacity = previous.incrementals < INCREMENTALS_MAX;
+    match mode {
+        BackupMode::Full => Ok(false),
+        BackupMode::Incremental if has_capacity => Ok(true),
+        BackupMode::Incremental => {
+            Err(needs_full_backup(&format!("the last one already has {INCREMENTALS_MAX} incremental backups")))
+        }
+        BackupMode::Scheduled { name, full_after } => Ok(has_capacity
+            && previous.schedule.as_ref() == Some(name)
+            && id.timestamp().since(previous.full.timestamp()) < *full_after),
+    }
+}
+
+/// Exports all that the checkpoint lacks, and stores the final checkpoint.
+async fn export(
+    env: &Environment,
+    context: &JobContext,
+    collection: &Collection,
+    checkpoint: &mut Checkpoint,
+) -> Result<()> {
+    let Manifest { id: end, start, .. } = checkpoint.manifest;
+    let throttle = &Throttle::new(env).await?;
+    let exporter = Exporter { env, collection, throttle, start, end };
+    env.router.wait_for(end.timestamp(), env.deadline()).await?;
+    let tasks = exporter.remaining_tasks(&checkpoint.manifest).await?;
+    let total = checkpoint.tasks_done + tasks.len();
+    let (mut results, mut is_checkpoint_due) = (exporter.run(tasks), env.checkpoint_timer());
+    while !checkpoint.is_exported {
+        let (mut entries, mut outcome) = (Vec::new(), Ok(()));
+        while outcome.is_ok() && !checkpoint.is_exported && (entries.is_empty() || !is_checkpoint_due()) {
+            match results.next().await {
+                Some(Ok((entry, ends_task))) => {
+                    entries.push(entry);
+                    checkpoint.tasks_done += usize::from(ends_task);
+                }
+                Some(Err(error)) if entries.is_empty() => return Err(error),
+                // Store the finished files first, so that the job advances even if errors are frequent.
+                Some(Err(error)) => outcome = Err(error),
+                None => checkpoint.is_exported = true,
+            }
+        }
+        if was_recovered_since(env, start).await? {
+            return Err(needs_full_backup("the cluster has recovered from a lost quorum during this backup"));
+        }
+        collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, entries).await?;
+        let status = format!("exporting: {} written", ByteSize(checkpoint.manifest.bytes));
+        let update = JobUpdate::default().checkpoint(checkpoint)?;
+        let update = update.progress(checkpoint.tasks_done as f64 / total as f64, status);
+        context.update(if checkpoint.is_exported { update.forbid_cancel() } else { update }).await?;
+        outcome?;
+        throttle.reload_settings().await?;
+    }
+    Ok(())
+}

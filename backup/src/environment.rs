@@ -1,0 +1,67 @@
+//! The services and limits that all jobs of this crate use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_system::RangeIds;
+
+use crate::collection::Collection;
+use crate::{Result, SqlCatalog, StorageProvider};
+
+/// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The sizes and intervals of jobs. Only tests change them; operators use the cluster settings `backup.*`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupConfig {
+    /// The size before compression at which a data file ends, in bytes.
+    pub file_bytes: usize,
+    /// The size of one scan response in a backup, and of one write in a restore, in bytes.
+    pub batch_bytes: usize,
+    /// How often a job stores its progress and rereads the settings.
+    pub checkpoint_interval: Duration,
+}
+
+impl Default for BackupConfig {
+    fn default() -> Self {
+        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval: Duration::from_secs(2) }
+    }
+}
+
+/// One node's access to the cluster and to the storage of backups.
+pub(crate) struct Environment {
+    pub(crate) router: Router,
+    pub(crate) cluster: String,
+    pub(crate) storage: Arc<dyn StorageProvider>,
+    pub(crate) sql: Arc<dyn SqlCatalog>,
+    pub(crate) range_ids: RangeIds,
+    pub(crate) config: BackupConfig,
+}
+
+impl Environment {
+    pub(crate) async fn open(&self, url: &str) -> Result<Collection> {
+        Ok(Collection(self.storage.open(url).await?))
+    }
+
+    pub(crate) fn mono(&self) -> Duration {
+        self.router.clock().mono()
+    }
+
+    /// Returns the deadline for a step that starts now.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.mono() + STEP_TIMEOUT
+    }
+
+    /// Returns a function that returns `true` at most once per checkpoint interval.
+    pub(crate) fn checkpoint_timer(&self) -> impl FnMut() -> bool + Send {
+        let mut last = self.mono();
+        move || {
+            let is_due = self.mono() >= last + self.config.checkpoint_interval;
+            if is_due {
+                last = self.mono();
+            }
+            is_due
+        }
+    }
+}

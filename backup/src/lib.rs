@@ -1,0 +1,43 @@
+//! Backup and restore (docs/design/backup.md). The design follows CockroachDB's backups with revision history.
+//!
+//! A *full* backup holds every key's value at one timestamp. An *incremental* backup holds every MVCC version since the
+//! previous backup. A full backup and the incremental ones after it form a *chain*, which can be restored to any
+//! timestamp that it covers.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `service` | [`Backups`], the entry point |
+//! | `create`, `restore`, `verify` | the three kinds of job; `payload` has their arguments |
+//! | `schedule` | periodic backups and their retention |
+//! | `collection` | the files at one URL, and the merging of a chain into rows |
+//! | `protection`, `throttle` | what a backup keeps from garbage collection, and how fast it runs |
+//!
+//! The crate does no I/O of its own and depends on no async runtime. It reaches the cluster through a
+//! [`Router`](flotilla_kv::Router), files through a [`Storage`], and SQL through a [`SqlCatalog`], so the simulator runs
+//! the same code. Every `deadline` is an instant on [`Clock::mono`](flotilla_kv::Clock::mono).
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod abandoned;
+mod collection;
+mod create;
+mod environment;
+mod payload;
+mod protection;
+mod restore;
+mod schedule;
+mod service;
+mod sql;
+mod storage;
+mod throttle;
+mod verify;
+
+pub use collection::{BackupId, Manifest};
+pub use environment::BackupConfig;
+pub use payload::RestoreTarget;
+pub use schedule::{Schedule, ScheduleOptions, Schedules};
+pub use service::Backups;
+pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};
+pub use storage::{Storage, StorageError, StorageFuture, StorageProvider};
+
+type Result<T> = std::result::Result<T, flotilla_system::SystemError>;

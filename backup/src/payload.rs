@@ -1,0 +1,95 @@
+//! The kinds of job and their arguments. They are stored in job records, so they must stay readable.
+
+use std::fmt;
+use std::time::Duration;
+
+use flotilla_system::jobs::{Job, NewJob};
+use flotilla_types::{KeySpan, Timestamp};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::{BackupId, PrefixRewrite, Result, TableName};
+
+pub(crate) const BACKUP: &str = "backup";
+pub(crate) const RESTORE: &str = "restore";
+pub(crate) const VERIFY: &str = "verify_backup";
+
+/// The arguments of a job that works on the backups at `url`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Payload<T> {
+    pub(crate) url: String,
+    pub(crate) work: T,
+}
+
+pub(crate) fn new_job(kind: &str, description: String, url: &str, work: impl Serialize) -> Result<NewJob> {
+    NewJob::new(kind, description, &Payload { url: url.to_owned(), work })
+}
+
+/// Returns the first of `jobs` that is of one of `kinds` and works on `url`.
+pub(crate) fn find_job<'a>(jobs: &'a [Job], kinds: &[&str], url: &str) -> Option<&'a Job> {
+    let uses_url = |job: &Job| job.payload::<Payload<IgnoredAny>>().is_ok_and(|payload| payload.url == url);
+    jobs.iter().find(|job| kinds.contains(&job.kind.as_str()) && uses_url(job))
+}
+
+/// The kind of backup to take.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum BackupMode {
+    Full,
+    Incremental,
+    /// Incremental if that is possible and the schedule's last full backup is younger than `full_after`.
+    Scheduled {
+        name: String,
+        full_after: Duration,
+    },
+}
+
+/// The part of a backup to restore. A restore never overwrites data: its destination must be empty.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreTarget {
+    /// All application keys, SQL databases, queues, topics, users and placement policies.
+    Cluster,
+    /// One SQL table with its indexes, sequences and placement policy.
+    Table(TableName),
+    /// A span of application keys.
+    Span(KeySpan),
+    /// The application keys that have one prefix, under another.
+    RenamedPrefix(PrefixRewrite),
+}
+
+impl fmt::Display for RestoreTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("the cluster"),
+            Self::Table(TableName { name, new_name: None }) => write!(f, "table {name}"),
+            Self::Table(TableName { name, new_name: Some(new_name) }) => write!(f, "table {name} into {new_name}"),
+            Self::Span(span) => write!(f, "span {span}"),
+            Self::RenamedPrefix(PrefixRewrite { from, to }) => write!(f, "prefix {from} into {to}"),
+        }
+    }
+}
+
+/// The arguments of a restore.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RestoreWork {
+    pub(crate) target: RestoreTarget,
+    /// The backup that covers `as_of`.
+    pub(crate) backup: BackupId,
+    #[serde(with = "TimestampFields")]
+    pub(crate) as_of: Timestamp,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Timestamp")]
+struct TimestampFields {
+    wall: u64,
+    logical: u32,
+}
+
+/// The backups to verify.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum VerifyWork {
+    /// This backup and all older ones.
+    UpTo(BackupId),
+    /// This backup and those that it builds on.
+    Chain(BackupId),
+}

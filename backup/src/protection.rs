@@ -1,0 +1,91 @@
+//! The spans that a backup contains, and the protected timestamps that keep their history from garbage collection.
+//!
+//! Protections are released by the name of their owner, so none is lost if a job stops before its next checkpoint.
+
+use std::time::Duration;
+
+use flotilla_kv::ProtectRequest;
+use flotilla_system::jobs::{JobContext, JobId};
+use flotilla_system::{auth, policies};
+use flotilla_types::{KeySpan, Protection, RequestId, Timestamp, keys, milliseconds};
+
+use crate::environment::Environment;
+use crate::{BackupId, Result};
+
+const JOB_OWNER_PREFIX: &str = "backup job ";
+
+/// Returns the spans that a backup contains. They do not overlap.
+pub(crate) fn backup_spans() -> Vec<KeySpan> {
+    let mut spans = vec![KeySpan::point(auth::catalog_key()), KeySpan::point(policies::key())];
+    spans.extend([KeySpan::prefix(keys::SQL), flotilla_coordination::ownership_span(), keys::user_span()]);
+    spans.extend(flotilla_coordination::message_spans());
+    spans
+}
+
+/// The holder of a protection.
+#[derive(Clone, Copy)]
+pub(crate) enum Owner<'a> {
+    /// A running backup, which protects the start of the time that it covers.
+    Job(JobId),
+    /// A schedule, which protects the end of its last backup for the next one.
+    Schedule(&'a str),
+}
+
+impl Owner<'_> {
+    fn name(self) -> String {
+        match self {
+            Self::Job(job) => format!("{JOB_OWNER_PREFIX}{job}"),
+            Self::Schedule(name) => format!("backup schedule {name}"),
+        }
+    }
+
+    fn protection_id(self, job: JobId, at: Timestamp) -> RequestId {
+        RequestId::new(milliseconds(at.since(Timestamp::ZERO)), job.0, u32::from(matches!(self, Self::Schedule(_))))
+    }
+
+    /// Protects all spans of a backup at `at`, on behalf of `job`. Repeating the call adds no second protection.
+    pub(crate) async fn protect(self, env: &Environment, job: JobId, at: BackupId, lifetime: Duration) -> Result<()> {
+        let request = ProtectRequest {
+            id: self.protection_id(job, at.timestamp()),
+            spans: backup_spans(),
+            timestamp: Some(at.timestamp()),
+            lifetime: lifetime.min(Protection::LIFETIME_MAX),
+            owner: self.name(),
+        };
+        Ok(env.router.protect(request, env.deadline()).await.map(drop)?)
+    }
+
+    /// Releases the owner's protections of timestamps below `limit`.
+    pub(crate) async fn release_below(self, env: &Environment, limit: Timestamp) -> Result<()> {
+        for protection in env.router.protections(env.deadline()).await?.list {
+            if protection.owner == self.name() && protection.timestamp < limit {
+                env.router.unprotect(protection.id, env.deadline()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn release_all(self, env: &Environment) -> Result<()> {
+        self.release_below(env, Timestamp::MAX).await
+    }
+}
+
+/// Releases the protections of a job that is ending, and those of all finished jobs. A former owner of a job can create
+/// one after the job's end, and it would otherwise stop garbage collection for days.
+pub(crate) async fn release_for_job(env: &Environment, context: &JobContext) -> Result<()> {
+    // The jobs are read second, so that a job that starts meanwhile does not count as finished.
+    let protections = env.router.protections(env.deadline()).await?.list;
+    let mut others = context.jobs().unfinished(env.deadline()).await?;
+    others.retain(|other| other.id != context.job().id);
+    for protection in protections {
+        let job = protection.owner.strip_prefix(JOB_OWNER_PREFIX).and_then(|id| id.parse().ok()).map(JobId);
+        // An operator's protection may have any owner, but it has a random id.
+        if let Some(job) = job
+            && protection.id == Owner::Job(job).protection_id(job, protection.timestamp)
+            && others.iter().all(|other| other.id != job)
+        {
+            env.router.unprotect(protection.id, env.deadline()).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,124 @@
+//! Operations on the spans that a restore writes to (docs/design/durability.md, "Offline ranges"). Each can be repeated.
+
+use flotilla_kv::{KvError, ScanRequest};
+use flotilla_system::SystemError;
+use flotilla_system::jobs::JobId;
+use flotilla_types::{Key, KeySpan, RestorePhase, RestoreState, Row};
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::Result;
+use crate::environment::Environment;
+
+/// The number of ranges that are changed or searched at a time.
+const CONCURRENT_RANGES: usize = 16;
+
+/// The spans that one restore job writes to.
+pub(super) struct Destination<'a> {
+    pub(super) env: &'a Environment,
+    pub(super) job: JobId,
+    pub(super) spans: Vec<KeySpan>,
+}
+
+/// Makes a range start at `key`.
+pub(super) async fn split(env: &Environment, key: &Key) -> Result<()> {
+    let right = env.range_ids.next(&env.router, env.deadline()).await?;
+    Ok(env.router.split(&key.detached(), right, env.deadline()).await.map(drop)?)
+}
+
+fn require_empty(rows: &[Row]) -> Result<()> {
+    let Some(Row { key, .. }) = rows.first() else { return Ok(()) };
+    Err(SystemError::Rejected(format!(
+        "the destination is not empty: it has the key {key}. A restore never overwrites data: restore into a new \
+         cluster or under another prefix, or delete the existing keys first"
+    )))
+}
+
+impl Destination<'_> {
+    /// Calls `step` with the rest of each range, until it returns no key at which to continue.
+    async fn for_each_range<F>(&self, step: impl Fn(KeySpan) -> F + Sync) -> Result<()>
+    where
+        F: Future<Output = Result<Option<Key>>> + Send,
+    {
+        let (step, mut ranges) = (&step, Vec::new());
+        for span in &self.spans {
+            ranges.extend(self.env.router.divide_by_range(span, self.env.deadline()).await?);
+        }
+        let run = |mut rest: KeySpan| async move {
+            while let Some(next) = step(rest.clone()).await?.filter(|next| *next < rest.end) {
+                rest.start = next;
+            }
+            Ok(())
+        };
+        stream::iter(ranges).map(run).buffer_unordered(CONCURRENT_RANGES).try_collect().await
+    }
+
+    /// Fails if there is a key, so that a mistaken restore does not take live data offline even briefly.
+    pub(super) async fn check_empty(&self) -> Result<()> {
+        self.for_each_range(|span| async move {
+            let request = ScanRequest { span, reverse: false, rows_max: 1, bytes_max: 1, at: None };
+            let chunk = self.env.router.scan(request, self.env.deadline()).await?;
+            require_empty(&chunk.rows).map(|()| chunk.resume)
+        })
+        .await
+    }
+
+    /// Fails if a range is no longer offline. A recovery from a lost quorum causes that, and may have lost its rows.
+    pub(super) async fn check_still_offline(&self) -> Result<()> {
+        self.for_each_range(|span| async move {
+            self.env.router.first_offline_row(self.job.0, &span, self.env.deadline()).await?;
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Splits at both ends of each span, because only whole ranges can be offline.
+    pub(super) async fn split_off(&self) -> Result<()> {
+        for span in &self.spans {
+            split(self.env, &span.start).await?;
+            split(self.env, &span.end).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the ranges offline, and fails if a client has written to them since [`Self::check_empty`].
+    pub(super) async fn take_offline(&self) -> Result<()> {
+        self.set_phase(RestorePhase::Loading).await?;
+        self.for_each_range(|span| async move {
+            let page = self.env.router.first_offline_row(self.job.0, &span, self.env.deadline()).await?;
+            require_empty(&page.rows).map(|()| page.resume)
+        })
+        .await
+    }
+
+    /// Stops all further loading, also by a former owner of the job, and deletes all keys.
+    pub(super) async fn clear(&self) -> Result<()> {
+        self.for_each_range(|rest| async move {
+            match self.set_range_phase(&rest, RestorePhase::Clearing).await {
+                Ok(_) => Ok(self.env.router.clear_offline(self.job.0, &rest, self.env.deadline()).await?),
+                // Only a recovery from a lost quorum causes this. The other ranges must still be brought online.
+                Err(error @ KvError::Invalid { .. }) => {
+                    tracing::error!(span = %rest, %error, "cannot undo a restore; the span may hold a part of its keys");
+                    Ok(None)
+                }
+                Err(error) => Err(error.into()),
+            }
+        })
+        .await
+    }
+
+    /// Lets the ranges serve clients again. They reject all further requests of the job.
+    pub(super) async fn bring_online(&self) -> Result<()> {
+        self.set_phase(RestorePhase::Ended).await
+    }
+
+    async fn set_phase(&self, phase: RestorePhase) -> Result<()> {
+        self.for_each_range(|rest| async move { Ok(Some(self.set_range_phase(&rest, phase).await?)) }).await
+    }
+
+    /// Sets the phase of the first range of `rest`, and returns that range's end key.
+    async fn set_range_phase(&self, rest: &KeySpan, phase: RestorePhase) -> std::result::Result<Key, KvError> {
+        let span = self.spans.iter().find(|span| span.covers(rest)).expect("the range is part of a span");
+        let state = RestoreState { job: self.job.0, phase };
+        self.env.router.set_restore_state(span, &rest.start, state, self.env.deadline()).await
+    }
+}

@@ -1,0 +1,269 @@
+//! The requests that operators make. Long operations are only validated here, and run as jobs.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_kv::{KvError, Router};
+use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{Job, JobId, JobRunner, Jobs, NewJob};
+use flotilla_system::{RangeIds, SystemError, records};
+use flotilla_types::{ClusterId, ClusterVersion, KeySpan, Limits, RequestId, Timestamp, keys};
+
+use crate::collection::{Collection, format_time};
+use crate::create::BackupJob;
+use crate::environment::Environment;
+use crate::payload::{BACKUP, BackupMode, RESTORE, RestoreWork, VERIFY, VerifyWork, find_job, new_job};
+use crate::restore::RestoreJob;
+use crate::verify::VerifyJob;
+use crate::{
+    BackupConfig, BackupId, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions, Schedules, SqlCatalog,
+    StorageProvider, schedule,
+};
+
+const SCHEDULER_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of recent requests whose jobs are remembered, so that a retry starts no second job.
+const REQUESTS_MAX: usize = 64;
+/// Every node polls the unfinished jobs, so their arguments must stay small.
+const NAME_BYTES_MAX: usize = 1024;
+
+/// One node's handle to backups, restores and schedules. Cloning is cheap.
+///
+/// All methods fail if the system range is unavailable. Those that take a URL also fail before cluster version 6, and
+/// with the errors of the storage. A method that starts a job does so at most once per `request`.
+#[derive(Clone)]
+pub struct Backups {
+    env: Arc<Environment>,
+    jobs: Jobs,
+    events: EventLog,
+}
+
+impl Backups {
+    /// Returns the handle for a node or gateway of the cluster `cluster`.
+    #[must_use]
+    pub fn new(
+        router: Router,
+        jobs: Jobs,
+        events: EventLog,
+        cluster: ClusterId,
+        storage: Arc<dyn StorageProvider>,
+        sql: Arc<dyn SqlCatalog>,
+        config: BackupConfig,
+    ) -> Self {
+        let (cluster, range_ids) = (cluster.to_string(), RangeIds::default());
+        Self { env: Arc::new(Environment { router, cluster, storage, sql, range_ids, config }), jobs, events }
+    }
+
+    /// Returns a handle whose events name `user` as their cause.
+    #[must_use]
+    pub fn for_user(&self, user: Option<&str>) -> Self {
+        Self { env: Arc::clone(&self.env), jobs: self.jobs.for_user(user), events: self.events.for_user(user) }
+    }
+
+    /// Lets this node run the jobs `backup`, `restore` and `verify_backup`.
+    pub fn register_jobs(&self, runner: &mut JobRunner) {
+        runner.register(BACKUP, BackupJob(Arc::clone(&self.env)));
+        runner.register(RESTORE, RestoreJob(Arc::clone(&self.env)));
+        runner.register(VERIFY, VerifyJob(Arc::clone(&self.env)));
+    }
+
+    /// Starts a backup of the cluster. It includes all writes that were acknowledged before this call.
+    ///
+    /// # Errors
+    /// Returns `Rejected` if another backup to `url` has not finished.
+    pub async fn create(&self, request: RequestId, url: &str, incremental: bool, deadline: Duration) -> Result<Job> {
+        let collection = self.before(deadline, self.open(url)).await?;
+        let url = collection.url();
+        let job = if incremental {
+            new_job(BACKUP, format!("incremental backup to {url}"), url, BackupMode::Incremental)?
+        } else {
+            new_job(BACKUP, format!("full backup to {url}"), url, BackupMode::Full)?
+        };
+        self.start(request, &job, Some(url), deadline).await
+    }
+
+    /// Lists the backups at `url`, oldest first. A missing or damaged manifest is listed with its error.
+    ///
+    /// # Errors
+    /// See [`Backups`].
+    pub async fn list(&self, url: &str, deadline: Duration) -> Result<Vec<(BackupId, Result<Manifest>)>> {
+        let list = async {
+            let collection = self.open(url).await?;
+            let mut ids = collection.ids().await?;
+            ids.extend(collection.latest().await?);
+            collection.manifests(ids).await
+        };
+        self.before(deadline, list).await
+    }
+
+    /// Starts a check of the backups that a restore to `as_of` needs, or of all backups if that is `None`.
+    ///
+    /// # Errors
+    /// Returns `Rejected` if there is no such backup.
+    pub async fn verify(
+        &self,
+        request: RequestId,
+        url: &str,
+        as_of: Option<Timestamp>,
+        deadline: Duration,
+    ) -> Result<Job> {
+        let describe = async {
+            let collection = self.open(url).await?;
+            let work = match as_of {
+                Some(at) => VerifyWork::Chain(collection.covering(at).await?.id),
+                None => VerifyWork::UpTo(collection.require_latest().await?),
+            };
+            new_job(VERIFY, format!("verify the backups in {}", collection.url()), collection.url(), work)
+        };
+        self.start(request, &self.before(deadline, describe).await?, None, deadline).await
+    }
+
+    /// Starts a restore of `target` as it was at `as_of`, or at the newest backup if that is `None`.
+    ///
+    /// # Errors
+    /// Returns `Invalid` for a span outside the application keys, and `Rejected` if no backup covers that time.
+    pub async fn restore(
+        &self,
+        request: RequestId,
+        url: &str,
+        target: RestoreTarget,
+        as_of: Option<Timestamp>,
+        deadline: Duration,
+    ) -> Result<Job> {
+        validate_target(&target)?;
+        let describe = async {
+            let collection = self.open(url).await?;
+            let manifest = match as_of {
+                Some(at) => collection.covering(at).await?,
+                None => collection.manifest(collection.require_latest().await?).await?,
+            };
+            self.env.router.require_version(ClusterVersion(manifest.cluster_version))?;
+            let (url, as_of) = (collection.url(), as_of.unwrap_or(manifest.id.timestamp()));
+            let description = format!("restore {target} from {url} as of {}", format_time(as_of));
+            new_job(RESTORE, description, url, RestoreWork { target, backup: manifest.id, as_of })
+        };
+        self.start(request, &self.before(deadline, describe).await?, None, deadline).await
+    }
+
+    /// Creates or changes a schedule, whose next backup is then due at once. The same options again have no effect.
+    ///
+    /// # Errors
+    /// Returns `Invalid` for a bad name or interval, and `Rejected` if another schedule has the same URL.
+    pub async fn set_schedule(&self, name: &str, options: ScheduleOptions, deadline: Duration) -> Result<Schedule> {
+        let url = self.before(deadline, self.open(&options.url)).await?.url().to_owned();
+        schedule::set(&self.env, &self.events, name, &ScheduleOptions { url, ..options }, deadline).await
+    }
+
+    /// Deletes a schedule but not its backups, and returns whether it existed. A running backup continues.
+    ///
+    /// # Errors
+    /// See [`Backups`]. The call can be repeated after any error.
+    pub async fn delete_schedule(&self, name: &str, deadline: Duration) -> Result<bool> {
+        schedule::delete(&self.env, &self.events, name, deadline).await
+    }
+
+    /// Returns all schedules.
+    ///
+    /// # Errors
+    /// See [`Backups`].
+    pub async fn schedules(&self, deadline: Duration) -> Result<Schedules> {
+        schedule::read(&self.env, deadline).await
+    }
+
+    /// Starts scheduled backups until the future is dropped. One node of the cluster should run this, but it is safe if
+    /// several do. It writes nothing and wakes no range while no backup is due.
+    pub async fn run_scheduler(&self) -> Infallible {
+        let overdue = OverdueGauge(metrics::gauge!("flotilla_backup_schedules_overdue"));
+        loop {
+            match schedule::start_due(&self.env, &self.jobs).await {
+                Ok(count) => overdue.0.set(count as f64),
+                Err(error) if error.is_transient() => tracing::debug!(%error, "cannot start scheduled backups yet"),
+                Err(error) => tracing::error!(%error, "cannot start scheduled backups"),
+            }
+            self.env.router.clock().sleep(SCHEDULER_INTERVAL).await;
+        }
+    }
+
+    async fn open(&self, url: &str) -> Result<Collection> {
+        self.env.router.require_version(ClusterVersion::RECOVERY)?;
+        check_length("the URL", url.as_bytes(), NAME_BYTES_MAX)?;
+        self.env.open(url).await
+    }
+
+    /// Limits a sequence of reads from the storage to `deadline`.
+    async fn before<T>(&self, deadline: Duration, reads: impl Future<Output = Result<T>>) -> Result<T> {
+        let message = "the storage of the backups did not respond: check that the nodes can reach it".to_owned();
+        self.env.router.before(deadline, reads).await.ok_or(KvError::DeadlineExceeded { message })?
+    }
+
+    /// Creates `job`, unless `request` already has. `writes_to` is the URL to which the job adds a backup.
+    async fn start(
+        &self,
+        request: RequestId,
+        job: &NewJob,
+        writes_to: Option<&str>,
+        deadline: Duration,
+    ) -> Result<Job> {
+        let (key, request) = (&records::key("backup/requests", &[]), &request.to_string());
+        let id = records::transact(&self.env.router, deadline, |txn| async move {
+            let mut recent: VecDeque<(String, JobId)> = txn.get_for_update(key).await?.unwrap_or_default();
+            if let Some((_, id)) = recent.iter().find(|(other, _)| other == request) {
+                return Ok(*id);
+            }
+            if let Some(url) = writes_to
+                && let Some(Job { id, .. }) = find_job(&self.jobs.unfinished_in(&txn).await?, &[BACKUP], url)
+            {
+                let advice = format!("wait for it, or run `flotilla jobs cancel {id}`");
+                return Err(SystemError::Rejected(format!("job {id} is already backing up to {url}: {advice}")));
+            }
+            let id = self.jobs.create_in(&txn, job.clone()).await?.id;
+            recent.truncate(REQUESTS_MAX - 1);
+            recent.push_front((request.clone(), id));
+            txn.put(key, &recent).await.map(|()| id)
+        })
+        .await?;
+        let unread =
+            |error| KvError::Ambiguous { message: format!("job {id} has started, but cannot be read: {error}") };
+        Ok(self.jobs.get(id, deadline).await.map_err(unread)?)
+    }
+}
+
+fn check_length(subject: &str, value: &[u8], max: usize) -> Result<()> {
+    if value.len() > max {
+        return Err(SystemError::Invalid(format!("{subject} has {} bytes, but the limit is {max}", value.len())));
+    }
+    Ok(())
+}
+
+fn validate_target(target: &RestoreTarget) -> Result<()> {
+    let check_span = |span: &KeySpan| {
+        for key in [&span.start, &span.end] {
+            check_length("the key", &keys::user_body(key).unwrap_or_default(), Limits::default().key_bytes)?;
+        }
+        if span.start >= span.end || !keys::user_span().covers(span) {
+            return Err(SystemError::Invalid(format!("{span} is empty, or is not a span of application keys")));
+        }
+        Ok(())
+    };
+    match target {
+        RestoreTarget::Cluster => Ok(()),
+        RestoreTarget::Table(table) => {
+            let mut names = table.new_name.iter().chain([&table.name]);
+            names.try_for_each(|name| check_length("the table name", name.as_bytes(), NAME_BYTES_MAX))
+        }
+        RestoreTarget::Span(span) => check_span(span),
+        RestoreTarget::RenamedPrefix(rewrite) => {
+            [&rewrite.from, &rewrite.to].into_iter().try_for_each(|key| check_span(&KeySpan::prefix(key.clone())))
+        }
+    }
+}
+
+/// Reports zero once this node no longer runs the scheduler.
+struct OverdueGauge(metrics::Gauge);
+
+impl Drop for OverdueGauge {
+    fn drop(&mut self) {
+        self.0.set(0);
+    }
+}

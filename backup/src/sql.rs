@@ -1,0 +1,85 @@
+//! The part of a restore that depends on the SQL catalog. `sql-lite` implements it.
+//!
+//! Restored objects always get new ids. Their rows are therefore loaded into keys that nothing refers to, and become
+//! visible together when their descriptors are published.
+
+use std::time::Duration;
+
+use flotilla_system::SystemError;
+use flotilla_system::jobs::JobId;
+use flotilla_types::{Key, KeySpan, Row};
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+/// One table of a backup. Names have the form `[[database.]schema.]table`, and are quoted as in SQL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableName {
+    /// The name that the table had at the time to which it is restored.
+    pub name: String,
+    /// The name of the restored table, if it differs. Parts that are left out stay as they were.
+    pub new_name: Option<String>,
+}
+
+/// The SQL objects to restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SqlSource {
+    /// The rows of [`SqlCatalog::catalog_span`] in the backup, in key order.
+    pub catalog: Vec<Row>,
+    /// The one table to restore, or `None` for all databases.
+    pub table: Option<TableName>,
+}
+
+/// Maps the keys that start with `from` to keys that start with `to`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefixRewrite {
+    /// The prefix in the backup.
+    pub from: Key,
+    /// The prefix in the cluster.
+    pub to: Key,
+}
+
+/// Where the data of the restored SQL objects goes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SqlPlan {
+    /// A span that contains all new relations and no others. `None` if there are no new relations.
+    pub span: Option<KeySpan>,
+    /// One rewrite for each index and sequence. Both `from` and `to` are in ascending order.
+    pub storage: Vec<PrefixRewrite>,
+    /// One rewrite for each table, which moves its placement policy.
+    pub tables: Vec<PrefixRewrite>,
+}
+
+/// Creates the SQL objects of a backup in this cluster.
+///
+/// A method returns a [transient](SystemError::is_transient) error if it should be called again. Any other error fails
+/// the restore, and must tell the operator what to do.
+pub trait SqlCatalog: Send + Sync + 'static {
+    /// Returns the span that holds the catalog.
+    fn catalog_span(&self) -> KeySpan;
+
+    /// Checks that the objects can be created now, reserves at least one consecutive id for them, and returns the
+    /// first. That id identifies the restore in the other methods. A repeated call only wastes ids.
+    fn reserve<'a>(&'a self, source: &'a SqlSource, deadline: Duration) -> BoxFuture<'a, Result<u32, SystemError>>;
+
+    /// Computes where the data goes. The result depends only on the arguments.
+    ///
+    /// # Errors
+    /// Fails if the catalog in the backup cannot be decoded or lacks the table.
+    fn plan(&self, source: &SqlSource, first_id: u32) -> Result<SqlPlan, SystemError>;
+
+    /// Creates all descriptors in one transaction, and returns a note for each thing that had to be left out or
+    /// changed. A repeated call returns the same notes and has no effect, even if the objects have been dropped since.
+    /// Fails after [`Self::abort`]. The rows must have been loaded, and their ranges must still be offline for `job`:
+    /// the call reads a few of them, to move sequences and row ids past the values in use.
+    fn publish<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        first_id: u32,
+        job: JobId,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Vec<String>, SystemError>>;
+
+    /// Makes sure that [`Self::publish`] never commits, even on a former owner of the job. Returns `false` if it
+    /// already has.
+    fn abort(&self, first_id: u32, deadline: Duration) -> BoxFuture<'_, Result<bool, SystemError>>;
+}

@@ -1,0 +1,113 @@
+//! The job that checks backups without restoring them. It reads and decodes every file, and continues after a damaged
+//! one, so that the operator learns the extent of the damage.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytesize::ByteSize;
+use flotilla_system::SystemError;
+use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+
+use crate::collection::{Collection, DataFile};
+use crate::environment::Environment;
+use crate::payload::{Payload, VerifyWork};
+use crate::{BackupId, Result};
+
+const CONCURRENT_READS: usize = 4;
+/// The number of damaged files that the job's error names. The node's log has all of them.
+const REPORTED_MAX: usize = 5;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Checkpoint {
+    /// The newest backup that has been checked completely.
+    last_checked: Option<BackupId>,
+    /// The number of checked data files of the next backup.
+    next_file: usize,
+    /// The size of all checked data files.
+    bytes: u64,
+    damaged_files: u64,
+    reported: Vec<String>,
+}
+
+impl Checkpoint {
+    /// Records damage and returns `None` for it. Only a transient error is passed on.
+    fn record<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if !error.is_transient() => {
+                tracing::warn!(%error, "found a damaged backup");
+                self.damaged_files += 1;
+                self.reported.push(error.to_string());
+                self.reported.truncate(REPORTED_MAX);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
+pub(crate) struct VerifyJob(pub(crate) Arc<Environment>);
+
+impl JobKind for VerifyJob {
+    fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(run(&self.0, context))
+    }
+
+    fn clean_up<'a>(&'a self, _: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+async fn run(env: &Environment, context: &JobContext) -> Result<()> {
+    let Payload { url, work } = context.job().payload()?;
+    let collection = &env.open(&url).await?;
+    let mut checkpoint: Checkpoint = context.job().checkpoint()?.unwrap_or_default();
+    let (ids, mut is_checkpoint_due) = (select(collection, work).await?, env.checkpoint_timer());
+    for (position, &id) in ids.iter().enumerate() {
+        if Some(id) <= checkpoint.last_checked {
+            continue;
+        }
+        let files = checkpoint.record(data_files(collection, id).await)?.unwrap_or_default();
+        let count = files.len();
+        let check = |data: DataFile| async move { collection.versions(&data).await.map(|_| data.file.bytes) };
+        let mut results = stream::iter(files).skip(checkpoint.next_file).map(check).buffered(CONCURRENT_READS);
+        while let Some(result) = results.next().await {
+            checkpoint.bytes += checkpoint.record(result)?.unwrap_or(0);
+            checkpoint.next_file += 1;
+            if is_checkpoint_due() {
+                let fraction = (position as f64 + checkpoint.next_file as f64 / count as f64) / ids.len() as f64;
+                let update = JobUpdate::default().progress(fraction, format!("checking backup {id}"));
+                context.update(update.checkpoint(&checkpoint)?).await?;
+            }
+        }
+        (checkpoint.last_checked, checkpoint.next_file) = (Some(id), 0);
+    }
+    let (reported, size) = (checkpoint.reported.join("\n"), ByteSize(checkpoint.bytes));
+    let status = match (checkpoint.damaged_files, ids.len()) {
+        (0, 1) => format!("1 backup is intact ({size})"),
+        (0, backups) => format!("{backups} backups are intact ({size})"),
+        (1, _) => return Err(SystemError::Rejected(reported)),
+        (count, _) => return Err(SystemError::Rejected(format!("{count} files are damaged, including:\n{reported}"))),
+    };
+    context.update(JobUpdate::default().progress(1.0, status).finish()).await
+}
+
+/// Returns the backups to check, including those that others build on but whose manifests are missing.
+async fn select(collection: &Collection, work: VerifyWork) -> Result<BTreeSet<BackupId>> {
+    match work {
+        VerifyWork::Chain(id) => Ok(collection.chain(id).await?.iter().map(|manifest| manifest.id).collect()),
+        VerifyWork::UpTo(last) => {
+            let mut ids: BTreeSet<_> = collection.ids().await?.range(..last).copied().chain([last]).collect();
+            for (_, manifest) in collection.manifests(ids.clone()).await? {
+                ids.extend(manifest.ok().filter(|manifest| !manifest.is_full()).map(|manifest| manifest.start));
+            }
+            Ok(ids)
+        }
+    }
+}
+
+async fn data_files(collection: &Collection, id: BackupId) -> Result<Vec<DataFile>> {
+    Ok(collection.index(&collection.manifest(id).await?).await?.into_data_files().collect())
+}
