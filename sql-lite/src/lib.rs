@@ -14,7 +14,7 @@
 //!
 //! They share `value` (types and values), `schema` (descriptors), `functions` (built-in functions and operators),
 //! `plan` (expressions and plans), `introspection` (`pg_catalog`) and `context` (what a statement runs in).
-//! `watch` streams a table's changes, without a session.
+//! `watch` streams a table's changes, and `restore` creates the objects of a backup. Neither has a session.
 //!
 //! # Invariants
 //!
@@ -40,6 +40,7 @@ mod introspection;
 mod optimize;
 mod parse;
 mod plan;
+mod restore;
 mod schema;
 mod session;
 mod value;
@@ -50,7 +51,7 @@ pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use functions::{Signature, SignatureKind, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
-    CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices, Format, Output,
-    RemoteSessions, Roles, Session, Signal, SignalOutcome, TransactionStatus,
+    BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
+    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, StatementTotals, TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

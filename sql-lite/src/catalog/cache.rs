@@ -168,12 +168,18 @@ impl Catalog {
 
     /// Allocates an unused number for an `Oid` or a `StorageId`. This is not transactional.
     pub(crate) async fn allocate_id(&self, deadline: Duration) -> Result<u32> {
-        let offset = self.0.ids.allocate(self.router(), 1, deadline).await?.start;
-        let id = u32::try_from(offset).ok().and_then(|offset| offset.checked_add(Oid::FIRST_USER.0));
-        id.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
+        self.allocate_ids(1, deadline).await
     }
 
-    /// Allocates `count` unused values for the hidden key column. They increase on each node.
+    /// Allocates `count` consecutive numbers like [`Self::allocate_id`], and returns the first.
+    pub(crate) async fn allocate_ids(&self, count: u64, deadline: Duration) -> Result<u32> {
+        let offsets = self.0.ids.allocate(self.router(), count, deadline).await?;
+        let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
+        let first = id(offsets.end).and(id(offsets.start));
+        first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
+    }
+
+    /// Allocates `count` unused numbers for `Table::row_id`. They increase on each node.
     pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Range<i64>> {
         let ids = self.0.row_ids.allocate(self.router(), count, deadline).await?;
         Ok(ids.start.cast_signed()..ids.end.cast_signed())

@@ -22,7 +22,7 @@ pub(super) fn descriptor(id: Oid) -> Key {
     key(b'd', &id.0.to_be_bytes())
 }
 
-pub(super) fn descriptors() -> KeySpan {
+pub(crate) fn descriptors() -> KeySpan {
     let start = key(b'd', &[]);
     KeySpan { end: start.prefix_end(), start }
 }
@@ -49,11 +49,16 @@ pub(super) fn advisory_lock(database: Oid, lock: &[u8]) -> Key {
     key(b'a', &[&database.0.to_be_bytes(), lock].concat())
 }
 
-pub(super) fn encode(record: &impl Serialize) -> Result<Bytes> {
+/// Returns the key that records how a restore has ended. `first_id` is the first id that the restore reserved.
+pub(crate) fn restore_outcome(first_id: u32) -> Key {
+    key(b'o', &first_id.to_be_bytes())
+}
+
+pub(crate) fn encode(record: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(record).map(Bytes::from).map_err(SqlError::internal)
 }
 
-pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
     serde_json::from_slice(value).map_err(|cause| {
         error!(DATA_CORRUPTED, "a catalog record is corrupt, or was written by an incompatible version: {cause}")
     })

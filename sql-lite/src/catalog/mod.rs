@@ -16,7 +16,7 @@
 mod advisory;
 mod cache;
 mod history;
-mod keys;
+pub(crate) mod keys;
 mod sequences;
 mod table_lock;
 mod transaction;

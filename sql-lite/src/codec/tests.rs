@@ -101,6 +101,7 @@ fn table(order_bits: u8) -> Table {
         ],
         checks: Vec::new(),
         foreign_keys: Vec::new(),
+        row_id_offset: 0,
     }
 }
 

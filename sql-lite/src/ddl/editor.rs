@@ -261,7 +261,7 @@ impl<'a> Editor<'a> {
 }
 
 /// Returns the expressions of an index: those of its keys, and its predicate.
-pub(super) fn index_expressions(index: &Index) -> impl Iterator<Item = &StoredExpr> {
+pub(crate) fn index_expressions(index: &Index) -> impl Iterator<Item = &StoredExpr> {
     let keys = index.keys.iter().filter_map(|key| match &key.part {
         KeyPart::Expression(expr, _) => Some(expr),
         KeyPart::Column(_) => None,

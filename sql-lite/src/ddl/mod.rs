@@ -14,7 +14,7 @@ mod drop;
 mod editor;
 mod extensions;
 mod jobs;
-mod names;
+pub(crate) mod names;
 mod privileges;
 mod rename;
 mod roles;
@@ -33,6 +33,7 @@ use flotilla_types::{Locality, StoreId};
 use pg_query::NodeEnum;
 
 use self::editor::Editor;
+pub(crate) use self::editor::index_expressions;
 pub(crate) use self::extensions::result_columns;
 pub(crate) use self::jobs::register_jobs;
 use self::jobs::{Allocations, garbage, index_build};

@@ -22,7 +22,7 @@ pub(super) fn for_constraint(snapshot: &Snapshot, table: &Table, columns: &[&str
 }
 
 /// Returns the id and name of every constraint of `table`. A constraint that has an index is listed under its id.
-pub(super) fn constraints(table: &Table) -> impl Iterator<Item = (Oid, &str)> {
+pub(crate) fn constraints(table: &Table) -> impl Iterator<Item = (Oid, &str)> {
     let indexes = table.indexes.iter().filter(|index| index.constraint.is_some()).map(|index| (index.id, &*index.name));
     let checks = table.checks.iter().map(|check| (check.id, &*check.name));
     indexes.chain(checks).chain(table.foreign_keys.iter().map(|key| (key.id, &*key.name)))
@@ -44,7 +44,8 @@ pub(super) fn check_relation_unused(snapshot: &Snapshot, schema: Oid, name: &str
     snapshot.lookup(schema, name).map_or(Ok(()), |_| Err(error!(DUPLICATE_TABLE, "relation \"{name}\" already exists")))
 }
 
-fn first_unused(table: &Table, columns: &[&str], label: &str, is_taken: impl Fn(&str) -> bool) -> String {
+/// Returns `table_columns_label`, with the lowest number appended that makes the name unused.
+pub(crate) fn first_unused(table: &Table, columns: &[&str], label: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let columns = columns.join("_");
     let (mut name, mut attempt) = (compose(&table.header.name, &columns, label), 0);
     while is_taken(&name) {

@@ -261,6 +261,13 @@ impl SqlError {
         self
     }
 
+    /// Returns whether a job should repeat an idempotent step later. That holds for the SQLSTATE classes 40
+    /// (transaction rollback), 53 (insufficient resources), 55 (such as a lock that is not available), 58 (system
+    /// error, such as an unavailable range) and 72 (snapshot too old).
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(&self.state.code()[..2], "40" | "53" | "55" | "58" | "72")
+    }
+
     /// Returns whether the transaction had no effect and may succeed if it is run again.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -326,6 +333,7 @@ impl From<KvError> for SqlError {
             KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
             KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
             KvError::Diverged { .. } => SqlState::DATA_CORRUPTED,
+            KvError::Offline { .. } => SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
             KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. } | KvError::Clock(_) => {
                 SqlState::SYSTEM_ERROR
             }

@@ -181,6 +181,15 @@ impl Descriptor {
         }
     }
 
+    /// Returns the storage ids of a table's indexes or of a sequence, each with the id of the descriptor.
+    pub(crate) fn storage(&self) -> Vec<(Oid, StorageId)> {
+        match self {
+            Self::Table(table) => table.indexes.iter().map(|index| (table.header.id, index.storage)).collect(),
+            Self::Sequence(sequence) => vec![(sequence.header.id, sequence.storage)],
+            Self::Database(_) | Self::Schema(_) | Self::View(_) => Vec::new(),
+        }
+    }
+
     /// Returns the word for this kind of object in messages.
     pub(crate) const fn kind(&self) -> &'static str {
         match self {

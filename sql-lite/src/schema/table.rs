@@ -27,6 +27,13 @@ pub(crate) struct Table {
     pub(crate) checks: Vec<Check>,
     /// The foreign keys from this table to others.
     pub(crate) foreign_keys: Vec<ForeignKey>,
+    /// The lowest row id for new rows. It is zero unless the table was restored, with row ids from another counter.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) row_id_offset: i64,
+}
+
+const fn is_zero(number: &i64) -> bool {
+    *number == 0
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -149,6 +156,11 @@ impl Table {
     /// Returns whether a primary key was declared. If not, the first column is [`ColumnId::ROW_ID`].
     pub(crate) fn has_primary_key(&self) -> bool {
         self.primary_index().constraint.is_some()
+    }
+
+    /// Returns the row id for a new row, given a number from `Catalog::allocate_row_ids`.
+    pub(crate) const fn row_id(&self, allocated: i64) -> i64 {
+        self.row_id_offset + allocated
     }
 
     /// Returns the columns that statements can refer to, with their positions.

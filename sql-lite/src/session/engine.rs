@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use flotilla_backup::SqlCatalog;
 use flotilla_kv::Router;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
@@ -15,14 +16,16 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
 use super::Session;
+use super::report::{self, BusySession};
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
-use super::statistics::Statistics;
+use super::statistics::{StatementTotals, Statistics};
 use crate::catalog::Catalog;
 use crate::context::{MemoryBudget, lock};
 use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
+use crate::restore::RestoreCatalog;
 use crate::schema::{Oid, Privilege};
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
@@ -132,6 +135,12 @@ impl Engine {
         ddl::register_jobs(runner, self.0.catalog.clone(), self.0.ddl.clone());
     }
 
+    /// Returns the interface through which a restore job creates SQL objects.
+    #[must_use]
+    pub fn restore_catalog(&self) -> Arc<dyn SqlCatalog> {
+        Arc::new(RestoreCatalog::new(self.0.catalog.clone()))
+    }
+
     /// Makes signals reach the sessions of other engines. Only the first call has an effect.
     pub fn set_remote_sessions(&self, remote: impl RemoteSessions) {
         self.0.remote_sessions.get_or_init(|| Box::new(remote));
@@ -152,6 +161,18 @@ impl Engine {
     #[must_use]
     pub fn has_session(&self, process_id: i32) -> bool {
         lock(&self.0.sessions).contains_key(&process_id)
+    }
+
+    /// Returns up to `limit` sessions of any user that are not idle, beginning with the oldest statement.
+    #[must_use]
+    pub fn busy_sessions(&self, limit: usize) -> Vec<BusySession> {
+        report::busy_sessions(&self.0, limit)
+    }
+
+    /// Returns the `limit` entries of `pg_stat_statements`, of any user, that have the highest total time.
+    #[must_use]
+    pub fn top_statements(&self, limit: usize) -> Vec<StatementTotals> {
+        self.0.statistics.top(limit)
     }
 
     /// Sets the gauges that change too often to be kept current. Call this before the metrics are read.

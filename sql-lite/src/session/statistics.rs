@@ -1,5 +1,6 @@
 //! The node's statement statistics (`pg_stat_statements`) and SQL metrics. They are kept in memory.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,6 +30,25 @@ pub(super) struct Usage {
     pub(super) rows: u64,
     pub(super) retries: u64,
     pub(super) round_trips: u64,
+}
+
+/// The executions of the statements that one user ran in one database, and that differ only in their constants.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatementTotals {
+    /// The start of the text, without constants.
+    pub statement: Arc<str>,
+    /// The number of executions.
+    pub calls: u64,
+    /// The number of executions that failed.
+    pub errors: u64,
+    /// The number of automatic retries.
+    pub retries: u64,
+    /// The number of rows returned or changed.
+    pub rows: u64,
+    /// The duration of all executions together.
+    pub time: Duration,
+    /// The duration of the longest execution.
+    pub time_max: Duration,
 }
 
 #[derive(Default)]
@@ -63,6 +83,18 @@ impl Statistics {
         totals.usage.rows += usage.rows;
         totals.usage.retries += usage.retries;
         totals.usage.round_trips += usage.round_trips;
+    }
+
+    /// Returns the `limit` entries with the highest total time.
+    pub(super) fn top(&self, limit: usize) -> Vec<StatementTotals> {
+        let describe = |(key, totals): (&StatementKey, &Totals)| {
+            let Totals { calls, errors, time, time_max, usage: Usage { rows, retries, .. }, .. } = *totals;
+            StatementTotals { statement: Arc::clone(&key.text), calls, errors, retries, rows, time, time_max }
+        };
+        let mut top: Vec<_> = lock(&self.0).iter().map(describe).collect();
+        top.sort_by_key(|totals| Reverse(totals.time));
+        top.truncate(limit);
+        top
     }
 
     /// Returns the rows of `pg_stat_statements` for one user, or for all.

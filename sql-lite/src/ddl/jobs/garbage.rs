@@ -36,14 +36,6 @@ struct Work {
     tables: Vec<Oid>,
 }
 
-fn storage_of(descriptor: &Descriptor) -> Vec<(Oid, StorageId)> {
-    match descriptor {
-        Descriptor::Table(table) => table.indexes.iter().map(|index| (table.header.id, index.storage)).collect(),
-        Descriptor::Sequence(sequence) => vec![(sequence.header.id, sequence.storage)],
-        _ => Vec::new(),
-    }
-}
-
 /// Arranges that the storage that the transaction leaves unused is deleted if it commits.
 pub(in crate::ddl) async fn delete_on_commit(
     services: &DdlServices,
@@ -53,12 +45,12 @@ pub(in crate::ddl) async fn delete_on_commit(
 ) -> Result<()> {
     let (snapshot, mut storage, mut tables) = (context.catalog.snapshot(), allocations.clone(), Vec::new());
     for (before, after) in changes {
-        storage.extend(before.iter().flat_map(storage_of));
+        storage.extend(before.iter().flat_map(Descriptor::storage));
         if let (Some(Descriptor::Table(table)), None) = (before, after) {
             tables.push(table.header.id);
         }
     }
-    storage.retain(|pair| snapshot.get(pair.0).is_none_or(|descriptor| !storage_of(descriptor).contains(pair)));
+    storage.retain(|pair| snapshot.get(pair.0).is_none_or(|descriptor| !descriptor.storage().contains(pair)));
     if storage.is_empty() {
         return Ok(());
     }

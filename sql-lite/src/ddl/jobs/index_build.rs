@@ -219,15 +219,13 @@ impl JobKind for BuildIndex {
 }
 
 /// Converts an error for the job runner, which resumes the job after a transient error and fails it after any other.
-///
-/// The transient SQLSTATE classes are 40 (transaction rollback), 53 (insufficient resources), 55 (such as a lock that
-/// is not available), 58 (system error, such as an unavailable range) and 72 (snapshot too old). `TxnAborted` stands
-/// for all of them, only because the runner treats it as transient.
+/// `TxnAborted` stands for all transient errors, only because the runner treats it as one.
 fn job_error(error: &SqlError) -> SystemError {
     let message = error.to_string();
-    match &error.state.code()[..2] {
-        "40" | "53" | "55" | "58" | "72" => KvError::TxnAborted { message, other: None }.into(),
-        _ => SystemError::Rejected(message),
+    if error.is_transient() {
+        KvError::TxnAborted { message, other: None }.into()
+    } else {
+        SystemError::Rejected(message)
     }
 }
 

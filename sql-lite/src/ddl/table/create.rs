@@ -64,7 +64,8 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header) -> Result<Oid> {
     let id = header.id;
     let indexes = vec![index::row_id_index(editor.allocate_oid().await?, editor.allocate_storage(id).await?)];
     let (columns, next_column_id) = (vec![column::row_id_column()], ColumnId(1));
-    editor.put_table(Table { header, columns, next_column_id, indexes, checks: Vec::new(), foreign_keys: Vec::new() });
+    let (checks, foreign_keys) = (Vec::new(), Vec::new());
+    editor.put_table(Table { header, columns, next_column_id, indexes, checks, foreign_keys, row_id_offset: 0 });
     editor.new_table = Some(id);
     Ok(id)
 }

@@ -128,9 +128,9 @@ pub(super) async fn rewrite(
         };
         for old_row in rows {
             let mut row = convert(&sources, &old_row, context).await?;
-            if let Some(row_id) = row_ids.next() {
+            if let Some(allocated) = row_ids.next() {
                 // `drop_primary_key` has inserted the hidden row id as the first column.
-                row[0] = row_id.into();
+                row[0] = new.row_id(allocated).into();
             }
             for (position, expr) in &target.generated {
                 row[*position] = expr.evaluate_on_row(&row, &context.env)?;

@@ -161,7 +161,8 @@ impl RowIds {
                 let deadline = context.txn().deadline();
                 self.unused = context.catalog.catalog().allocate_row_ids(self.block_size, deadline).await?;
             }
-            row[0] = self.unused.next().ok_or_else(|| SqlError::internal("no row id was allocated"))?.into();
+            let allocated = self.unused.next().ok_or_else(|| SqlError::internal("no row id was allocated"))?;
+            row[0] = target.table.row_id(allocated).into();
         }
         complete_row(target, row, context)
     }

@@ -92,18 +92,20 @@ impl<'a> Constraint<'a> {
                 format!("{nulls}({}){}", column_list(table, &self.columns())?, include_clause(table, index)?)
             }
             Self::Check(check) => format!("({})", styled(&check.expr, table, pretty, env)?),
-            Self::ForeignKey(key) => foreign_key(table, key, env)?,
+            Self::ForeignKey(key) => {
+                foreign_key_clause(table, key, referenced_table(key, env)?, &relation_name(key.referenced_table, env))?
+            }
         };
         Ok(format!("{} {body}{}", self.keyword(), if self.is_validated() { "" } else { " NOT VALID" }))
     }
 }
 
-fn foreign_key(table: &Table, key: &ForeignKey, env: &Environment) -> Result<String> {
+/// Returns the text that follows `FOREIGN KEY` in the definition of `key`. `name` is the quoted name of `referenced`.
+pub(crate) fn foreign_key_clause(table: &Table, key: &ForeignKey, referenced: &Table, name: &str) -> Result<String> {
     let mut sql = format!(
-        "({}) REFERENCES {}({}){}",
+        "({}) REFERENCES {name}({}){}",
         column_list(table, &key.columns)?,
-        relation_name(key.referenced_table, env),
-        column_list(referenced_table(key, env)?, &key.referenced_columns)?,
+        column_list(referenced, &key.referenced_columns)?,
         if key.match_full { " MATCH FULL" } else { "" },
     );
     for (event, reaction) in [(" ON UPDATE ", key.on_update), (" ON DELETE ", key.on_delete)] {

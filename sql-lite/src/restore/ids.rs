@@ -1,0 +1,187 @@
+//! Replaces the OIDs and storage ids of restored descriptors.
+//!
+//! Both kinds of id come from one counter, so one map serves both. The map preserves their order, and with it the order
+//! of all keys. The ids of built-in objects, which include the initial database and schema, stay as they are.
+//!
+//! The `visit` functions name every field, so a new field does not compile until it is handled here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use flotilla_backup::{PrefixRewrite, SqlPlan};
+use flotilla_types::KeySpan;
+
+use crate::codec::data_span;
+use crate::schema::{
+    Check, Column, ColumnDefault, Database, Descriptor, ForeignKey, Fragment, Header, Index, IndexKey, KeyPart, Oid,
+    Schema, Sequence, SequenceOwner, StoredExpr, Table, View, ViewColumn, ViewSource,
+};
+
+/// The new id for each id in the backup.
+pub(super) struct IdMap(BTreeMap<u32, u32>);
+
+/// Returns the number of new ids that `descriptors` need.
+pub(super) fn count(descriptors: &[Descriptor]) -> u64 {
+    user_ids(descriptors).len() as u64
+}
+
+fn user_ids(descriptors: &[Descriptor]) -> BTreeSet<u32> {
+    let mut ids = BTreeSet::new();
+    for descriptor in descriptors {
+        visit(&mut descriptor.clone(), &mut |id| ids.extend([*id]));
+    }
+    ids.split_off(&Oid::FIRST_USER.0)
+}
+
+impl IdMap {
+    /// Assigns consecutive ids, of which the caller has reserved [`count`].
+    pub(super) fn new(descriptors: &[Descriptor], first_id: u32) -> Self {
+        Self(user_ids(descriptors).into_iter().zip(first_id..=u32::MAX).collect())
+    }
+
+    fn get(&self, old: u32) -> u32 {
+        if old < Oid::FIRST_USER.0 { old } else { self.0[&old] }
+    }
+
+    pub(super) fn apply(&self, descriptors: &mut [Descriptor]) {
+        for descriptor in descriptors {
+            visit(descriptor, &mut |id| *id = self.get(*id));
+        }
+    }
+
+    /// Returns where the data of `descriptors` goes. They must still have their old ids.
+    pub(super) fn plan(&self, descriptors: &[Descriptor]) -> SqlPlan {
+        let storage: BTreeSet<_> = descriptors.iter().flat_map(Descriptor::storage).collect();
+        let tables = descriptors.iter().filter(|descriptor| matches!(descriptor, Descriptor::Table(_)));
+        let new_span = |relation: Oid| data_span(&[self.get(relation.0)]);
+        let bounds = storage.first().zip(storage.last());
+        SqlPlan {
+            span: bounds.map(|(first, last)| KeySpan { start: new_span(first.0).start, end: new_span(last.0).end }),
+            storage: storage.iter().map(|(relation, storage)| self.rewrite([relation.0, storage.0])).collect(),
+            tables: tables.map(|table| self.rewrite([table.header().id.0])).collect(),
+        }
+    }
+
+    fn rewrite<const N: usize>(&self, old: [u32; N]) -> PrefixRewrite {
+        PrefixRewrite { from: data_span(&old).start, to: data_span(&old.map(|id| self.get(id))).start }
+    }
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(&mut u32);
+
+/// Calls `visitor` for each id that a descriptor defines or refers to.
+fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
+    let Header { id, parent, version: _, name: _, owner: _, grants: _, comment: _ } = descriptor.header_mut();
+    visitor(&mut id.0);
+    visitor(&mut parent.0);
+    match descriptor {
+        Descriptor::Database(database) => {
+            let Database { header: _ } = **database;
+        }
+        Descriptor::Schema(schema) => {
+            let Schema { header: _ } = **schema;
+        }
+        Descriptor::Table(table) => visit_table(Arc::make_mut(table), visitor),
+        Descriptor::View(view) => visit_view(Arc::make_mut(view), visitor),
+        Descriptor::Sequence(sequence) => visit_sequence(Arc::make_mut(sequence), visitor),
+    }
+}
+
+fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
+    let Table { columns, indexes, checks, foreign_keys, header: _, next_column_id: _, row_id_offset: _ } = table;
+    for Column { default, id: _, name: _, ty: _, not_null: _, missing_value: _, comment: _ } in columns {
+        match default {
+            Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => visit_expr(expr, visitor),
+            Some(ColumnDefault::Identity { sequence, always: _ }) => visitor(&mut sequence.0),
+            None => {}
+        }
+    }
+    for Check { id, expr, name: _, validated: _ } in checks {
+        visitor(&mut id.0);
+        visit_expr(expr, visitor);
+    }
+    indexes.iter_mut().for_each(|index| visit_index(index, visitor));
+    foreign_keys.iter_mut().for_each(|key| visit_foreign_key(key, visitor));
+}
+
+fn visit_index(index: &mut Index, visitor: Visitor<'_>) {
+    let Index {
+        id,
+        storage,
+        keys,
+        predicate,
+        constraint,
+        name: _,
+        include: _,
+        unique: _,
+        nulls_not_distinct: _,
+        state: _,
+        comment: _,
+    } = index;
+    visitor(&mut id.0);
+    visitor(&mut storage.0);
+    constraint.iter_mut().for_each(|id| visitor(&mut id.0));
+    predicate.iter_mut().for_each(|expr| visit_expr(expr, visitor));
+    for IndexKey { part, descending: _, nulls_first: _, operator_class: _ } in keys {
+        match part {
+            KeyPart::Expression(expr, _) => visit_expr(expr, visitor),
+            KeyPart::Column(_) => {}
+        }
+    }
+}
+
+fn visit_foreign_key(key: &mut ForeignKey, visitor: Visitor<'_>) {
+    let ForeignKey {
+        id,
+        referenced_table,
+        referenced_index,
+        name: _,
+        columns: _,
+        referenced_columns: _,
+        match_full: _,
+        on_delete: _,
+        on_update: _,
+        deferral: _,
+        validated: _,
+    } = key;
+    for id in [id, referenced_table, referenced_index] {
+        visitor(&mut id.0);
+    }
+}
+
+fn visit_view(view: &mut View, visitor: Visitor<'_>) {
+    let View { columns, sources, header: _, query: _, literals: _ } = view;
+    for ViewColumn { name: _, ty: _ } in columns {}
+    for ViewSource { relation, name: _, columns: _, used: _ } in sources {
+        visitor(&mut relation.0);
+    }
+}
+
+fn visit_sequence(sequence: &mut Sequence, visitor: Visitor<'_>) {
+    let Sequence {
+        storage,
+        owned_by,
+        header: _,
+        ty: _,
+        start: _,
+        first: _,
+        increment: _,
+        min: _,
+        max: _,
+        cache: _,
+        cycle: _,
+    } = sequence;
+    visitor(&mut storage.0);
+    if let Some(SequenceOwner { table, column: _ }) = owned_by {
+        visitor(&mut table.0);
+    }
+}
+
+fn visit_expr(StoredExpr(fragments): &mut StoredExpr, visitor: Visitor<'_>) {
+    for fragment in fragments {
+        match fragment {
+            Fragment::Relation(id) => visitor(&mut id.0),
+            Fragment::Sql(_) | Fragment::Column(_) => {}
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Creates the SQL objects of a backup (docs/reference/sql.md, "Restoring tables").
+//!
+//! The restore job of `flotilla-backup` copies the rows. Only the prefix of a key contains ids, so the job rewrites
+//! that and decodes no rows. This module supplies the prefixes, and afterwards commits the descriptors as one ordinary
+//! schema change. The descriptors pass through these steps:
+//!
+//! | module | step | depends on |
+//! |---|---|---|
+//! | `selection` | chooses the objects, and removes the parts that cannot be restored | the backup |
+//! | `ids` | replaces all OIDs and storage ids | the reserved ids |
+//! | `target` | finds a schema, unused names and existing roles | the cluster's catalog |
+//! | `counters` | moves row ids and sequences past the values in use | the restored rows |
+//!
+//! Each restore has an [`Outcome`] record, which is written once: together with the descriptors, or by an abort. The
+//! job deletes the rows only after an abort, so a former owner of the job cannot publish a table that is being deleted.
+//! For the same reason the record is never removed.
+
+mod counters;
+mod ids;
+mod name;
+mod selection;
+mod target;
+
+use std::time::Duration;
+
+use flotilla_backup::{SqlCatalog, SqlPlan, SqlSource};
+use flotilla_kv::{KeyWrite, KvError, TxnOptions};
+use flotilla_system::jobs::JobId;
+use flotilla_system::{SystemError, auth, records};
+use flotilla_types::{KeySpan, Strength, Wait};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use serde::{Deserialize, Serialize};
+
+use self::ids::IdMap;
+use self::selection::Selection;
+use crate::catalog::{Catalog, TxnCatalog, keys};
+use crate::context::{TimeLimits, Transaction};
+use crate::error::{Result, SqlError, SqlState, error};
+
+/// Maximum number of stored warnings about objects that a restore skipped or changed. Further ones are only logged.
+const NOTES_MAX: usize = 100;
+
+/// How a restore has ended.
+#[derive(Serialize, Deserialize)]
+enum Outcome {
+    Published { notes: Vec<String> },
+    Aborted,
+}
+
+/// Implements [`SqlCatalog`] on a node's catalog.
+pub(crate) struct RestoreCatalog {
+    catalog: Catalog,
+}
+
+impl SqlCatalog for RestoreCatalog {
+    fn catalog_span(&self) -> KeySpan {
+        keys::descriptors()
+    }
+
+    fn reserve<'a>(&'a self, source: &'a SqlSource, deadline: Duration) -> BoxFuture<'a, Result<u32, SystemError>> {
+        self.reserve_ids(source, deadline).map_err(system_error).boxed()
+    }
+
+    fn plan(&self, source: &SqlSource, first_id: u32) -> Result<SqlPlan, SystemError> {
+        let descriptors = Selection::new(source).map_err(system_error)?.descriptors;
+        Ok(IdMap::new(&descriptors, first_id).plan(&descriptors))
+    }
+
+    fn publish<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        first_id: u32,
+        job: JobId,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Vec<String>, SystemError>> {
+        self.publish_once(source, first_id, job, deadline).map_err(system_error).boxed()
+    }
+
+    fn abort(&self, first_id: u32, deadline: Duration) -> BoxFuture<'_, Result<bool, SystemError>> {
+        Box::pin(records::transact(self.catalog.router(), deadline, move |txn| async move {
+            let key = keys::restore_outcome(first_id);
+            match txn.get_for_update(&key).await? {
+                Some(Outcome::Published { .. }) => Ok(false),
+                Some(Outcome::Aborted) => Ok(true),
+                None => txn.put(&key, &Outcome::Aborted).await.map(|()| true),
+            }
+        }))
+    }
+}
+
+impl RestoreCatalog {
+    pub(crate) const fn new(catalog: Catalog) -> Self {
+        Self { catalog }
+    }
+
+    async fn reserve_ids(&self, source: &SqlSource, deadline: Duration) -> Result<u32> {
+        let selection = Selection::new(source)?;
+        let cluster = self.catalog.current(deadline).await?;
+        match &selection.destination {
+            Some(name) => target::schema_for(&cluster, name).map(drop)?,
+            None => target::check_empty(&cluster)?,
+        }
+        self.catalog.allocate_ids(ids::count(&selection.descriptors).max(1), deadline).await
+    }
+
+    /// Commits the descriptors, unless the restore already has an outcome.
+    async fn publish_once(
+        &self,
+        source: &SqlSource,
+        first_id: u32,
+        job: JobId,
+        deadline: Duration,
+    ) -> Result<Vec<String>> {
+        let txn = Transaction::begin(self.catalog.router(), TxnOptions::default())?;
+        txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
+        let catalog = self.catalog.attach(txn.clone(), None);
+        catalog.begin_statement().await?;
+        let key = keys::restore_outcome(first_id);
+        let outcome = txn.get_many(vec![key.clone()], Some(Strength::Exclusive), Wait::Block).await?.pop().flatten();
+        match outcome.as_deref().map(keys::decode).transpose()? {
+            Some(Outcome::Published { notes }) => return Ok(notes),
+            Some(Outcome::Aborted) => return Err(error!(UNDEFINED_OBJECT, "the restore was aborted; start a new one")),
+            None => {}
+        }
+        let notes = put_descriptors(&catalog, source, first_id, job, deadline).await?;
+        let value = Some(keys::encode(&Outcome::Published { notes: notes.clone() })?);
+        txn.write_many(vec![KeyWrite { key, value, must_be_absent: false }]).await?;
+        catalog.commit().await.map(|_| notes)
+    }
+}
+
+/// Adds the restored descriptors to the changes of a transaction, and returns the notes.
+async fn put_descriptors(
+    catalog: &TxnCatalog,
+    source: &SqlSource,
+    first_id: u32,
+    job: JobId,
+    deadline: Duration,
+) -> Result<Vec<String>> {
+    let (txn, cluster) = (catalog.txn(), catalog.snapshot());
+    let Selection { mut descriptors, destination, mut notes } = Selection::new(source)?;
+    IdMap::new(&descriptors, first_id).apply(&mut descriptors);
+    match destination {
+        Some(name) => target::place_table(&mut descriptors, &name, &cluster, &mut notes)?,
+        None => {
+            target::check_empty(&cluster)?;
+            // The backup has its own versions of the initial database and schema, unless they were dropped.
+            cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
+        }
+    }
+    counters::advance(&mut descriptors, txn.router(), job, deadline, &mut notes).await?;
+    let roles = txn.get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
+    let roles = auth::decode_catalog(roles.as_deref())?;
+    for mut descriptor in descriptors {
+        target::remove_missing_roles(&mut descriptor, &roles, &mut notes);
+        catalog.put(descriptor);
+    }
+    if notes.len() > NOTES_MAX {
+        for note in notes.split_off(NOTES_MAX) {
+            tracing::info!(note, "a restore deviates from its backup");
+        }
+    }
+    Ok(notes)
+}
+
+fn system_error(error: SqlError) -> SystemError {
+    let message = error.message.clone();
+    match error.state {
+        SqlState::INVALID_NAME => SystemError::Invalid(message),
+        // A transaction reports an expired deadline as a statement timeout.
+        SqlState::QUERY_CANCELED => {
+            KvError::DeadlineExceeded { message: "timed out waiting for the SQL catalog".to_owned() }.into()
+        }
+        _ if error.is_transient() => KvError::Unavailable { range: None, message }.into(),
+        _ => SystemError::Rejected(message),
+    }
+}
