@@ -3,8 +3,11 @@
 //! Requests that change a range have no request id, so they are not retried after an ambiguous result. The caller
 //! receives `Error::Ambiguous` and has to inspect the range.
 
+mod backup;
+mod diagnostics;
 mod nodes;
 pub(crate) mod readiness;
+mod recovery;
 mod system;
 mod users;
 
@@ -14,6 +17,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan};
 use tonic::Streaming;
 
+pub use self::backup::{BackupKind, RestoreTarget, ScheduleOptions};
 pub use self::users::{Access, NewUser};
 use crate::client::Client;
 use crate::error::Error;

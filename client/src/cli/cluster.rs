@@ -1,4 +1,4 @@
-//! The commands `flotilla status`, `range` and `debug`.
+//! The commands `flotilla status`, `range` and `debug checksum`.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use flotilla_proto::v1;
 use flotilla_types::{ClusterId, Key, KeySpan, keys};
 use serde_json::{Value, json};
 
-use super::args::{DebugCommand, Encoding, RangeCommand};
+use super::args::{Encoding, RangeCommand};
 use super::failure::{Failure, Outcome};
 use super::output::{Output, counted};
 use super::placement::ranges;
@@ -116,7 +116,8 @@ fn range_object(range: &v1::Range) -> Value {
     object
 }
 
-fn descriptor_object(descriptor: &v1::RangeDescriptor) -> Value {
+/// Converts a range descriptor to JSON.
+pub fn descriptor_object(descriptor: &v1::RangeDescriptor) -> Value {
     let replicas: Vec<String> = descriptor.replicas.iter().map(replica).collect();
     json!({
         "range": descriptor.range_id,
@@ -139,16 +140,11 @@ fn replica(replica: &v1::ReplicaDescriptor) -> String {
     format!("{}{mark}", replica.store_id)
 }
 
-pub(crate) async fn debug(
-    client: &Client,
-    command: &DebugCommand,
-    output: &mut Output<'_>,
-) -> Result<Outcome, Failure> {
-    let DebugCommand::Checksum { range } = command;
+pub(crate) async fn checksum(client: &Client, range: Option<u64>, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let mut hashes: Vec<Value> = Vec::new();
     let (mut ranges, mut differing, mut unresponsive) = (0_u64, Vec::new(), BTreeSet::new());
     client
-        .checksum(*range, |result| {
+        .checksum(range, |result| {
             ranges += 1;
             if differs(&result) {
                 differing.push(result.range_id);

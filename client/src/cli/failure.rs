@@ -121,6 +121,7 @@ impl Failure {
                 Reason::Unauthenticated => {
                     Some("check --user, and that user's certificate in --certs-dir or password in --password-file")
                 }
+                Reason::StorageUnavailable => Some("check the URL, and that every node can reach the storage"),
                 Reason::PolicyRejected => Some("see `flotilla node ls` and `flotilla policy ls`"),
                 Reason::DeadlineExceeded | Reason::Overloaded => Some("retry, or increase --timeout"),
                 Reason::RangeChanged => Some("check the range's current state with `flotilla range ls`, then retry"),

@@ -7,14 +7,17 @@ mod args;
 mod cert;
 mod cluster;
 mod coordination;
+mod debug_zip;
 mod encoding;
 mod failure;
+pub mod json;
 mod kv;
 mod node;
 mod output;
 mod placement;
 mod progress;
 mod protection;
+mod recover;
 mod startup;
 mod system;
 mod txn;
@@ -108,6 +111,8 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
             | Command::Txn(_)
+            | Command::Backup(_)
+            | Command::Restore(_)
             | Command::Watch(_)
             | Command::Lock(_)
             | Command::Elect(_)
@@ -135,16 +140,22 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Group(group) => coordination::group::run(&connect().await?, group.command, &mut output).await,
         Command::Barrier(barrier) => coordination::barrier::run(&connect().await?, barrier.command, &mut output).await,
         Command::Node(node) => node::run(&connect().await?, node.command, &mut output).await,
+        Command::Recover(recover) => recover::run(&connect().await?, recover.command, &mut output).await,
         Command::Range(range) => cluster::range(&connect().await?, range.encoding, range.command, &mut output).await,
         Command::Placement(placement) => placement::run(&connect().await?, placement.command, &mut output).await,
         Command::Policy(policy) => {
             placement::policy::run(&connect().await?, policy.encoding, policy.command, &mut output).await
         }
         Command::Txn(txn) => txn::run(&connect().await?, &txn.command, &mut output).await,
+        Command::Backup(backup) => system::backup::run(&connect().await?, backup.command, &mut output).await,
+        Command::Restore(restore) => system::backup::restore(&connect().await?, restore, &mut output).await,
         Command::Protection(protection) => {
             protection::run(&connect().await?, protection.encoding, protection.command, &mut output).await
         }
-        Command::Debug(debug) => cluster::debug(&connect().await?, &debug.command, &mut output).await,
+        Command::Debug(debug) => match debug.command {
+            args::DebugCommand::Checksum { range } => cluster::checksum(&connect().await?, range, &mut output).await,
+            args::DebugCommand::Zip(zip) => debug_zip::run(&zip, &common, &options, &mut output).await,
+        },
         Command::Settings(settings) => system::settings::run(&connect().await?, settings.command, &mut output).await,
         Command::Version(version) => system::version::run(&connect().await?, version.command, &mut output).await,
         Command::Jobs(jobs) => system::jobs::run(&connect().await?, jobs.command, &mut output).await,

@@ -104,7 +104,8 @@ fn row(columns: &[&str], object: &Value) -> Vec<String> {
     columns.iter().map(|column| cell(&object[*column])).collect()
 }
 
-fn node_object(node: &v1::Node) -> Value {
+/// Converts a node to JSON.
+pub fn node_object(node: &v1::Node) -> Value {
     json!({
         "node": node.node_id,
         "address": node.address,

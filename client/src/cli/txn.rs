@@ -102,7 +102,8 @@ fn omitted(responses: &[v1::TransactionsResponse], node: Option<u64>) -> u64 {
     queried.map(|response| response.open.saturating_sub(response.transactions.len() as u64)).sum()
 }
 
-fn object(gateway: u64, open: &v1::OpenTransaction, waits: &[&v1::LockWait]) -> Result<Value, Error> {
+/// Converts an open transaction, and its entries in `waits`, to JSON. Fails if an id is malformed.
+pub fn object(gateway: u64, open: &v1::OpenTransaction, waits: &[&v1::LockWait]) -> Result<Value, Error> {
     let mut waits: Vec<&v1::LockWait> = waits.iter().filter(|wait| wait.waiter == open.txn_id).copied().collect();
     // After a leader change, two nodes may report the same wait.
     waits.sort_by(|a, b| (&a.key, &a.holder, a.waiting_ms).cmp(&(&b.key, &b.holder, b.waiting_ms)));

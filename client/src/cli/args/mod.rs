@@ -2,11 +2,13 @@
 
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
+mod backup;
 mod coordination;
 mod messaging;
 mod node;
 pub(super) mod password;
 mod placement;
+mod recover;
 mod security;
 mod system;
 mod users;
@@ -19,10 +21,12 @@ use flotilla_types::{RequestId, Timestamp};
 
 use crate::Discovery;
 
+pub(super) use self::backup::*;
 pub(super) use self::coordination::*;
 pub(super) use self::messaging::*;
 pub(super) use self::node::*;
 pub(super) use self::placement::*;
+pub(super) use self::recover::*;
 pub use self::security::*;
 pub(super) use self::system::*;
 pub(super) use self::users::*;
@@ -61,7 +65,13 @@ pub enum Command {
     Policy(Policy),
     /// Inspect open transactions.
     Txn(Txn),
-    /// Protect old versions from garbage collection, for backups and long-running reads.
+    /// Take, list, verify and schedule backups.
+    Backup(Backup),
+    /// Restore a cluster, a SQL table or a span of keys from a backup.
+    ///
+    /// Never overwrites data: the destination must be empty. Exits with status 1 if the job fails.
+    Restore(Restore),
+    /// Protect old versions from garbage collection, for exports and long-running reads.
     Protection(Protection),
     /// Create, list and remove users, and set their passwords.
     User(User),
@@ -81,6 +91,8 @@ pub enum Command {
     Jobs(Jobs),
     /// List what has happened in the cluster, oldest first.
     Events(Events),
+    /// Make ranges available again after most of their replicas are lost for good. May lose acknowledged writes.
+    Recover(Recover),
     /// Run diagnostics.
     Debug(Debug),
     /// Initialize a new cluster through one of its nodes. Succeeds without a change if the cluster exists.
@@ -438,6 +450,21 @@ pub enum DebugCommand {
         #[arg(long)]
         range: Option<u64>,
     },
+    /// Collect redacted diagnostics from the cluster and from every node into a zip archive.
+    ///
+    /// Works without a quorum. Each request gets 10s unless --timeout is given. Exits with status 1 if the archive was
+    /// written but some requests failed.
+    Zip(DebugZip),
+}
+
+/// The arguments of `flotilla debug zip`.
+#[derive(Debug, Clone, Args)]
+pub struct DebugZip {
+    /// The archive to create. It must not exist.
+    pub file: PathBuf,
+    /// Include keys, the names of users and SQL objects, and messages that may quote them.
+    #[arg(long)]
+    pub unredacted: bool,
 }
 
 impl Command {
@@ -446,6 +473,7 @@ impl Command {
     pub const fn common(&self) -> &Common {
         match self {
             Self::Kv(kv) => &kv.common,
+            Self::Recover(recover) => &recover.common,
             Self::Watch(watch) => &watch.common,
             Self::Lock(lock) => &lock.common,
             Self::Elect(elect) => &elect.common,
@@ -458,6 +486,8 @@ impl Command {
             Self::Placement(placement) => &placement.common,
             Self::Policy(policy) => &policy.common,
             Self::Txn(txn) => &txn.common,
+            Self::Backup(backup) => &backup.common,
+            Self::Restore(restore) => &restore.common,
             Self::Protection(protection) => &protection.common,
             Self::Debug(debug) => &debug.common,
             Self::Settings(settings) => &settings.common,

@@ -3,7 +3,7 @@
 pub(super) mod policy;
 pub(super) mod ranges;
 mod split_keys;
-mod status;
+pub(super) mod status;
 pub(super) mod whatif;
 
 use flotilla_proto::v1;

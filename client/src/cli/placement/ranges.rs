@@ -21,7 +21,8 @@ pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) ->
     output.list(&header, &ranges.iter().map(hot_row).collect::<Vec<_>>(), Vec::clone)
 }
 
-fn hot_object(range: &v1::HotRange) -> Value {
+/// Converts a hot range to JSON.
+pub fn hot_object(range: &v1::HotRange) -> Value {
     let span = key_span(&range.span.clone().unwrap_or_default());
     json!({
         "range": range.range_id,

@@ -42,7 +42,8 @@ const fn is_settled(status: &v1::PlacementStatusResponse) -> bool {
     status.ready && status.settled
 }
 
-fn object(status: &v1::PlacementStatusResponse) -> Value {
+/// Converts the placement driver's status to JSON.
+pub fn object(status: &v1::PlacementStatusResponse) -> Value {
     let ranges = status.ranges.unwrap_or_default();
     let datacenters = status.datacenters.iter().map(|dc| {
         with_totals(json!({ "datacenter": dc.datacenter, "nodes": dc.nodes, "nodes_live": dc.nodes_live }), dc.totals)

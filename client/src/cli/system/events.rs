@@ -26,7 +26,8 @@ pub(crate) async fn run(client: &Client, args: Events, output: &mut Output<'_>) 
     Ok(Outcome::Done)
 }
 
-fn event_object(event: &v1::Event) -> Value {
+/// Converts an event to JSON.
+pub fn event_object(event: &v1::Event) -> Value {
     json!({
         "time": time(event.time),
         "kind": event.kind,

@@ -33,11 +33,16 @@ pub(crate) async fn run(client: &Client, command: JobsCommand, output: &mut Outp
     Ok(Outcome::Done)
 }
 
-/// Waits for a job to finish and prints its final state. The outcome is negative unless the job succeeded.
+/// Runs [`follow`]. The outcome is negative unless the job succeeded.
+pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    Ok(Outcome::of(follow(client, id, output).await?.state() == JobState::Succeeded))
+}
+
+/// Waits for a job to finish, prints its final state, and returns it.
 ///
 /// Progress goes to standard error: as a bar on a terminal, as one line per change elsewhere, and not at all with
 /// `--json`.
-pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+pub(super) async fn follow(client: &Client, id: u64, output: &mut Output<'_>) -> Result<v1::Job, Failure> {
     let (bar, json, mut shown) = (progress::percent_bar(output.json), output.json, None);
     let show_progress = |job: &v1::Job| {
         let is_working = job.state() == JobState::Running && !job.status.is_empty();
@@ -54,10 +59,10 @@ pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> R
     bar.finish_and_clear();
     let job = job?;
     print_state(&job, output)?;
-    Ok(if job.state() == JobState::Succeeded { Outcome::Done } else { Outcome::Negative })
+    Ok(job)
 }
 
-fn print_state(job: &v1::Job, output: &mut Output<'_>) -> Result<(), Failure> {
+pub(super) fn print_state(job: &v1::Job, output: &mut Output<'_>) -> Result<(), Failure> {
     let error = job.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
     output.result(&job_object(job), || format!("job {} ({}): {}{error}", job.job_id, job.description, state(job)))
 }
@@ -71,7 +76,8 @@ fn percent(job: &v1::Job) -> u64 {
     (job.fraction * 100.0) as u64
 }
 
-fn job_object(job: &v1::Job) -> Value {
+/// Converts a job to JSON.
+pub fn job_object(job: &v1::Job) -> Value {
     json!({
         "job": job.job_id,
         "kind": job.kind,

@@ -1,5 +1,6 @@
-//! The commands `flotilla settings`, `version`, `jobs` and `events`, and those for users and roles.
+//! The commands `flotilla settings`, `version`, `jobs` and `events`, and those for backups, users and roles.
 
+pub(super) mod backup;
 pub(super) mod events;
 pub(super) mod jobs;
 pub(super) mod settings;
@@ -15,7 +16,7 @@ use super::failure::Failure;
 use super::output::Output;
 
 /// Formats nanoseconds since the Unix epoch as RFC 3339 in UTC, with milliseconds.
-fn time(nanoseconds: u64) -> String {
+pub(super) fn time(nanoseconds: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(nanoseconds)).to_string()
 }
 

@@ -44,7 +44,8 @@ pub(crate) async fn run(
     Ok(Outcome::Done)
 }
 
-fn setting_object(setting: &v1::Setting) -> Value {
+/// Converts a setting to JSON.
+pub fn setting_object(setting: &v1::Setting) -> Value {
     json!({
         "name": setting.name,
         "value": setting.value,

@@ -11,7 +11,8 @@ pub(super) fn layout(layout: &PlannedLayout) -> Value {
     json!({ "layout": layout.name, "warnings": layout.warnings, "predictions": predictions })
 }
 
-pub(super) fn prediction(prediction: &v1::WhatIfResponse) -> Value {
+/// Converts a prediction to JSON.
+pub fn prediction(prediction: &v1::WhatIfResponse) -> Value {
     let unknown: Value = prediction.round_trips_unknown.iter().map(|pair| json!([pair.first, pair.second])).collect();
     json!({
         "losses": prediction.losses,

@@ -1,6 +1,6 @@
 //! `flotilla placement whatif` and `flotilla placement plan`. Both print the same kind of prediction.
 
-mod json;
+pub(crate) mod json;
 mod text;
 
 use std::path::Path;

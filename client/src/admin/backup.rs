@@ -1,0 +1,168 @@
+//! Backup and restore (docs/guides/backup.md).
+//!
+//! A `url` is an absolute directory that all nodes share, or `s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]`. The
+//! nodes access it, not the client. A method that starts a job does so once, however often the request is retried.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_proto::v1::backups_client::BackupsClient;
+use flotilla_proto::v1::{self, restore_backup_request as wire};
+use flotilla_types::{Timestamp, milliseconds};
+use tonic::{Request, Response, Status};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::request_id::bytes_of;
+use crate::scan::Span;
+use crate::transport::progress::Channel;
+use crate::transport::retry::RetrySafety::{self, Deduplicated, Idempotent};
+
+/// The kind of backup that [`Client::create_backup`] takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupKind {
+    /// All data.
+    Full,
+    /// The changes since the newest backup at the same URL.
+    Incremental,
+}
+
+/// The part of a backup that [`Client::restore`] restores.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RestoreTarget {
+    /// All application keys, SQL databases, queues, topics, users and placement policies.
+    Cluster,
+    /// One SQL table. Names have the form `[[database.]schema.]table`, and are quoted as in SQL.
+    Table {
+        /// The name that the table had at the time to which it is restored.
+        name: String,
+        /// The name of the restored table, if it differs.
+        new_name: Option<String>,
+    },
+    /// A span of application keys.
+    Span(Span),
+    /// The application keys that have one prefix, under another.
+    RenamedPrefix {
+        /// The prefix in the backup.
+        prefix: Bytes,
+        /// The prefix in the cluster.
+        new_prefix: Bytes,
+    },
+}
+
+impl From<RestoreTarget> for wire::Target {
+    fn from(target: RestoreTarget) -> Self {
+        match target {
+            RestoreTarget::Cluster => Self::Cluster(wire::Cluster {}),
+            RestoreTarget::Table { name, new_name } => Self::Table(wire::Table { name, new_name }),
+            RestoreTarget::Span(Span { start, end }) => Self::Span(wire::Span { start, end }),
+            RestoreTarget::RenamedPrefix { prefix, new_prefix } => {
+                Self::RenamedPrefix(wire::RenamedPrefix { prefix, new_prefix })
+            }
+        }
+    }
+}
+
+/// The parameters of [`Client::set_backup_schedule`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScheduleOptions {
+    /// Where the backups are stored.
+    pub url: String,
+    /// The time between two backups, from 10 seconds to 90 days.
+    pub interval: Duration,
+    /// The time between two full backups. The others are incremental. At least `interval`.
+    pub full_interval: Duration,
+    /// The minimum time for which a backup is kept. At least `interval`.
+    pub retention: Duration,
+}
+
+impl Client {
+    /// Starts a backup that includes all writes acknowledged so far. Returns its job, for [`Client::wait_for_job`].
+    ///
+    /// # Errors
+    /// `WRONG_STATE` if another backup to `url` has not finished. See also [`Client::backups`].
+    pub async fn create_backup(&self, url: &str, kind: BackupKind) -> Result<v1::Job, Error> {
+        let (id, incremental) = (self.request_id().await?, kind == BackupKind::Incremental);
+        let request = v1::CreateBackupRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), incremental };
+        self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.create(r).await }).await
+    }
+
+    /// Lists the backups at `url`, oldest first.
+    ///
+    /// # Errors
+    /// `INVALID` if the URL is malformed or contains credentials, `WRONG_STATE` if the storage rejects the access, and
+    /// `STORAGE_UNAVAILABLE` if it cannot be reached. See also [`Error`].
+    pub async fn backups(&self, url: &str) -> Result<Vec<v1::Backup>, Error> {
+        let request = v1::ListBackupsRequest { url: url.to_owned() };
+        Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.list(r).await }).await?.backups)
+    }
+
+    /// Starts a check of the backups that a restore to `as_of` needs, or of all backups if that is `None`. The job
+    /// fails if a file is damaged.
+    ///
+    /// # Errors
+    /// `WRONG_STATE` if there is no such backup. See also [`Client::backups`].
+    pub async fn verify_backups(&self, url: &str, as_of: Option<Timestamp>) -> Result<v1::Job, Error> {
+        let (id, as_of) = (self.request_id().await?, as_of.map(Into::into));
+        let request = v1::VerifyBackupsRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), as_of };
+        self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.verify(r).await }).await
+    }
+
+    /// Starts a restore of `target` as it was at `as_of`, or at the newest backup if that is `None`. The job fails if
+    /// the destination is not empty.
+    ///
+    /// # Errors
+    /// `WRONG_STATE` if no backup covers that time. See also [`Client::backups`].
+    pub async fn restore(&self, url: &str, target: RestoreTarget, as_of: Option<Timestamp>) -> Result<v1::Job, Error> {
+        let (id, target, as_of) = (self.request_id().await?, Some(target.into()), as_of.map(Into::into));
+        let request = v1::RestoreBackupRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), as_of, target };
+        self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.restore(r).await }).await
+    }
+
+    /// Creates or changes a schedule, whose next backup is then due at once. The same options again have no effect.
+    ///
+    /// # Errors
+    /// `INVALID` for a bad name or interval, and `WRONG_STATE` if another schedule has the same URL. See also
+    /// [`Client::backups`].
+    pub async fn set_backup_schedule(&self, name: &str, options: ScheduleOptions) -> Result<v1::BackupSchedule, Error> {
+        let request = v1::SetScheduleRequest {
+            name: name.to_owned(),
+            url: options.url,
+            interval_ms: milliseconds(options.interval),
+            full_interval_ms: milliseconds(options.full_interval),
+            retention_ms: milliseconds(options.retention),
+        };
+        self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.set_schedule(r).await }).await
+    }
+
+    /// Deletes a schedule but not its backups, and returns whether it existed.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete_backup_schedule(&self, name: &str) -> Result<bool, Error> {
+        let request = v1::DeleteScheduleRequest { name: name.to_owned() };
+        let response = self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.delete_schedule(r).await });
+        Ok(response.await?.deleted)
+    }
+
+    /// Lists the schedules, sorted by name.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn backup_schedules(&self) -> Result<Vec<v1::BackupSchedule>, Error> {
+        let request = v1::SchedulesRequest {};
+        Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.schedules(r).await }).await?.schedules)
+    }
+
+    /// Calls an RPC of the Backups service with retries.
+    async fn backup_rpc<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(BackupsClient<Channel>, Request<M>) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let bytes_max = self.shared.options.message_bytes_max;
+        let stub = |channel| BackupsClient::new(channel).max_decoding_message_size(bytes_max);
+        self.administer(safety, message, |channel, request| method(stub(channel), request)).await
+    }
+}

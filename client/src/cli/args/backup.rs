@@ -1,0 +1,172 @@
+//! The arguments of `flotilla backup` and `flotilla restore`.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{ArgGroup, Args, Subcommand};
+use flotilla_types::Timestamp;
+
+use super::{Common, Encoding, SpanArgs};
+
+const URL_HELP: &str = "An absolute directory that all nodes share, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
+/// The options that select what to restore.
+const TARGETS: [&str; 5] = ["cluster", "table", "prefix", "from", "to"];
+
+/// The arguments of `flotilla backup`.
+#[derive(Debug, Clone, Args)]
+pub struct Backup {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: BackupCommand,
+}
+
+/// The subcommands of `flotilla backup`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum BackupCommand {
+    /// Back up the cluster, and wait until that is done. Exits with status 1 if the job fails.
+    Create {
+        #[arg(help = URL_HELP)]
+        url: String,
+        /// Store only the changes since the newest backup at URL.
+        #[arg(long)]
+        incremental: bool,
+        /// Print the job and return without waiting for it.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// List the backups with the times that they can restore. Exits with status 1 if a manifest is damaged.
+    Ls {
+        #[arg(help = URL_HELP)]
+        url: String,
+    },
+    /// Read and check every file of the backups. Exits with status 1 if one is damaged or missing.
+    Verify {
+        #[arg(help = URL_HELP)]
+        url: String,
+        /// Check only the backups that `flotilla restore --as-of` needs for this time. Default: all backups.
+        #[arg(long, value_name = "WHEN", value_parser = parse_time)]
+        as_of: Option<Timestamp>,
+        /// Print the job and return without waiting for it.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Take backups periodically, and delete the expired ones.
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
+}
+
+/// The subcommands of `flotilla backup schedule`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ScheduleCommand {
+    /// Create or change a schedule. Its next backup starts at once.
+    Set {
+        /// The name of the schedule: letters, digits, '-' and '_'.
+        name: String,
+        #[arg(help = URL_HELP)]
+        url: String,
+        /// Time between two backups, from 10s to 90d.
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        every: Duration,
+        /// Time between two full backups; the others are incremental. Default: 1d, or --every if that is longer.
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        full_every: Option<Duration>,
+        /// Minimum time for which a backup is kept (for example 30d).
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        retain: Duration,
+    },
+    /// List the schedules with their last and next backups.
+    Ls,
+    /// Remove a schedule, but not its backups. Exits with status 1 if it does not exist.
+    Rm {
+        /// The name of the schedule.
+        name: String,
+    },
+}
+
+/// The arguments of `flotilla restore`.
+#[derive(Debug, Clone, Args)]
+#[command(group = ArgGroup::new("target").required(true).multiple(true).args(TARGETS))]
+pub struct Restore {
+    #[arg(help = URL_HELP)]
+    pub url: String,
+    /// Restore all keys, SQL databases, queues, topics, users and policies into a cluster that has no data.
+    #[arg(long, conflicts_with_all = ["table", "prefix", "from", "to"])]
+    pub cluster: bool,
+    /// Restore one SQL table. The name may be qualified with its schema and database, and is quoted as in SQL.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "from", "to"])]
+    pub table: Option<String>,
+    #[command(flatten)]
+    pub span: SpanArgs,
+    /// The new name for --table, or the new prefix for --prefix.
+    #[arg(long, value_name = "NEW", conflicts_with_all = ["cluster", "from", "to"])]
+    pub into: Option<String>,
+    /// The time to restore: as in RFC 3339 (2026-03-01T12:00:00Z), as SQL's now() prints it, or a timestamp that
+    /// another command printed. Default: the end of the newest backup.
+    #[arg(long, value_name = "WHEN", value_parser = parse_time)]
+    pub as_of: Option<Timestamp>,
+    /// Print the job and return without waiting for it.
+    #[arg(long)]
+    pub no_wait: bool,
+    #[command(flatten)]
+    pub common: Common,
+    #[command(flatten)]
+    pub encoding: Encoding,
+}
+
+/// Parses an HLC timestamp or a calendar time. The latter needs a UTC offset: a guess could be wrong by hours.
+fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
+    let text = text.trim().to_ascii_uppercase();
+    text.parse().ok().or_else(|| parse_calendar_time(&text)).ok_or(
+        "expected a time with its UTC offset, such as 2026-03-01T12:00:00Z or '2026-03-01 13:00:00.25+01', or a \
+         timestamp such as 1772366400.000000000,0",
+    )
+}
+
+fn parse_calendar_time(text: &str) -> Option<Timestamp> {
+    let (date, rest) = text.split_once(['T', ' '])?;
+    let (time, zone) = rest.split_at(rest.find(['Z', '+', '-'])?);
+    let local = humantime::parse_rfc3339(&format!("{date}T{time}Z")).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let utc = match zone.split_at(1) {
+        ("Z", "") => local,
+        ("+", offset) => local.checked_sub(parse_offset(offset)?)?,
+        ("-", offset) => local + parse_offset(offset)?,
+        _ => return None,
+    };
+    utc.as_nanos().try_into().ok().map(Timestamp::from_wall)
+}
+
+/// Parses `HH` or `HH:MM`.
+fn parse_offset(text: &str) -> Option<Duration> {
+    let (hours, minutes) = text.split_once(':').unwrap_or((text, "00"));
+    let field = |digits: &str, limit| digits.parse::<u64>().ok().filter(|n| *n < limit && format!("{n:02}") == digits);
+    Some(Duration::from_secs(field(hours, 24)? * 3600 + field(minutes, 60)? * 60))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_formats_give_the_same_time() {
+        for text in [
+            "1772366400.250000000,0",
+            "2026-03-01T12:00:00.250Z",
+            "2026-03-01t12:00:00.25z",
+            " 2026-03-01 12:00:00.25+00",
+            "2026-03-01T17:30:00.25+05:30",
+            "2026-02-28 23:00:00.250000-13",
+        ] {
+            assert_eq!(parse_time(text), Ok(Timestamp::from_wall(1_772_366_400_250_000_000)), "{text}");
+        }
+    }
+
+    #[test]
+    fn incomplete_and_impossible_times_are_rejected() {
+        let zones =
+            ["", "+", "+1", "-+1", "+24", "+01:60", "Z01", " CET"].map(|zone| format!("2026-03-01 12:00:00{zone}"));
+        let others = ["2026-03-01", "2026-02-30T00:00:00Z", "1970-01-01T00:00:00+01", "9999-01-01T00:00:00Z"];
+        for text in zones.iter().map(String::as_str).chain(others) {
+            assert!(parse_time(text).is_err(), "{text}");
+        }
+    }
+}
