@@ -19,6 +19,7 @@
 //! - [`peer::Peers`] holds the connections to other nodes.
 //! - [`cluster::Cluster`] handles membership and consistency checks, and hosts the placement driver.
 //! - [`system::System`] follows the cluster settings, records events and runs jobs.
+//! - [`backup`] connects backups to directories and S3 buckets.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
 //! - [`shell`] is the SQL client `flotilla sql`.
 //!
@@ -33,9 +34,11 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod auth;
+pub mod backup;
 pub mod clock;
 pub mod cluster;
 pub mod config;
+mod console;
 pub mod demo;
 #[cfg(test)]
 mod fixture;

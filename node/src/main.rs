@@ -14,12 +14,13 @@
 //! | 4 | a disk operation failed, now or in an earlier run whose fault has not been cleared |
 //! | 5 | the disk is full |
 //! | 6 | the system clock is unusable |
-//! | 7 | the node was decommissioned and removed from the cluster |
+//! | 7 | the node was removed from the cluster, by a decommission or a recovery |
 //!
 //! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
 
 use std::io::{ErrorKind, Read, Write};
 use std::num::NonZeroUsize;
+use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -172,12 +173,14 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
     }
     let joins = !config.join.is_empty();
     let result = runtime.block_on(async {
+        let is_secure = config.certs_dir.is_some();
         let mut node = Node::start(config, Some(metrics)).await?;
         tracing::info!(
             clients = %node.client_address(),
             peers = %node.peer_address(),
             http = node.http_address().map(tracing::field::display),
             sql = node.sql_address().map(tracing::field::display),
+            console = node.http_address().map(|address| console_url(address, is_secure)),
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
         );
@@ -188,7 +191,18 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
         }
         node.stop().await
     });
-    exit_code(result)
+    if matches!(result, Err(NodeError::Restart)) { restart() } else { exit_code(result) }
+}
+
+/// Runs this program again with the same arguments. The process keeps its id, so this works under any supervisor and
+/// without one. Returns only on failure.
+fn restart() -> ExitCode {
+    stderr::flush(stderr::EXIT_TIMEOUT);
+    let error = match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    };
+    fail(&format!("cannot restart: {error}; start the node again to apply the recovery plan"), 1)
 }
 
 /// Runs a gateway until it fails or receives a shutdown signal.
@@ -203,11 +217,13 @@ fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
         Err(message) => return fail(&message, 1),
     };
     exit_code(runtime.block_on(async {
+        let is_secure = config.certs_dir.is_some();
         let gateway = Gateway::start(config, Some(metrics)).await?;
         tracing::info!(
             clients = %gateway.client_address(),
             http = gateway.http_address().map(tracing::field::display),
             sql = gateway.sql_address().map(tracing::field::display),
+            console = gateway.http_address().map(|address| console_url(address, is_secure)),
             version = env!("CARGO_PKG_VERSION"),
             "gateway is listening"
         );
@@ -233,6 +249,10 @@ fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<Promet
     let metrics = http::install_metrics().map_err(|error| format!("cannot install the metrics recorder: {error}"))?;
     memory.publish();
     Ok(metrics)
+}
+
+fn console_url(address: std::net::SocketAddr, is_secure: bool) -> String {
+    format!("{}://{address}/", if is_secure { "https" } else { "http" })
 }
 
 /// Raises the soft limit on open files to the hard limit. The usual soft limit of 1,024 is too low, because every SST

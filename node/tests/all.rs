@@ -6,16 +6,20 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
 mod authorization;
+mod backup;
 mod binary;
 mod cluster;
+mod console;
 mod coordination;
 mod coordination_sdk;
+mod debug_zip;
 mod gateway;
 mod kv;
 mod lifecycle;
 mod listener;
 mod orchestration;
 mod placement;
+mod recovery;
 mod rejections;
 mod shell;
 mod sql;

@@ -15,7 +15,8 @@ use flotilla_proto::v1::{RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::mvcc;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
-use flotilla_types::{KeySpan, keys};
+use flotilla_storage::state::Verdict;
+use flotilla_types::{KeySpan, RangeId, keys};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -366,4 +367,25 @@ async fn assert_detected_and_replaced(damage: impl FnOnce(&Path)) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_replica_is_detected_and_replaced() {
     assert_detected_and_replaced(|dir| corrupt_value(dir, b"k100", b"wrong")).await;
+}
+
+/// The node can read neither its settings nor the addressing records until it has rechecked their ranges.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diverged_ranges_are_rechecked_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = node(dir.path(), &[]).await;
+    first.init().await.unwrap();
+    first.stop().await.unwrap();
+    let engine = RocksEngine::open(&dir.path().join("kv"), RocksOptions::with_cache(8 << 20)).unwrap();
+    let (mut batch, verdict) = (WriteBatch::default(), Verdict { inconsistency: None, diverged: true });
+    (1..=5).for_each(|range| batch.put(flotilla_storage::keys::verdict(RangeId(range)), verdict.encode()));
+    engine.write(&batch).unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+
+    let restarted = node(dir.path(), &[]).await;
+    wait_for_membership(&restarted).await;
+    let client = single_node_client(&restarted).await;
+    eventually("the user range to serve", || async { client.get(Bytes::from_static(b"k")).await.ok() }).await;
+    restarted.stop().await.unwrap();
 }

@@ -112,6 +112,12 @@ async fn transactions_are_visible_in_cli_and_metrics() {
         eventually("a write", put).await;
     }
 
+    // The lock of a locking read is not replicated, but blocks writers like any other.
+    let idle = first.begin(TxnOptions::default()).await.unwrap();
+    idle.get_for_update("warm").await.unwrap();
+    at_least(&one, "flotilla_txn_lock_holder_age_seconds", 0.1).await;
+    idle.commit().await.unwrap();
+
     // The holder locks two keys. The waiter locks a third, then waits for one of the holder's.
     let unbuffered = TxnOptions { unbuffered: true, ..TxnOptions::default() };
     let holder = first.begin(unbuffered).await.unwrap();

@@ -27,7 +27,7 @@ pub(crate) fn enable_sql(config: &mut NodeConfig) {
     config.sql_listen = Some("127.0.0.1:0".to_owned());
 }
 
-async fn connect(server: &TestNode) -> Client {
+pub(crate) async fn connect(server: &TestNode) -> Client {
     let port = server.node.sql_address().unwrap().port();
     let mut config = Config::new();
     let (client, connection) =

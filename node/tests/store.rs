@@ -19,7 +19,8 @@ use flotilla_storage::keys;
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::rocks::RocksEngine;
 use flotilla_types::{
-    ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor, SplitAdvice, StoreId,
+    ClusterId, ClusterVersion, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor,
+    SplitAdvice, StoreId,
 };
 
 use crate::world::{self, Cluster, config, put, start, store_dir};
@@ -44,6 +45,17 @@ async fn acknowledged_writes_survive_restarts() {
         let after = handle.request(world::get_request("k1")).await;
         assert!(matches!(after, Err(RangeError::StoreNotServing { .. })), "a handle may outlive its store: {after:?}");
     }
+}
+
+#[tokio::test]
+async fn acknowledged_verdict_survives_a_crash() {
+    let (mut cluster, store) = (Cluster::start(1).await, StoreId(1));
+    cluster.write(put("k", "v")).await;
+    cluster.handle(store).report_check(world::USER, None, true, ClusterVersion::RECOVERY).await.unwrap();
+    cluster.kill(store).await;
+    cluster.restart(store).await;
+    assert_eq!(cluster.handle(store).diverged_ranges().await.len(), 1);
+    cluster.close().await;
 }
 
 #[tokio::test]

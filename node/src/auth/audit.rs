@@ -31,8 +31,9 @@ static AUTHENTICATION_FAILURES: Mutex<RateLimit> = Mutex::new(RateLimit::new(LIN
 static PERMISSION_FAILURES: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_PER_WINDOW, WINDOW));
 
 /// The values of the label `reason`.
-const REASONS: [&str; 8] = [
+const REASONS: [&str; 9] = [
     "login_failed",
+    "login_throttled",
     "no_credentials",
     "unknown_user",
     "certificate_expired",
@@ -57,6 +58,12 @@ pub(crate) fn password_login(user: &str, remote: SocketAddr, result: Result<(), 
         Ok(()) => login(user, remote, "password"),
         Err(cause) => failure(Some(user), remote, "login", "login_failed", &cause),
     }
+}
+
+/// Counts a login that was rejected because of earlier failures. The throttle limits `login_failed` to two per minute
+/// for each source, which is too few for an alert. There is no line, because those of the failures name the source.
+pub(crate) fn throttled_login() {
+    failures("login_throttled").increment(1);
 }
 
 /// Records the first request that a connection authenticates with its certificate.

@@ -42,11 +42,20 @@ impl Authenticator {
     /// apply to the next request. The future waits only if the catalog must be read again.
     pub(crate) fn check<B: Send>(
         &self,
+        request: Request<B>,
+    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+        self.check_rule(rules::rule(request.uri().path()), request)
+    }
+
+    /// Like [`Self::check`], for a caller that has looked up the rule of the request's path.
+    pub(super) fn check_rule<B: Send>(
+        &self,
+        rule: Option<Rule>,
         mut request: Request<B>,
     ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
         let connection = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
         let authorization = request.headers_mut().remove(AUTHORIZATION);
-        let head = rules::rule(request.uri().path()).ok_or(Denial::UnknownPath).and_then(|rule| {
+        let head = rule.ok_or(Denial::UnknownPath).and_then(|rule| {
             // The listener describes every connection. Without that, not even `--insecure` can be assumed.
             let connection = connection.ok_or(Denial::NoCredentials)?;
             Ok(Head { rule, connection, authorization, catalog: Arc::clone(&self.catalog) })

@@ -1,17 +1,38 @@
 //! Applies the [`Authenticator`] to the HTTP port.
 
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flotilla_proto::reason::Reason;
 
 use super::authenticator::{Accepted, Authenticator};
 use super::denial::Denial;
+use super::rules;
+
+/// The cookie in which the console keeps a token. Because of the prefix, browsers let no other host set it.
+pub(crate) const TOKEN_COOKIE: &str = "__Host-flotilla-token";
+/// The header that requests to the console's API must have. A page of another origin cannot send it without a CORS
+/// preflight, which this port never grants. That prevents cross-site request forgery, also with client certificates.
+const SAME_ORIGIN_HEADER: &str = "x-flotilla-console";
 
 /// Middleware that passes on only the requests that their rule permits.
-pub(crate) async fn check_http(State(authenticator): State<Authenticator>, request: Request, next: Next) -> Response {
-    let Accepted { request, action } = match authenticator.check(request).await {
+pub(crate) async fn check_http(
+    State(authenticator): State<Authenticator>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let path = request.uri().path();
+    let rule = rules::rule(if path.starts_with("/assets/") { "/assets/*" } else { path });
+    if path.starts_with("/api/") {
+        if !request.headers().contains_key(SAME_ORIGIN_HEADER) {
+            return (StatusCode::FORBIDDEN, format!("add the header `{SAME_ORIGIN_HEADER}: 1`\n")).into_response();
+        }
+        if let Some(authorization) = take_cookie(request.headers_mut()) {
+            request.headers_mut().entry(header::AUTHORIZATION).or_insert(authorization);
+        }
+    }
+    let Accepted { request, action } = match authenticator.check_rule(rule, request).await {
         Ok(accepted) => accepted,
         Err(denial) => return rejection(&denial),
     };
@@ -21,6 +42,15 @@ pub(crate) async fn check_http(State(authenticator): State<Authenticator>, reque
         action.finish(if status.is_success() { Ok(()) } else { Err(status.as_str()) });
     }
     response
+}
+
+/// Removes the cookies, and returns the console's token as the value of an `authorization` header.
+fn take_cookie(headers: &mut HeaderMap) -> Option<HeaderValue> {
+    let cookies = headers.remove(header::COOKIE)?;
+    // Other applications on the same host may have set cookies that are not ASCII.
+    let cookies = String::from_utf8_lossy(cookies.as_bytes());
+    let token = cookies.split(';').find_map(|cookie| cookie.trim().strip_prefix(TOKEN_COOKIE)?.strip_prefix('='))?;
+    format!("Bearer {token}").parse().ok()
 }
 
 fn rejection(denial: &Denial) -> Response {

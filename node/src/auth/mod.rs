@@ -30,7 +30,7 @@ mod throttle;
 pub(crate) use self::authenticator::Accepted;
 pub use self::authenticator::Authenticator;
 pub(crate) use self::denial::Denial;
-pub(crate) use self::http::check_http;
+pub(crate) use self::http::{TOKEN_COOKIE, check_http};
 pub(crate) use self::operation::Operation;
 pub(crate) use self::principal::Principal;
 pub(crate) use self::throttle::Source;

@@ -150,6 +150,17 @@ rules! {
     "/flotilla.v1.Auth/Grant" => Admin,
     "/flotilla.v1.Auth/Revoke" => Admin,
 
+    "/flotilla.v1.Backups/Schedules" => Monitor,
+    // It makes the node access any URL, with the node's credentials.
+    "/flotilla.v1.Backups/List" => Admin,
+    "/flotilla.v1.Backups/Create" => Admin,
+    "/flotilla.v1.Backups/Verify" => Admin,
+    "/flotilla.v1.Backups/Restore" => Admin,
+    "/flotilla.v1.Backups/SetSchedule" => Admin,
+    "/flotilla.v1.Backups/DeleteSchedule" => Admin,
+
+    "/flotilla.v1.Diagnostics/Collect" => Admin,
+
     "/flotilla.v1.Nodes/CanStop" => Monitor,
     "/flotilla.v1.Nodes/Remaining" => Monitor,
     "/flotilla.v1.Nodes/Drain" => Admin,
@@ -163,6 +174,10 @@ rules! {
     "/flotilla.v1.Placement/Scatter" => Admin,
     "/flotilla.v1.Placement/SetPolicy" => Admin,
     "/flotilla.v1.Placement/DeletePolicy" => Admin,
+
+    "/flotilla.v1.Recovery/Plan" => Admin,
+    "/flotilla.v1.Recovery/Apply" => Admin,
+    "/flotilla.v1.Recovery/Verify" => Admin,
 
     "/flotilla.v1.System/Settings" => Monitor,
     "/flotilla.v1.System/SettingsHistory" => Monitor,
@@ -184,6 +199,23 @@ rules! {
     "/readyz" => Open,
     "/metrics" => Monitor,
     "/debug/pprof/profile" => Admin,
+
+    // The console's static files contain no data. http.rs maps their paths to the second rule.
+    "/" => Open,
+    "/assets/*" => Open,
+    "/api/login" => Open,
+    "/api/logout" => Open,
+    "/api/cluster" => Monitor,
+    "/api/charts" => Monitor,
+    "/api/ranges" => Monitor,
+    "/api/placement" => Monitor,
+    "/api/whatif" => Monitor,
+    "/api/jobs" => Monitor,
+    "/api/events" => Monitor,
+    "/api/settings" => Monitor,
+    "/api/transactions" => Admin,
+    // As in `pg_stat_activity`, only administrators see the statements of other users.
+    "/api/statements" => Admin,
 }
 
 #[cfg(test)]
@@ -218,7 +250,7 @@ mod tests {
     #[test]
     fn only_the_exact_path_has_a_rule() {
         for path in
-            ["", "/", "/flotilla.v1.Kv/", "/flotilla.v1.Kv/get", "/metrics/", "//metrics", "/healthz/../metrics"]
+            ["", "/api/", "/flotilla.v1.Kv/", "/flotilla.v1.Kv/get", "/metrics/", "//metrics", "/healthz/../metrics"]
         {
             assert!(rule(path).is_none(), "{path}");
         }

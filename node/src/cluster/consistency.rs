@@ -1,12 +1,14 @@
 //! The consistency checker: periodically has all replicas of each range hash their data, compares the hashes, and
-//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Consistency checks"). It is active
-//! only on the node that leads the system range.
+//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Consistency checks"). The schedule
+//! runs only on the node that leads the system range.
 //!
 //! Ranges are checked one at a time, so the load does not depend on their number. A range is due:
 //!
 //! - immediately, if it was split off a range whose replicas differ;
 //! - within `PRIORITY_DELAY`, if it was never checked, its descriptor has changed, or one of its stores has restarted;
 //! - otherwise once per `consistency_check.interval`.
+//!
+//! In addition, every node rechecks the ranges that its own store knows to have diverged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,8 +40,12 @@ const CHECK_GAP_MIN: Duration = Duration::from_secs(2);
 const STRAGGLER_WAIT_MIN: Duration = Duration::from_secs(3);
 /// Delay before rechecking a range that has no majority, and before retrying a failed listing.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A follower rechecks a diverged range only once in this many rounds. It needs a check of its own only if it has
+/// missed the result of the leader's.
+const FOLLOWER_RECHECK_ROUNDS: u32 = 4;
 
 /// The background task that schedules and evaluates consistency checks.
+#[derive(Clone)]
 pub(super) struct ConsistencyChecker {
     pub(super) cluster: Arc<Cluster>,
     pub(super) router: Router,
@@ -52,8 +58,8 @@ pub(super) struct ConsistencyChecker {
 struct RangeSchedule {
     span: KeySpan,
     generation: Generation,
-    /// Sum of the boot counters of the range's stores. A change means that a store has restarted and lost the results
-    /// of earlier checks.
+    /// Sum of the boot counters of the range's stores. A change means that a store has restarted, and may have
+    /// missed the result of a check.
     boots: u64,
     /// A check found a mismatch, and no later check found all replicas equal.
     differs: bool,
@@ -73,7 +79,8 @@ impl RangeSchedule {
             Some(CheckOutcome::Inconclusive | CheckOutcome::Incomplete) | None => {}
         }
         let pause = match outcome {
-            _ if self.diverged => RETRY_DELAY,
+            // The stores that have received this verdict recheck the range sooner.
+            _ if self.diverged => PRIORITY_DELAY,
             Some(CheckOutcome::Inconclusive) | None => PRIORITY_DELAY,
             Some(_) => interval,
         };
@@ -135,6 +142,26 @@ impl ConsistencyChecker {
             if !self.interval.is_zero() {
                 schedule.bring_forward(self.store.clock().mono() + self.interval);
             }
+        }
+    }
+
+    /// Rechecks the ranges that this store knows to have diverged, until the task is aborted.
+    ///
+    /// Only a check ends a divergence. This task therefore uses neither the settings nor the list of ranges, which a
+    /// restarted node cannot read if the ranges that hold them have diverged.
+    pub(super) async fn recheck_diverged(self) {
+        for round in (0..FOLLOWER_RECHECK_ROUNDS).cycle() {
+            let mut diverged = self.store.diverged_ranges().await;
+            // The check of any other range needs meta1 and meta2, which sort first.
+            diverged.sort_by_key(|status| status.descriptor.span.start.clone());
+            for status in diverged {
+                if (status.leads || round == 0)
+                    && let Err(error) = self.check(&status.descriptor.span.start).await
+                {
+                    tracing::debug!(range = %status.descriptor.range, %error, "cannot recheck a diverged range");
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -212,7 +239,7 @@ impl ConsistencyChecker {
                 tracing::error!(
                     range = %range.range, ?hashes, differs,
                     "replicas are inconsistent and no majority agrees; the range is unavailable until an operator \
-                     repairs it (docs/guides/operations.md)"
+                     repairs it (docs/guides/runbook.md)"
                 );
                 self.report_diverged(&range, true).await;
             }
@@ -290,7 +317,8 @@ impl ConsistencyChecker {
 fn describe_difference(physical: &[u8]) -> String {
     match keys::decode_version(physical) {
         Ok((key, timestamp)) => format!("; the first difference is at or after {key} at {timestamp}"),
-        Err(_) => "; the difference is in the range's metadata".to_owned(),
+        // Only the first key of the differing chunk is known, and the chunk may continue with versions.
+        Err(_) => "; the first difference is in the range's metadata or its first MiB of data".to_owned(),
     }
 }
 
@@ -345,7 +373,7 @@ mod tests {
         for outcome in
             [Some(CheckOutcome::NoMajority), Some(CheckOutcome::Inconclusive), Some(CheckOutcome::Incomplete), None]
         {
-            assert_eq!(pause(outcome), RETRY_DELAY);
+            assert_eq!(pause(outcome), PRIORITY_DELAY);
         }
         assert_eq!(pause(Some(CheckOutcome::Consistent)), DAY);
         assert_eq!(pause(None), PRIORITY_DELAY);
@@ -356,7 +384,7 @@ mod tests {
         for (outcome, due, retry_delay) in [
             (CheckOutcome::Consistent, PRIORITY_DELAY, DAY),
             (CheckOutcome::Inconsistent(vec![ReplicaId(2)]), Duration::ZERO, DAY),
-            (CheckOutcome::NoMajority, Duration::ZERO, RETRY_DELAY),
+            (CheckOutcome::NoMajority, Duration::ZERO, PRIORITY_DELAY),
         ] {
             let (range, mut schedule) = listed();
             schedule.ranges.get_mut(&RangeId(7)).unwrap().record(Some(&outcome), DAY);

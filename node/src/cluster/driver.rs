@@ -114,7 +114,7 @@ pub(super) async fn run(mut runner: Runner, handle: PlacementHandle, range_worke
 /// no durable state, so a new one can take over as it does after a failover.
 async fn restart_after_panics(runner: &mut Runner) {
     while AssertUnwindSafe(runner.run()).catch_unwind().await.is_err() {
-        tracing::error!("the placement driver panicked and will restart in {RESTART_DELAY:?}; please report this");
+        tracing::error!("the placement driver panicked; it restarts in {RESTART_DELAY:?}; please report this");
         tokio::time::sleep(RESTART_DELAY).await;
     }
 }

@@ -313,7 +313,7 @@ pub(super) fn trusted_members(
     Ok(members.filter(|member| member.store != local && is_trusted(member.store)).collect())
 }
 
-fn members(members: Vec<wire::Member>) -> Result<Vec<Member>, Status> {
+pub(super) fn members(members: Vec<wire::Member>) -> Result<Vec<Member>, Status> {
     members.into_iter().map(Member::try_from).collect::<Result<Vec<_>, _>>().map_err(|error| malformed(&error))
 }
 

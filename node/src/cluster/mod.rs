@@ -7,6 +7,7 @@
 //! - `catch_up` decides when a node that has just started has caught up.
 //! - `versions` follows and finalizes the cluster version, which is stored in the registry.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
+//! - `recovery` makes ranges available again that have lost their quorum for good.
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
 //! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
@@ -20,6 +21,7 @@ mod joining;
 mod monitor;
 mod protections;
 mod range_worker;
+mod recovery;
 mod registry;
 #[cfg(test)]
 mod tests;
@@ -36,7 +38,7 @@ use flotilla_range::check::ChunkedHash;
 use flotilla_system::RangeIds;
 use flotilla_system::events::Event;
 use flotilla_system::placement::{PlacementHandle, Runner};
-use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
+use flotilla_types::{CheckId, ClusterId, PeerStatus, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -48,6 +50,8 @@ pub use self::gateway::find_cluster;
 use self::joining::rediscover_peers;
 pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 pub use self::range_worker::RangeWorker;
+pub use self::recovery::Recovery;
+pub(crate) use self::recovery::RecoveryFailure;
 pub use self::registry::{Registry, RegistryError, VersionState};
 pub use self::versions::{MemberVersions, VersionStatus, Versions};
 use crate::peer::convert::hash_from_wire;
@@ -79,6 +83,8 @@ pub struct Cluster {
     /// Unused on a gateway.
     catch_up: Arc<CatchUp>,
     versions: Arc<Versions>,
+    /// `None` on a gateway.
+    recovery: Option<Arc<Recovery>>,
     /// On a node, whether it has recorded its current addresses in the registry since it started. On a gateway, whether
     /// its latest read of the registry succeeded.
     registry_current: AtomicBool,
@@ -136,6 +142,7 @@ impl Cluster {
             store: store.clone(),
             interval: Duration::ZERO,
         };
+        tasks.spawn(checker.clone().recheck_diverged());
         tasks.spawn(checker.run());
         tasks.spawn(Arc::clone(&cluster.catch_up).run(identity.store, lifecycle));
         (cluster, tasks)
@@ -160,11 +167,27 @@ impl Cluster {
         tasks.spawn(Arc::clone(&lifecycle).run());
         tasks.spawn(Arc::clone(peers).propagate_panic());
         tasks.spawn(monitor::run(store.cloned(), Arc::clone(peers)));
+        let recovery = store.map(|store| Recovery::new(store, peers, router, lifecycle.nodes()));
+        if let Some(recovery) = &recovery {
+            tasks.spawn(Arc::clone(recovery).finish());
+        }
         let catch_up = CatchUp::new(router, peers, &placement);
         let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());
         let registry_current = AtomicBool::new(false);
-        let cluster =
-            Self { id, router, peers, store, system, ids, placement, lifecycle, catch_up, versions, registry_current };
+        let cluster = Self {
+            id,
+            router,
+            peers,
+            store,
+            system,
+            ids,
+            placement,
+            lifecycle,
+            catch_up,
+            versions,
+            recovery,
+            registry_current,
+        };
         (Arc::new(cluster), runner)
     }
 
@@ -172,6 +195,12 @@ impl Cluster {
     #[must_use]
     pub const fn versions(&self) -> &Arc<Versions> {
         &self.versions
+    }
+
+    /// Returns this node's part in the recovery from a lost quorum, or `None` on a gateway.
+    #[must_use]
+    pub const fn recovery(&self) -> Option<&Arc<Recovery>> {
+        self.recovery.as_ref()
     }
 
     /// Returns this node's store if its id is `store`.
@@ -218,6 +247,12 @@ impl Cluster {
     pub fn nodes(&self) -> Vec<(Member, bool)> {
         let live = |member: &Member| self.local(member.store).is_some() || self.peers.is_up(member.store);
         self.peers.directory.all_members().into_iter().map(|member| (member.clone(), live(&member))).collect()
+    }
+
+    /// Returns the reachability and the round-trip time of every other member.
+    #[must_use]
+    pub fn peer_statuses(&self) -> Vec<PeerStatus> {
+        self.peers.statuses()
     }
 
     /// Returns the client address of the node that hosts `store`, if known.
@@ -278,7 +313,7 @@ impl Cluster {
     /// replicas agrees.
     ///
     /// # Errors
-    /// Fails if the node is unreachable.
+    /// Fails if the node is unreachable, or cannot make the result durable.
     async fn report_check(
         &self,
         store: StoreId,
@@ -287,11 +322,7 @@ impl Cluster {
         diverged: bool,
     ) -> Result<(), String> {
         if let Some(local) = self.local(store) {
-            match inconsistent {
-                Some((replica, message)) => local.quarantine(range, replica, message),
-                None => local.diverged(range, diverged),
-            }
-            return Ok(());
+            return local.report_check(range, inconsistent, diverged, self.peers.minimum_version()).await;
         }
         let (replica, message) = inconsistent.unwrap_or_default();
         let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message, diverged };
@@ -378,7 +409,14 @@ impl Registrar {
         if registry.members.is_empty() {
             registry.versions = VersionState::at(self.cluster.peers.minimum_version());
         }
+        self.restore(registry);
         registry.register(self.local.uuid, &self.local.contact)
+    }
+
+    /// Adds what this node knows and the registry has lost in a recovery, before any store ID is assigned.
+    fn restore(&self, registry: &mut Registry) {
+        let peers = &self.cluster.peers;
+        registry.restore(peers.directory.all_members(), &peers.directory.removed(), peers.minimum_version());
     }
 }
 
@@ -416,6 +454,7 @@ impl ClusterHandler for Registrar {
             if registry.members.is_empty() {
                 self.register_local(registry);
             }
+            self.restore(registry);
             // Checked in the same compare-and-swap, so that an old binary cannot join during a finalization.
             registry.versions.admit(contact.versions).map(|()| registry.register(uuid, &contact))
         };

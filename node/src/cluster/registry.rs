@@ -10,6 +10,7 @@ use flotilla_proto::internal as wire;
 use flotilla_types::{
     ClusterVersion, Key, RecordError, RecordReader, RecordWriter, StoreId, VersionRange, Write, WriteResult, keys,
 };
+use std::collections::BTreeSet;
 use std::time::Duration;
 use thiserror::Error;
 
@@ -130,6 +131,19 @@ impl Registry {
         store
     }
 
+    /// Adds the `known` members that are missing, and skips their IDs and those in `removed`. Also raises the minimum
+    /// version. This changes the stored registry only if a recovery from a lost quorum has rolled it back.
+    pub(super) fn restore(&mut self, known: Vec<Member>, removed: &BTreeSet<StoreId>, minimum: ClusterVersion) {
+        for member in known {
+            if let Err(at) = self.members.binary_search_by_key(&member.store, |member| member.store) {
+                self.members.insert(at, member);
+            }
+        }
+        let used = self.members.iter().map(|member| &member.store).chain(removed);
+        self.next = used.map(|store| store.0 + 1).fold(self.next, u64::max);
+        self.versions.minimum = self.versions.minimum.max(minimum);
+    }
+
     /// Reads the registry, which is empty if no node has registered yet.
     ///
     /// # Errors
@@ -184,6 +198,16 @@ mod tests {
 
     use super::*;
     use crate::peer::member::Contact;
+
+    #[test]
+    fn rolled_back_registry_reuses_no_store_id() {
+        let (contact, uuid) = (Contact::local(1), |n| StoreUuid([n; 16]));
+        let mut registry = Registry::default();
+        registry.register(uuid(1), &contact);
+        let known = vec![Member { store: StoreId(3), uuid: uuid(3), contact: contact.clone() }];
+        registry.restore(known, &[StoreId(4)].into(), ClusterVersion::INITIAL);
+        assert_eq!([1, 3, 9].map(|n| registry.register(uuid(n), &contact).0), [1, 3, 5]);
+    }
 
     #[test]
     fn store_ids_are_stable_and_never_reused() {

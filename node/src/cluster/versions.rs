@@ -68,6 +68,12 @@ impl Versions {
         Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, saving })
     }
 
+    /// Returns a version that all nodes support. Unlike the active version, a node knows it from its own disk.
+    #[must_use]
+    pub fn minimum(&self) -> ClusterVersion {
+        self.peers.minimum_version()
+    }
+
     /// Verifies that `version` is active. Call it before writing or sending anything that `version` introduced.
     /// `feature` is a plural noun phrase for the error message, such as "users and roles".
     ///

@@ -10,6 +10,7 @@ mod memory;
 mod process;
 mod requests;
 mod shutdown;
+mod summary;
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -33,6 +34,7 @@ use self::process::thread_count;
 pub use self::process::{LogFormat, ProcessArgs};
 pub use self::requests::RequestArgs;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
+pub use self::summary::ConfigSummary;
 use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;

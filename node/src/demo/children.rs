@@ -97,6 +97,11 @@ impl Children {
         self.ports.iter().map(|ports| ports.http.as_str()).collect()
     }
 
+    /// Returns the console of the second node if there is one, because the demo kills the first.
+    pub(super) fn console_url(&self) -> String {
+        format!("http://{}/", self.ports.get(1).unwrap_or(&self.ports[0]).http)
+    }
+
     pub(super) fn sql_addresses(&self) -> Vec<&str> {
         self.ports.iter().map(|ports| ports.sql.as_str()).collect()
     }

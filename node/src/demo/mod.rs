@@ -161,6 +161,7 @@ async fn run_steps(args: &DemoArgs, dir: &Path, nodes: &mut Children) -> Result<
         dir.display()
     ))
     .await;
+    print(format!("Web console: {}", nodes.console_url())).await;
 
     print(format!("Writing {} MiB into one range, which may hold {RANGE_MAX_SIZE}...", workload::LOAD_MIB)).await;
     let workload = Workload::start(&client);
@@ -259,6 +260,7 @@ async fn offer_commands(nodes: &Children) {
     print(format!("  flotilla sql --host {}", nodes.sql_addresses().join(","))).await;
     print(format!("  psql postgresql://root@{}/flotilla", nodes.sql_addresses().join(","))).await;
     print(format!("  curl http://{}/metrics", nodes.http_addresses()[0])).await;
+    print(format!("Web console: {}", nodes.console_url())).await;
     if std::io::stdout().is_terminal() {
         print("Press Ctrl-C to stop the cluster.").await;
         std::future::pending::<()>().await;

@@ -16,7 +16,7 @@ const PROCESS_FILES: usize = 32;
 /// Bounds of the share for each direction of peer connections. A node keeps two connections to each peer, and opens
 /// others briefly for snapshots and RPCs.
 const PEER_FILES: (usize, usize) = (128, 8192);
-/// Bounds of the share of the HTTP port, which serves only probes and scrapes.
+/// Bounds of the share of the HTTP port, which serves probes, scrapes and the console.
 const HTTP_FILES: (usize, usize) = (32, 256);
 
 /// The limit on open files is too low to run on.

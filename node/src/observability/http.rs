@@ -1,5 +1,5 @@
 //! The node's HTTP server: `/metrics` in the Prometheus text format, the probes `/healthz` and `/readyz`, and
-//! `/debug/pprof/profile` if profiling is enabled.
+//! `/debug/pprof/profile` if profiling is enabled. It also serves the web console.
 //!
 //! `/healthz` shows only that the process is alive, and succeeds even before `init`. `/readyz` succeeds while the
 //! process should receive clients, and otherwise fails with the reason.
@@ -39,6 +39,8 @@ const DEFAULT_PROFILE_SECONDS: u64 = 30;
 pub type HealthCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Updates the gauges that are only computed at scrape time.
 pub type UpdateGauges = Arc<dyn Fn() + Send + Sync>;
+/// Returns the contents of `/metrics`, or `None` if the process has no metrics recorder.
+pub type RenderMetrics = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// The data sources behind the HTTP endpoints.
 #[derive(Clone)]
@@ -53,6 +55,16 @@ pub struct Endpoints {
     pub update_gauges: UpdateGauges,
     /// Whether `/debug/pprof/profile` is served.
     pub profiling: bool,
+}
+
+impl Endpoints {
+    /// Returns all metrics in the Prometheus text format, or `None` if the process has no metrics recorder.
+    pub(crate) fn render_metrics(&self) -> Option<String> {
+        let metrics = self.metrics.as_ref()?;
+        (self.update_gauges)();
+        metrics::gauge!("flotilla_ready").set(u8::from((self.health_check)().is_none()));
+        Some(metrics.render() + &process::render())
+    }
 }
 
 /// Installs the global metrics recorder. Call it once per process, before any metric is registered.
@@ -84,8 +96,8 @@ fn describe(Metric { name, metric_type, labels, help }: &'static Metric) {
     }
 }
 
-/// Serves the endpoints on `listener` until `stop` resolves.
-pub async fn serve(listener: Listener, endpoints: Endpoints, stop: impl Future<Output = ()>) {
+/// Serves the endpoints and the routes of the `console` on `listener` until `stop` resolves.
+pub async fn serve(listener: Listener, endpoints: Endpoints, console: Router, stop: impl Future<Output = ()>) {
     let upkeep = endpoints.metrics.clone();
     let mut routes = Router::new()
         .route("/metrics", get(get_metrics))
@@ -94,7 +106,8 @@ pub async fn serve(listener: Listener, endpoints: Endpoints, stop: impl Future<O
     if endpoints.profiling {
         routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
-    let routes = routes.layer(from_fn_with_state(endpoints.authenticator.clone(), check_http)).with_state(endpoints);
+    let check = from_fn_with_state(endpoints.authenticator.clone(), check_http);
+    let routes = routes.with_state(endpoints).merge(console).layer(check);
     let served = listener.serve(move |connection| http1::serve(connection, routes), stop);
     let run_upkeep = async {
         loop {
@@ -111,13 +124,9 @@ pub async fn serve(listener: Listener, endpoints: Endpoints, stop: impl Future<O
 }
 
 async fn get_metrics(State(endpoints): State<Endpoints>) -> Response {
-    let Some(metrics) = endpoints.metrics else {
+    let Some(text) = endpoints.render_metrics() else {
         return (StatusCode::NOT_FOUND, "metrics are not enabled in this process\n").into_response();
     };
-    (endpoints.update_gauges)();
-    metrics::gauge!("flotilla_ready").set(u8::from((endpoints.health_check)().is_none()));
-    let mut text = metrics.render();
-    text.push_str(&process::render());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
 

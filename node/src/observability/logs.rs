@@ -21,13 +21,14 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use super::PANIC_TARGET;
+use super::recent::RECENT_LOG;
 use crate::auth::audit;
 use crate::config::LogFormat;
 use crate::stderr::{self, Class, Lost};
 
 /// Filter used when `RUST_LOG` is not set.
 const DEFAULT_FILTER: &str = "info,h2=warn,hyper=warn,tonic=warn";
-const PANIC_TARGET: &str = "panic";
 const LOSS_TARGET: &str = "dropped_lines";
 /// Maximum time that a panicking thread waits for its message to be written.
 const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(50);
@@ -73,9 +74,10 @@ fn install(format: LogFormat, default_filter: &str) -> io::Result<()> {
     // Fails only if a logger is already installed, for example by a program that embeds a node.
     let installed = match format {
         LogFormat::Text => {
-            logger.with_ansi(io::stderr().is_terminal()).with_target(false).finish().with(safe).try_init()
+            let logger = logger.with_ansi(io::stderr().is_terminal()).with_target(false);
+            logger.finish().with(&RECENT_LOG).with(safe).try_init()
         }
-        LogFormat::Json => logger.json().finish().with(safe).try_init(),
+        LogFormat::Json => logger.json().finish().with(&RECENT_LOG).with(safe).try_init(),
     };
     if installed.is_ok() {
         std::panic::set_hook(Box::new(log_panic));
@@ -168,7 +170,7 @@ mod tests {
         if std::env::var_os("FLOTILLA_TEST_CHILD").is_some() {
             start(LogFormat::Json).unwrap();
             // More than a pipe holds.
-            (0..100).for_each(|_| tracing::error!("{:4096}", ""));
+            (0..100).for_each(|_| tracing::error!("padding: {:4096}", ""));
             std::panic::catch_unwind(|| panic!("corrupt entry")).unwrap_err();
             writeln!(io::stdout(), "\nstill serving").unwrap();
             return stderr::flush(Duration::from_secs(60));

@@ -46,10 +46,10 @@ struct MemberRecord {
     verified: bool,
 }
 
-/// A store was decommissioned, and can never be a member again.
+/// A store was decommissioned or removed by a recovery, and can never be a member again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "node {} was decommissioned and removed from the cluster, and its store directory cannot be used again; to add \
+    "node {} was permanently removed from the cluster, and its store directory cannot be used again; to add \
      this machine as a new node, start it with an empty directory and --join",
     .0.0
 )]
@@ -116,6 +116,8 @@ pub struct Directory {
     removals: watch::Sender<()>,
     /// `None` on a gateway.
     file: Option<PathBuf>,
+    /// Held while the file is replaced, so that an older state cannot overwrite a newer one.
+    saving: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -178,7 +180,7 @@ impl Directory {
 
     fn new(state: State, file: Option<PathBuf>) -> Arc<Self> {
         let (changed, removals) = (watch::Sender::new(0), watch::Sender::new(()));
-        Arc::new(Self { state: Mutex::new(state), changed, removals, file })
+        Arc::new(Self { state: Mutex::new(state), changed, removals, file, saving: Mutex::default() })
     }
 
     /// Merges members reported by the node registry or by a peer.
@@ -378,6 +380,7 @@ impl Directory {
     /// A disk operation failed. The file holds either the old or the new contents.
     pub fn save(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
+        let _saving = lock(&self.saving);
         let bytes = serde_json::to_vec_pretty(&self.to_file()).map_err(io::Error::other)?;
         let temporary = file.with_extension("tmp");
         fs::write(&temporary, bytes)?;

@@ -238,10 +238,9 @@ impl Peer for PeerService {
         request: Request<wire::ReportCheckRequest>,
     ) -> Result<Response<wire::ReportCheckResponse>, Status> {
         let wire::ReportCheckRequest { range_id, replica_id, message: reason, diverged } = request.into_inner();
-        match replica_id {
-            0 => self.peers.serving_store()?.diverged(RangeId(range_id), diverged),
-            replica => self.peers.serving_store()?.quarantine(RangeId(range_id), ReplicaId(replica), reason),
-        }
+        let inconsistent = (replica_id != 0).then_some((ReplicaId(replica_id), reason));
+        let (store, version) = (self.peers.serving_store()?, self.peers.minimum_version());
+        store.report_check(RangeId(range_id), inconsistent, diverged, version).await.map_err(Status::unavailable)?;
         Ok(Response::new(wire::ReportCheckResponse {}))
     }
 

@@ -162,6 +162,7 @@ impl Handshake<'_> {
 
         let (source, mut throttle) = (Source::new(remote.ip(), user), lock(server.context.login_throttle()));
         if let Some(delay) = throttle.delay(&source, Instant::now()) {
+            audit::throttled_login();
             return Err(rejected(format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil())));
         }
         let Some((signature, (_, generation))) = exchange.finish(&last.body, &verifier)?.zip(stored.as_ref()) else {

@@ -7,17 +7,22 @@ use std::time::Duration;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
+use flotilla_range::raftstore::RangeStatus;
 use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
+use flotilla_types::{
+    CheckId, ClusterId, Locality, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
+};
 use futures::future::BoxFuture;
 use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::auth::Throttle;
-use crate::cluster::Versions;
+use crate::backup::NodeBackups;
+use crate::cluster::{Recovery, Versions};
+use crate::config::ConfigSummary;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
@@ -36,12 +41,16 @@ pub trait NodeContext: Send + Sync + 'static {
     fn coordinator(&self) -> Option<Coordinator>;
     /// Returns the SQL engine, or `None` if the store is not open yet. It exists whether or not there is a SQL port.
     fn sql_engine(&self) -> Option<Engine>;
+    /// Returns the access to backups, or `None` on a gateway or if the store is not open yet.
+    fn backups(&self) -> Option<NodeBackups>;
     /// Returns the cached users, roles and grants. The cache exists before the store does.
     fn catalog(&self) -> &Arc<CatalogCache>;
     /// Returns the count of failed logins, which gRPC and SQL share.
     fn login_throttle(&self) -> &Arc<Mutex<Throttle>>;
     /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
+    /// Returns the node's part in a recovery, or `None` on a gateway and if the store is not open yet.
+    fn recovery(&self) -> Option<Arc<Recovery>>;
     /// Returns the access to the cluster version, or `None` if the store is not open yet.
     fn versions(&self) -> Option<Arc<Versions>>;
     /// Returns the reason why the node is not ready, or `None` if it is. This backs `/readyz` and the gRPC health
@@ -67,6 +76,12 @@ pub trait NodeContext: Send + Sync + 'static {
     fn placement(&self) -> Option<PlacementHandle>;
     /// Opens a gRPC connection to the peer port of `node`.
     fn connect(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, Status>>;
+    /// Returns the configuration of this process, without credentials.
+    fn config(&self) -> &ConfigSummary;
+    /// Returns the reachability of the other members, as seen from this process.
+    fn peer_statuses(&self) -> Vec<PeerStatus>;
+    /// Returns the full status of the local replicas. Waits for the raftstore, so the caller needs a timeout.
+    fn replica_statuses(&self) -> BoxFuture<'static, Vec<RangeStatus>>;
     /// Allocates an unused range ID.
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>>;
     /// Fetches the status of all replicas on `node`.

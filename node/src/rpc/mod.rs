@@ -23,6 +23,7 @@ mod coordination;
 mod driver;
 mod health;
 mod kv;
+pub(crate) mod messages;
 mod placement;
 mod router;
 mod serve;
@@ -34,15 +35,19 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_proto::internal::survivor_server::SurvivorServer;
 use flotilla_proto::v1::admin_server::AdminServer;
 use flotilla_proto::v1::auth_server::AuthServer;
+use flotilla_proto::v1::backups_server::BackupsServer;
 use flotilla_proto::v1::barriers_server::BarriersServer;
+use flotilla_proto::v1::diagnostics_server::DiagnosticsServer;
 use flotilla_proto::v1::groups_server::GroupsServer;
 use flotilla_proto::v1::kv_server::KvServer;
 use flotilla_proto::v1::locks_server::LocksServer;
 use flotilla_proto::v1::nodes_server::NodesServer;
 use flotilla_proto::v1::placement_server::PlacementServer;
 use flotilla_proto::v1::queues_server::QueuesServer;
+use flotilla_proto::v1::recovery_server::RecoveryServer;
 use flotilla_proto::v1::sessions_server::SessionsServer;
 use flotilla_proto::v1::system_server::SystemServer;
 use flotilla_proto::v1::topics_server::TopicsServer;
@@ -56,12 +61,16 @@ use tonic_health::pb::health_server::HealthServer;
 pub use admission::AdmissionConfig;
 pub use buffers::Buffers;
 pub use context::{InitError, NodeContext, NodeView, ReplicaView};
+pub(crate) use driver::locate as locate_driver;
 pub use placement::whatif::plan_topology;
 pub use router::GrpcRouter;
 pub use serve::serve;
 
 use admin::AdminService;
+use admin::backup::BackupService;
+use admin::diagnostics::DiagnosticsService;
 use admin::nodes::NodesService;
+use admin::recovery::RecoveryService;
 use admin::system::SystemService;
 use admission::Admission;
 use coordination::CoordinationService;
@@ -74,6 +83,7 @@ use watch::WatchService;
 
 use crate::auth::{Authenticator, Principal};
 use crate::listener::http2::Pings;
+use crate::observability::http::RenderMetrics;
 
 /// A vanished client is detected after the sum of these times, unless much data was just sent to it. That is no later
 /// than a dead gateway is detected, because other transactions may be waiting for the client's locks.
@@ -83,8 +93,8 @@ const PINGS: Pings = Pings { interval: Duration::from_secs(2), timeout: Duration
 /// which a burst of messages on one stream could otherwise cause.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Maximum size of a request for a watch, which has up to three keys.
-const WATCH_REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a request for a watch or a restore, which has up to three keys.
+const KEYS_REQUEST_MAX: usize = 256 << 10;
 /// Maximum size of a request of coordination.proto, in bytes. A request keeps its buffer while it waits.
 const SMALL_REQUEST_MAX: usize = 32 << 10;
 
@@ -104,6 +114,13 @@ pub struct Services {
     pub buffers: Buffers,
     /// The services for the peer port, which handle the requests that other nodes forward to the placement driver.
     pub forwarded: Routes,
+    pub(crate) shared: SharedServices,
+}
+
+/// The handlers that the web console calls directly, for requests that the HTTP port has authorized.
+pub(crate) struct SharedServices {
+    pub(crate) auth: Arc<AuthService>,
+    pub(crate) placement: PlacementService,
 }
 
 /// Builds the gRPC services. Cancelling `stop` ends the long-lived streams.
@@ -113,6 +130,7 @@ pub struct Services {
 pub async fn services(
     context: Arc<dyn NodeContext>,
     config: AdmissionConfig,
+    render_metrics: RenderMetrics,
     stop: CancellationToken,
 ) -> Result<Services, ServeError> {
     let max = config.limits.message_bytes();
@@ -122,10 +140,14 @@ pub async fn services(
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
-    let users =
-        AuthServer::new(AuthService::new(admission.clone())).max_decoding_message_size(users::REQUEST_BYTES_MAX);
+    let auth = Arc::new(AuthService::new(admission.clone()));
+    let users = AuthServer::from_arc(Arc::clone(&auth)).max_decoding_message_size(users::REQUEST_BYTES_MAX);
     let driver = |forwards| DriverRouter { admission: admission.clone(), forwards };
+    let shared = SharedServices { auth, placement: PlacementService { driver: driver(true) } };
     let nodes = |forwards| NodesServer::new(NodesService { driver: driver(forwards) });
+    let backups = |forwards| {
+        BackupsServer::new(BackupService { driver: driver(forwards) }).max_decoding_message_size(KEYS_REQUEST_MAX)
+    };
     let placement = |forwards| {
         let driver = driver(forwards);
         PlacementServer::new(PlacementService { driver }).max_decoding_message_size(max).max_encoding_message_size(max)
@@ -135,10 +157,14 @@ pub async fn services(
         request.extensions_mut().insert(principal);
         Ok(request)
     };
+    let recovery = Arc::new(RecoveryService { admission: admission.clone() });
     let forwarded = Routes::new(InterceptedService::new(placement(false), from_node.clone()))
+        .add_service(SurvivorServer::from_arc(Arc::clone(&recovery)).max_decoding_message_size(max))
+        .add_service(InterceptedService::new(backups(false), from_node.clone()))
         .add_service(InterceptedService::new(nodes(false), from_node));
-    let (placement, nodes) = (placement(true), nodes(true));
+    let (placement, nodes, backups) = (placement(true), nodes(true), backups(true));
     let buffers = admission.buffers.clone();
+    let diagnostics = DiagnosticsServer::new(DiagnosticsService::new(admission.clone(), render_metrics));
     let watches = WatchesServer::new(WatchService { admission: admission.clone() });
     let coordination = Arc::new(CoordinationService { admission: admission.clone() });
     let admin = AdminServer::new(AdminService { admission });
@@ -155,15 +181,19 @@ pub async fn services(
         .add_service(users)
         .add_service(placement)
         .add_service(nodes)
-        .add_service(watches.max_decoding_message_size(WATCH_REQUEST_BYTES_MAX))
+        .add_service(backups)
+        .add_service(RecoveryServer::from_arc(recovery).max_decoding_message_size(max))
+        .add_service(watches.max_decoding_message_size(KEYS_REQUEST_MAX))
         .add_service(SessionsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
         .add_service(LocksServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
         .add_service(GroupsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
         .add_service(BarriersServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
         .add_service(QueuesServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
         .add_service(TopicsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
+        .add_service(diagnostics)
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others, buffers.clone(), max), buffers, forwarded })
+    let clients = GrpcRouter::new(authenticator, kv, others, buffers.clone(), max);
+    Ok(Services { clients, buffers, forwarded, shared })
 }

@@ -59,6 +59,7 @@ pub(crate) fn system_status(error: &SystemError) -> Status {
         SystemError::RoleNotFound(_) => Reason::RoleNotFound,
         SystemError::RoleExists(_) => Reason::RoleExists,
         SystemError::Rejected(_) => Reason::WrongState,
+        SystemError::StorageUnavailable(_) => Reason::StorageUnavailable,
         SystemError::Corrupt { .. } | SystemError::JobInterrupted => return internal(&error.to_string()),
     };
     error_status(reason, &error.to_string())
@@ -147,6 +148,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::BelowGcThreshold { .. } => Reason::BelowGcThreshold,
         KvError::GenerationMismatch { .. } => Reason::RangeChanged,
         KvError::Diverged { .. } => Reason::Diverged,
+        KvError::Offline { .. } => Reason::RangeOffline,
         KvError::TooManyProtections { .. } => Reason::TooManyProtections,
         KvError::NoSuchProtection { .. } => Reason::ProtectionNotFound,
         KvError::NoSuchRange { .. } => Reason::RangeNotFound,

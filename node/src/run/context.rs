@@ -10,17 +10,22 @@ use arc_swap::ArcSwapOption;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
+use flotilla_range::raftstore::RangeStatus;
 use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
+use flotilla_types::{
+    CheckId, ClusterId, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
+};
 use futures::future::BoxFuture;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::auth::Throttle;
+use crate::backup::NodeBackups;
 use crate::clock::NodeClock;
-use crate::cluster::{Cluster, InitHandler, InitRejected, Versions};
+use crate::cluster::{Cluster, InitHandler, InitRejected, Recovery, Versions};
+use crate::config::ConfigSummary;
 use crate::listener::CertificateStatus;
 use crate::rpc::{InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
@@ -40,6 +45,7 @@ pub(super) struct NodeState {
     catalog: Arc<CatalogCache>,
     login_throttle: Arc<Mutex<Throttle>>,
     certificate: CertificateStatus,
+    config: ConfigSummary,
 }
 
 /// What kind of process this is.
@@ -54,14 +60,20 @@ struct Components {
     router: Router,
     cluster: Arc<Cluster>,
     sql: Engine,
+    backups: Option<NodeBackups>,
 }
 
 impl NodeState {
-    pub(super) fn new(clock: Arc<NodeClock>, role: Role, certificate: CertificateStatus) -> Arc<Self> {
+    pub(super) fn new(
+        clock: Arc<NodeClock>,
+        role: Role,
+        certificate: CertificateStatus,
+        config: ConfigSummary,
+    ) -> Arc<Self> {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
         let (catalog, login_throttle) = (CatalogCache::new(), Arc::default());
-        Arc::new(Self { clock, role, identity, components, stopping, catalog, login_throttle, certificate })
+        Arc::new(Self { clock, role, identity, components, stopping, catalog, login_throttle, certificate, config })
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
@@ -73,16 +85,17 @@ impl NodeState {
         }
     }
 
-    /// Makes the open store, the router, the cluster and the SQL engine available to the services.
+    /// Makes the open store, the router, the cluster, the SQL engine and backups available to the services.
     pub(super) fn set_components(
         &self,
         store: Option<&StoreHandle>,
         router: &Router,
         cluster: &Arc<Cluster>,
         sql: Engine,
+        backups: Option<NodeBackups>,
     ) {
         let components =
-            Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster), sql };
+            Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster), sql, backups };
         self.components.store(Some(Arc::new(components)));
     }
 
@@ -159,12 +172,20 @@ impl NodeContext for NodeState {
         self.components.load().as_ref().map(|components| components.sql.clone())
     }
 
+    fn backups(&self) -> Option<NodeBackups> {
+        self.components.load().as_ref()?.backups.clone()
+    }
+
     fn catalog(&self) -> &Arc<CatalogCache> {
         &self.catalog
     }
 
     fn login_throttle(&self) -> &Arc<Mutex<Throttle>> {
         &self.login_throttle
+    }
+
+    fn recovery(&self) -> Option<Arc<Recovery>> {
+        self.components.load().as_ref()?.cluster.recovery().cloned()
     }
 
     fn versions(&self) -> Option<Arc<Versions>> {
@@ -286,6 +307,19 @@ impl NodeContext for NodeState {
         Box::pin(async move {
             components.ok_or_else(|| Status::unavailable(NOT_INITIALIZED))?.cluster.connect(node.into()).await
         })
+    }
+
+    fn config(&self) -> &ConfigSummary {
+        &self.config
+    }
+
+    fn peer_statuses(&self) -> Vec<PeerStatus> {
+        self.components.load().as_ref().map(|components| components.cluster.peer_statuses()).unwrap_or_default()
+    }
+
+    fn replica_statuses(&self) -> BoxFuture<'static, Vec<RangeStatus>> {
+        let Some(store) = self.store() else { return Box::pin(async { Vec::new() }) };
+        Box::pin(async move { store.inspect().await })
     }
 
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>> {

@@ -85,6 +85,7 @@ impl Gateway {
             Arc::clone(&clock),
             Role::Gateway(contact.client_address.clone()),
             sockets.certificate_status(),
+            config.summary(),
         );
         let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
@@ -179,7 +180,7 @@ impl Lifecycle {
         let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
         let engine = self.sql_server.start_engine(&cluster, &self.peers);
-        self.context.set_components(None, &router, &cluster, engine);
+        self.context.set_components(None, &router, &cluster, engine, None);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {

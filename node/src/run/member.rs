@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_backup::Backups;
 use flotilla_kv::{Clock, Router};
 use flotilla_range::raft::GroupConfig;
 use flotilla_sql_lite::Engine;
@@ -111,13 +112,15 @@ impl Member {
         Ok(Self { store, router, cluster, owner, tasks, background, saver })
     }
 
-    /// Starts the node's job runner with all kinds of job, on `thread`.
-    pub(super) fn run_jobs(&mut self, engine: &Engine, thread: &SqlThreads) {
+    /// Starts the node's job runner with all kinds of job on `thread`, and the scheduler of backups.
+    pub(super) fn run_jobs(&mut self, engine: &Engine, backups: &Backups, thread: &SqlThreads) {
         let system = self.cluster.system();
         let mut runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
         nodes::register_jobs(&mut runner, &(Arc::clone(self.cluster.lifecycle()) as _));
         engine.register_jobs(&mut runner);
+        backups.register_jobs(&mut runner);
         system.run_jobs(runner, &mut self.tasks, thread.handle());
+        self.tasks.spawn(system.clone().schedule_backups(self.store.clone(), backups.clone()));
     }
 
     /// Runs `task` until the member stops.

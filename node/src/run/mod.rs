@@ -27,7 +27,7 @@ use std::time::Duration;
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
 use flotilla_types::ClusterId;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
@@ -38,6 +38,7 @@ use self::context::{NodeState, Role};
 pub use self::gateway::Gateway;
 use self::member::Member;
 use self::servers::{Listeners, Servers, listen};
+use crate::backup::NodeBackups;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 use crate::config::{ConfigError, MemoryBudget, NodeConfig};
@@ -97,9 +98,12 @@ pub enum NodeError {
     /// is too old for the cluster. Exit code 3.
     #[error("{0}")]
     Fenced(String),
-    /// The node was decommissioned and removed from its cluster. Exit code 7.
+    /// The node was removed from its cluster, by a decommission or a recovery. Exit code 7.
     #[error("{0}")]
     Removed(String),
+    /// The node has staged a recovery plan, and applies it when it is started again. `flotilla start` does that itself.
+    #[error("the node must restart to apply a recovery plan")]
+    Restart,
     /// A gateway's clock has disagreed with the nodes for too long. Exit code 6.
     #[error(transparent)]
     Clock(Unverified),
@@ -124,7 +128,7 @@ impl NodeError {
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
             Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Task(_) => 1,
-            Self::Thread(_) | Self::SqlThreads(_) => 1,
+            Self::Thread(_) | Self::SqlThreads(_) | Self::Restart => 1,
             Self::Clock(_) => 6,
             Self::Removed(_) => 7,
         }
@@ -208,8 +212,12 @@ impl Node {
         let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.memory);
         let (init_handler, init_requests) = InitHandler::new();
         let init_handler = Arc::new(init_handler);
-        let context =
-            NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)), sockets.certificate_status());
+        let context = NodeState::new(
+            Arc::clone(&clock),
+            Role::Node(Arc::clone(&init_handler)),
+            sockets.certificate_status(),
+            config.summary(),
+        );
         if let Opened::Store(dir) = &opened {
             // Set the identity before the servers start, so that a member never reports that it has no cluster.
             context.set_identity(dir.identity().cluster, dir.identity().store.into());
@@ -322,7 +330,7 @@ impl Node {
         rpc::NodeContext::catalog(self.context.as_ref())
     }
 
-    /// Waits until the node stops on its own, because of an error or because it was removed from the cluster. Call
+    /// Waits until the node stops on its own, because of an error, its removal from the cluster or a recovery. Call
     /// [`Node::stop`] next, which returns the reason.
     pub async fn ended(&mut self) {
         let has_ended = |progress: &Progress| matches!(progress, Progress::Ended(_));
@@ -393,7 +401,7 @@ impl Lifecycle {
     ) -> Result<(), NodeError> {
         let result = self.run_member(opened, init_requests, &progress, fenced, stop).await;
         if let Err(error) = &result {
-            if !matches!(error, NodeError::Removed(_)) {
+            if !matches!(error, NodeError::Removed(_) | NodeError::Restart) {
                 tracing::error!(%error, "node is stopping because of an error");
             }
             progress.send_replace(Progress::Ended(error.to_string()));
@@ -440,14 +448,22 @@ impl Lifecycle {
         let mut member = member?;
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers);
-        member.run_jobs(&engine, &self.job_thread);
+        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, self.job_thread.handle().clone());
+        member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
-        self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine);
+        self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine, Some(backups));
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
+        let restart = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.restart_requested()));
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
+            Some(()) = restart => {
+                tracing::warn!("restarting to apply a recovery plan");
+                progress.send_replace(Progress::Ended(NodeError::Restart.to_string()));
+                stop.cancelled().await;
+                Err(NodeError::Restart)
+            }
             reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
             error = first_panic(&mut member.tasks) => Err(error),
             removed = self.directory.wait_for_removal(member.store.store()) => {

@@ -12,6 +12,7 @@ use tonic::service::Routes;
 
 use super::NodeError;
 use crate::auth::Authenticator;
+use crate::console::Console;
 use crate::listener::{Listener, Port, Sockets};
 use crate::observability::http;
 use crate::pg;
@@ -70,14 +71,20 @@ impl Listeners {
         profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
         let stop = CancellationToken::new();
-        let rpc::Services { clients, buffers, forwarded } =
-            rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
+        let endpoints = endpoints(Arc::clone(&context), Arc::clone(sql_server), metrics, profiling);
+        let metrics_source = endpoints.clone();
+        let render_metrics = Box::new(move || metrics_source.render_metrics());
+        let rpc::Services { clients, buffers, forwarded, shared } =
+            rpc::services(Arc::clone(&context), admission, render_metrics, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
         let sql = self.sql.map(|listener| sql_server.serve(listener)).transpose().map_err(NodeError::SqlThreads)?;
+        let console = Console::new(context, shared);
+        let forwarded = console.add_peer_service(forwarded);
+        tasks.push(tokio::spawn(Arc::clone(&console).run(endpoints.metrics.clone(), stop.clone())));
         if let Some(listener) = self.http {
-            let endpoints = endpoints(context, Arc::clone(sql_server), metrics, profiling);
-            tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));
+            let served = http::serve(listener, endpoints, console.http_routes(), stop.clone().cancelled_owned());
+            tasks.push(tokio::spawn(served));
         }
         Ok((Servers { tasks, sql, stop }, forwarded))
     }

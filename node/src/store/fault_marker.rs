@@ -104,7 +104,7 @@ impl FaultMarkers {
             return Err(FaultError::Uncleared(faults.swap_remove(other)));
         }
         for fault in self.clear()? {
-            tracing::warn!("--clear-fault has cleared {fault}");
+            tracing::warn!("--clear-fault has cleared the marker: {fault}");
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The interface through which the rest of the node uses its store.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -10,10 +10,11 @@ use flotilla_range::event::Event;
 use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage, SupportView};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raftstore::RangeStatus;
-use flotilla_storage::log::LogSeq;
+use flotilla_storage::engine::Engine;
+use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_types::{
-    CheckId, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
+    CheckId, ClusterVersion, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
 use metrics::Counter;
 use tokio::sync::oneshot;
@@ -45,6 +46,8 @@ pub(crate) struct Shared {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
+    /// Weak, so that a handle does not keep the engine and the log open.
+    pub(crate) engines: (Weak<dyn Engine>, Weak<dyn LogStore>),
     pub(crate) hashes: Arc<HashResults>,
     /// The number of CPU cores available to the process.
     pub(crate) cpus: u32,
@@ -225,6 +228,13 @@ impl StoreHandle {
         }
     }
 
+    /// Calls `work` with the engine and the log, unless the store has closed. `work` must change no replica, and
+    /// blocks on disk I/O, so do not call this on a tokio thread.
+    pub(crate) fn with_engines<T>(&self, work: impl FnOnce(&dyn Engine, &dyn LogStore) -> T) -> Option<T> {
+        let (engine, log) = &self.shared.engines;
+        Some(work(engine.upgrade()?.as_ref(), log.upgrade()?.as_ref()))
+    }
+
     /// Returns the store's progress without waiting for any of its threads.
     pub(crate) fn progress(&self) -> StoreProgress {
         StoreProgress {
@@ -264,15 +274,39 @@ impl StoreHandle {
         tokio::time::timeout(remaining, self.shared.hashes.get(range, check)).await.ok()?.ok()
     }
 
-    /// Quarantines a replica that a consistency check found to be inconsistent. The replica then waits to be replaced.
-    pub fn quarantine(&self, range: RangeId, replica: ReplicaId, reason: String) {
-        self.shared.mailbox.push_event(Event::Inconsistent { range, replica, reason });
+    /// Applies the verdict of a consistency check. If `inconsistent` names a replica and a reason, the store
+    /// quarantines that replica. Otherwise it records whether the range has `diverged`, and so must not be served.
+    ///
+    /// `version` is the oldest cluster version that may open this store. From version 6, the verdict is durable when
+    /// the call succeeds.
+    ///
+    /// # Errors
+    /// Fails if the store has stopped or does not flush its engine in time. The verdict may still take effect.
+    pub async fn report_check(
+        &self,
+        range: RangeId,
+        inconsistent: Option<(ReplicaId, String)>,
+        diverged: bool,
+        version: ClusterVersion,
+    ) -> Result<(), String> {
+        const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+        let persist = version >= ClusterVersion::RECOVERY;
+        self.shared.mailbox.push_event(match inconsistent {
+            Some((replica, reason)) => Event::Inconsistent { range, replica, reason, persist },
+            None => Event::Diverged { range, diverged, persist },
+        });
+        let (sender, synced) = oneshot::channel();
+        self.shared.mailbox.query(Query::SyncVerdicts(sender));
+        let synced = tokio::time::timeout(FLUSH_TIMEOUT, synced).await.ok().and_then(Result::ok);
+        synced.ok_or_else(|| format!("{} did not store the verdict on {range}: check its disk", self.store()))
     }
 
-    /// Reports whether a consistency check found the replicas of `range` to differ with no majority. The store does not
-    /// serve the range while `diverged` is true.
-    pub fn diverged(&self, range: RangeId, diverged: bool) {
-        self.shared.mailbox.push_event(Event::Diverged { range, diverged });
+    /// Returns the status of the replicas whose ranges have diverged. The list is empty if the store has stopped or too
+    /// many queries are queued.
+    pub async fn diverged_ranges(&self) -> Vec<RangeStatus> {
+        let (sender, diverged) = oneshot::channel();
+        self.shared.mailbox.query(Query::Diverged(sender));
+        diverged.await.unwrap_or_default()
     }
 
     /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if

@@ -133,6 +133,7 @@ impl Wiring {
             mailbox: Arc::clone(&self.mailbox),
             liveness: Arc::clone(&self.liveness),
             view: Arc::clone(&self.view),
+            engines: (Arc::downgrade(&self.engine), Arc::downgrade(&self.log)),
             hashes: Arc::clone(&self.hashes),
             cpus: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
             space: Arc::clone(&self.space),

@@ -1,17 +1,19 @@
 //! Runs the cluster settings, the event log and the jobs of [`flotilla_system`] on this node.
 //!
 //! Every node polls the settings, writes its own events and runs jobs. The leader of the system range also deletes old
-//! events and finished jobs, and expires sessions. None of this writes, or wakes a range, while the cluster is idle. A
-//! gateway has no store: it polls the settings and writes its events, and does nothing else.
+//! events and finished jobs, expires sessions, and starts scheduled backups. None of this writes, or wakes a range,
+//! while the cluster is idle. A gateway has no store: it only polls the settings and writes its events.
 //!
 //! [`NodeLifecycle`] does the same for draining, decommissioning and removal, and [`CatalogCache`] for users and roles.
 
 mod catalog;
 mod lifecycle;
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flotilla_backup::Backups;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::Router;
 use flotilla_system::SystemError;
@@ -35,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts until the settings have been read once.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a node checks whether it should run the expiry of sessions.
+/// Interval at which a node checks whether it leads the system range.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TRIM_INTERVAL: Duration = Duration::from_secs(300);
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -184,13 +186,22 @@ impl System {
         Ok(())
     }
 
-    /// Runs the expiry of sessions whenever this node leads the system range, until [`System::shut_down`].
     async fn expire_sessions(self, store: StoreHandle) {
+        self.while_leading(store, || self.coordinator.run_session_expiry()).await;
+    }
+
+    /// Starts scheduled backups whenever this node leads the system range.
+    pub(crate) async fn schedule_backups(self, store: StoreHandle, backups: Backups) {
+        self.while_leading(store, || backups.run_scheduler()).await;
+    }
+
+    /// Runs `task` whenever this node leads the system range, until [`System::shut_down`].
+    async fn while_leading<F: Future<Output = Infallible>>(&self, store: StoreHandle, task: impl Fn() -> F) {
         let follow_leadership = async {
             loop {
                 wait_for_leadership(&store, true).await;
                 tokio::select! {
-                    never = self.coordinator.run_session_expiry() => match never {},
+                    never = task() => match never {},
                     () = wait_for_leadership(&store, false) => {}
                 }
             }

@@ -7,11 +7,11 @@ use std::process::{Child, Command};
 use flotilla_client::{Client, NewUser, Options, Reason};
 use flotilla_proto::v1::{self, admin_client::AdminClient, auth_client::AuthClient};
 use serde_json::Value;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::{PASSWORD, assert_rejected, password};
 use crate::test_node::secure::Certs;
-use crate::test_node::{TIMEOUT, eventually};
+use crate::test_node::{TIMEOUT, eventually, reason};
 
 struct Process(Child);
 
@@ -20,6 +20,17 @@ impl Drop for Process {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+async fn assert_throttled_logins_are_counted(root: &Client, address: &str, auth: AuthClient<Channel>) {
+    eventually("a login to be throttled", || async {
+        let guess = v1::LoginRequest { user: "mallory".to_owned(), password: PASSWORD.to_owned() };
+        (reason(&auth.clone().login(guess).await.unwrap_err()) == Reason::LoginThrottled).then_some(())
+    })
+    .await;
+    let mut metrics = String::new();
+    root.diagnostics(address, |response| metrics.extend(response.process.map(|state| state.metrics))).await.unwrap();
+    assert!(metrics.contains("flotilla_auth_failures_total{reason=\"login_throttled\"} 1\n"), "{metrics}");
 }
 
 #[tokio::test]
@@ -89,6 +100,8 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
         lines().into_iter().filter(is_root_login).map(|line| line["fields"]["remote"].to_string()).collect();
     let connections: BTreeSet<_> = logins.iter().collect();
     assert_eq!(logins.len(), connections.len(), "a login is logged per connection, not per request: {logins:?}");
+
+    assert_throttled_logins_are_counted(&root, &address, AuthClient::new(channel)).await;
 
     let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
     assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));

@@ -11,6 +11,7 @@ use flotilla_node::observability::reference::{Metric, MetricType};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::debug_zip::{assert_absent, unzip};
 use crate::test_node::eventually;
 
 /// One run of `flotilla start`, with a JSON log of its own.
@@ -111,6 +112,25 @@ fn assert_matches_reference(page: &str) {
     }
 }
 
+/// Checks `debug zip` through node 1 while the `absent` nodes do not respond and no range has a quorum.
+async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2]) {
+    // A slow machine can miss the short timeout even for node 1.
+    let files = eventually("the diagnostics of node 1", || async {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("debug.zip");
+        assert!(!one.cli(&format!("debug zip {} --timeout 1s", path.display())));
+        path.exists().then(|| unzip(&path)).filter(|files| files.contains_key("nodes/1/replicas.jsonl"))
+    })
+    .await;
+    for failed in [absent[0].address("clients"), absent[1].address("clients"), "cluster/events.jsonl"] {
+        assert!(files["summary.json"].contains(failed), "{failed} is not in {}", files["summary.json"]);
+    }
+    assert!(files["nodes/1/log.txt"].contains(r#"WARN  peers are unreachable: <redacted> peers="[s2]""#));
+    assert!(files["nodes/1/metrics.txt"].contains("\nflotilla_peers_unreachable 2\n"));
+    assert!(files["nodes/1/replicas.jsonl"].contains(r#""leader":null"#));
+    assert_absent(&files, &["private-"]);
+}
+
 #[tokio::test]
 async fn only_faults_are_logged_as_warnings() {
     let dir = tempfile::tempdir().unwrap();
@@ -147,6 +167,7 @@ async fn only_faults_are_logged_as_warnings() {
     one.wait_for("replicas have no leader").await;
     let page = one.metrics();
     assert!(page.contains("\nflotilla_peers_unreachable 2\n") && !page.contains("\nflotilla_replicas_leaderless 0\n"));
+    assert_diagnostics_without_quorum(&one, [&two, &three]).await;
 
     two.signal(Signal::CONT);
     let three = start("3", "3-again.log", Some(&one), "info").await;

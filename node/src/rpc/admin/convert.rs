@@ -1,7 +1,7 @@
 //! Conversions from domain types to the messages of the `Admin` service.
 
 use bytes::Bytes;
-use flotilla_kv::{LockWait, OpenTxn};
+use flotilla_kv::{LockWait, OpenTxn, Router};
 use flotilla_placement::Membership;
 use flotilla_proto::v1;
 use flotilla_types::{Key, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
@@ -52,6 +52,17 @@ pub(crate) fn hash(replica: &ReplicaDescriptor, hash: Result<ReplicaHash, String
             error: None,
         },
         Err(message) => v1::ReplicaHash { replica_id, store_id, error: Some(message), ..Default::default() },
+    }
+}
+
+/// Lists the `max` oldest transactions that `router` coordinates, and the lock waits that it knows of.
+pub(crate) fn transactions(router: &Router, node_id: u64, max: usize) -> v1::TransactionsResponse {
+    let (open, transactions) = router.open_transactions(max);
+    v1::TransactionsResponse {
+        node_id,
+        transactions: transactions.into_iter().map(transaction).collect(),
+        waits: router.lock_waits().into_iter().map(lock_wait).collect(),
+        open: open as u64,
     }
 }
 

@@ -1,9 +1,12 @@
 //! The `flotilla.v1.Admin` service: cluster initialization and status, range operations, consistency checks, open
 //! transactions and protected timestamps.
 
-mod convert;
+pub(super) mod backup;
+pub(super) mod convert;
+pub(super) mod diagnostics;
 pub(super) mod nodes;
 pub(super) mod protect;
+pub(super) mod recovery;
 pub(super) mod system;
 
 use std::collections::BTreeMap;
@@ -216,13 +219,8 @@ impl Admin for AdminService {
             0 => TRANSACTIONS_DEFAULT,
             limit => usize::try_from(limit).unwrap_or(usize::MAX).min(TRANSACTIONS_MAX),
         };
-        let (open, transactions) = admitted.router.open_transactions(max);
-        Ok(Response::new(v1::TransactionsResponse {
-            node_id: self.admission.context.identity().map_or(0, |(_, node)| node.0),
-            transactions: transactions.into_iter().map(convert::transaction).collect(),
-            waits: admitted.router.lock_waits().into_iter().map(convert::lock_wait).collect(),
-            open: open as u64,
-        }))
+        let node_id = self.admission.context.identity().map_or(0, |(_, node)| node.0);
+        Ok(Response::new(convert::transactions(&admitted.router, node_id, max)))
     }
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> RpcResult<v1::ProtectResponse> {

@@ -173,7 +173,7 @@ fn version_message(status: VersionStatus) -> v1::VersionStatusResponse {
     }
 }
 
-fn setting_message(setting: &Setting, overrides: &Overrides) -> v1::Setting {
+pub(crate) fn setting_message(setting: &Setting, overrides: &Overrides) -> v1::Setting {
     let value = overrides.get(setting);
     v1::Setting {
         name: setting.name.to_owned(),
@@ -191,7 +191,7 @@ fn change_message(change: Change) -> v1::SettingChange {
     v1::SettingChange { time, node_id: node.0, name, old_value: old, new_value: new, reset }
 }
 
-fn event_message(event: Event) -> v1::Event {
+pub(crate) fn event_message(event: Event) -> v1::Event {
     v1::Event {
         time: event.time,
         kind: event.kind,
@@ -204,7 +204,7 @@ fn event_message(event: Event) -> v1::Event {
     }
 }
 
-fn job_message(job: Job) -> v1::Job {
+pub(crate) fn job_message(job: Job) -> v1::Job {
     let state = match job.state {
         JobState::Pending => v1::JobState::Pending,
         JobState::Running => v1::JobState::Running,

@@ -2,7 +2,7 @@
 //! predictions.
 
 mod policy;
-mod status;
+pub(super) mod status;
 pub(super) mod whatif;
 
 use flotilla_placement::Policy;

@@ -4,7 +4,7 @@ use flotilla_placement::{HotRange, RangeCounts, Status, Totals};
 use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::{Key, NodeId, SplitAdvice, milliseconds};
 
-pub(super) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusResponse {
+pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusResponse {
     let RangeCounts { total, unavailable, under_replicated, over_replicated, violating } = status.ranges;
     let datacenters = status.datacenters.into_iter().map(|datacenter| v1::DatacenterPlacement {
         datacenter: datacenter.datacenter.to_string(),
@@ -59,7 +59,7 @@ const fn totals(totals: Totals) -> v1::PlacementTotals {
     }
 }
 
-pub(super) fn hot_range(range: HotRange) -> v1::HotRange {
+pub(crate) fn hot_range(range: HotRange) -> v1::HotRange {
     let (split, key) = match range.split {
         None => (SplitFinding::Unspecified, None),
         Some(SplitAdvice::Size(keys)) => (SplitFinding::Size, keys.into_iter().next()),

@@ -95,6 +95,7 @@ impl Logins {
 
     fn check_throttle(&self, source: &Source) -> Result<(), Status> {
         let Some(delay) = lock(&self.throttle).delay(source, Instant::now()) else { return Ok(()) };
+        audit::throttled_login();
         let text = format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil());
         Err(retryable_status(Reason::LoginThrottled, &text, delay))
     }

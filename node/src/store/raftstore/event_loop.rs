@@ -109,6 +109,8 @@ struct LoopState {
     leaderless_at: Instant,
     /// Callers that wait until all leaderships have been transferred.
     draining: Vec<oneshot::Sender<()>>,
+    /// Callers that wait until the verdicts of consistency checks are durable.
+    syncing_verdicts: Vec<oneshot::Sender<()>>,
     /// When the gauges were last updated.
     gauges_at: Instant,
     /// When the engine's backlog was last read.
@@ -152,6 +154,7 @@ impl RaftStoreLoop {
             leaderless: LeaderlessTracker::default(),
             leaderless_at: now,
             draining: Vec::new(),
+            syncing_verdicts: Vec::new(),
             gauges_at: now,
             backlog_at: now,
             drain_polled_at: now,
@@ -198,7 +201,7 @@ impl RaftStoreLoop {
         let Ok(hlc) = reading else {
             self.metrics.unready_iterations.increment(1);
             self.point_reader.release_if_idle();
-            self.reject_unready(batch);
+            self.reject_unready(batch, state);
             return Ok(());
         };
         let started = Instant::now();
@@ -221,7 +224,7 @@ impl RaftStoreLoop {
             events.push(self.admit(queued, started, state));
         }
         for query in batch.queries.drain(..) {
-            if let Some(drained) = self.handle_query(query) {
+            if let Some(drained) = self.handle_query(query, state) {
                 events.push(Event::Drain);
                 state.draining.push(drained);
             }
@@ -235,6 +238,11 @@ impl RaftStoreLoop {
             sample.iteration_start = started;
         }
         self.execute(effects, state)?;
+        if self.raftstore.verdicts_are_durable() {
+            for synced in state.syncing_verdicts.drain(..) {
+                let _ = synced.send(());
+            }
+        }
         self.run_periodic(state);
         self.metrics.iteration.record(started.elapsed());
         Ok(())
@@ -254,7 +262,7 @@ impl RaftStoreLoop {
 
     /// Rejects the batch's requests and drops its messages, because a store may not act above its HLC upper bound
     /// (docs/design/leases.md, 1.3). The caller keeps the internal events for a later iteration.
-    fn reject_unready(&mut self, batch: &mut Batch) {
+    fn reject_unready(&mut self, batch: &mut Batch, state: &mut LoopState) {
         self.metrics.unready_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
@@ -263,7 +271,7 @@ impl RaftStoreLoop {
         }
         for query in batch.queries.drain(..) {
             // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
-            let _ = self.handle_query(query).map(|drained| drained.send(()));
+            let _ = self.handle_query(query, state).map(|drained| drained.send(()));
         }
     }
 
@@ -288,8 +296,9 @@ impl RaftStoreLoop {
         Event::Request { caller, gateway, request }
     }
 
-    /// Responds to a read-only query. For a drain, returns its response channel instead.
-    fn handle_query(&mut self, query: Query) -> Option<oneshot::Sender<()>> {
+    /// Responds to a read-only query, or records that its caller waits. For a drain, returns its response channel
+    /// instead.
+    fn handle_query(&mut self, query: Query, state: &mut LoopState) -> Option<oneshot::Sender<()>> {
         match query {
             Query::All(sender) => drop(sender.send(self.raftstore.status())),
             Query::One(range, sender) => drop(sender.send(self.raftstore.status_of(range))),
@@ -298,6 +307,11 @@ impl RaftStoreLoop {
             }
             Query::RangeChanges(cursor, sender) => {
                 drop(sender.send(self.raftstore.range_changes(cursor, self.clock.mono())))
+            }
+            Query::Diverged(sender) => drop(sender.send(self.raftstore.diverged_ranges())),
+            Query::SyncVerdicts(sender) => {
+                state.syncing_verdicts.retain(|waiting| !waiting.is_closed());
+                state.syncing_verdicts.push(sender);
             }
             Query::Drain(sender) => return Some(sender),
         }

@@ -47,6 +47,10 @@ pub(crate) enum Query {
     /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
     RangeChanges(ReportCursor, oneshot::Sender<RangeChanges>),
+    /// Returns the replicas whose ranges have diverged.
+    Diverged(oneshot::Sender<Vec<RangeStatus>>),
+    /// Responds when the verdicts of consistency checks that were queued before this query are durable.
+    SyncVerdicts(oneshot::Sender<()>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_range::liveness::RestoreError;
 use flotilla_range::raftstore::boot::BootError;
+use flotilla_range::recovery::{self, RecoveryError};
 use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore, MetaKey};
 use flotilla_storage::open_files;
@@ -54,6 +55,9 @@ pub enum StartError {
     /// The Raft log and the KV engine are inconsistent with each other.
     #[error("the Raft log and the engine are inconsistent: {0}; start the node with an empty directory to join again")]
     Inconsistent(#[from] BootError),
+    /// A staged recovery plan cannot be applied, because it or a replica's state is corrupt.
+    #[error("cannot apply the recovery plan: {0}; keep this directory, and plan a recovery that removes this node too")]
+    Recovery(RecoveryError),
     /// A store liveness record is corrupt.
     #[error("{0}; start the node with an empty directory to join again")]
     Liveness(#[from] RestoreError),
@@ -85,7 +89,7 @@ impl StartError {
     pub const fn exit_code(&self) -> i32 {
         match self {
             Self::Dir(_) | Self::Fenced { .. } | Self::Inconsistent(_) | Self::Liveness(_) | Self::Record(_) => 3,
-            Self::Log(LogFatal::Damaged(_)) | Self::Engine(EngineError::Corrupt { .. }) => 3,
+            Self::Log(LogFatal::Damaged(_)) | Self::Engine(EngineError::Corrupt { .. }) | Self::Recovery(_) => 3,
             Self::Log(_) | Self::Engine(_) => 4,
             Self::DiskFull(_) => 5,
             Self::System { .. } => 1,
@@ -115,7 +119,8 @@ pub(crate) struct Booted {
     pub(crate) watch: DirWatch,
 }
 
-/// Opens the log and the engine, verifies that they belong to this store, and increments the boot count.
+/// Opens the log and the engine, verifies that they belong to this store, increments the boot count, and applies a
+/// staged recovery plan.
 pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
     let (disk, watch) = (disk_monitor(dir, config)?, DirWatch::new(dir.path())?);
     let full = || StartError::DiskFull(dir.path().display().to_string());
@@ -142,6 +147,11 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     // also makes the recovered tail of the log durable.
     let op = LogOp::Meta { key: MetaKey::Boot, value: encode_boot(boot) };
     log.write(&LogBatch { ops: vec![op] }).map_err(log_error)?;
+    recovery::rewrite(identity.store, &engine, &log).map_err(|error| match error {
+        RecoveryError::Engine(error) => engine_error(error),
+        RecoveryError::Log(error) => log_error(error),
+        error => StartError::Recovery(error),
+    })?;
     let engine = Arc::new(engine);
     Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk, watch })
 }

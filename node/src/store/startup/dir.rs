@@ -153,6 +153,11 @@ pub(crate) struct LockedDir {
 }
 
 impl StoreDir {
+    /// Returns whether `path` holds a complete store. Blocks on disk I/O.
+    pub(crate) fn exists(path: &Path) -> bool {
+        path.join("IDENT").exists()
+    }
+
     /// Opens and locks a directory, and creates it if it does not exist.
     ///
     /// # Errors

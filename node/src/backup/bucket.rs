@@ -1,0 +1,211 @@
+//! Backups in an S3 bucket. The credentials come from the node's `AWS_*` variables or from its instance role.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_backup::{Storage, StorageError, StorageFuture};
+use flotilla_security::rustls;
+use futures::TryStreamExt as _;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::client::ReqwestConnector;
+use object_store::path::Path;
+use object_store::{ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+
+use super::http::{Checked, found};
+use super::location::{BucketLocation, parse_endpoint};
+use super::{Failure, bounded, check_file_count, check_file_size};
+
+/// Limits for the retries of one request. A longer outage is left to the job, which shows the error in its status.
+const RETRIES_MAX: usize = 3;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Bucket {
+    client: AmazonS3,
+    prefix: String,
+    url: String,
+}
+
+impl Bucket {
+    /// Checks that the bucket can be listed, so that a mistake fails the request that would create a job or a schedule.
+    pub(super) async fn open(location: BucketLocation, had_credentials: &AtomicBool) -> Result<Self, StorageError> {
+        let (url, prefix) = (location.to_string(), location.prefix.clone());
+        let connect = async {
+            // Building a client reads the CA certificates from the disk.
+            let client = tokio::task::spawn_blocking(move || build_client(location)).await;
+            let client = client.map_err(|error| Failure::transient(error.to_string()))??;
+            check_credentials(&client, had_credentials).await?;
+            client.list(Some(&prefix.as_str().into())).try_next().await?;
+            Ok(client)
+        };
+        let client = bounded("access the backups", &url, connect).await?;
+        Ok(Self { client, prefix, url })
+    }
+
+    fn key(&self, path: &str) -> Path {
+        format!("{}/{path}", self.prefix).into()
+    }
+
+    fn run<'a, T: Send + 'a>(
+        &'a self,
+        action: String,
+        request: impl Future<Output = Result<T, Failure>> + Send + 'a,
+    ) -> StorageFuture<'a, T> {
+        Box::pin(async move { bounded(&action, &self.url, request).await })
+    }
+}
+
+#[expect(deprecated, reason = "ring is the only TLS provider in this build")]
+fn build_client(location: BucketLocation) -> Result<AmazonS3, Failure> {
+    // reqwest uses the default provider of the process. An error means that it is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut builder = AmazonS3Builder::from_env()
+        .with_bucket_name(location.bucket)
+        .with_http_connector(Checked(ReqwestConnector::default()))
+        .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
+        // Files are deleted one by one, and not all servers support bulk deletion.
+        .with_disable_bulk_delete(true);
+    if let Some(region) = location.region {
+        builder = builder.with_region(region);
+    }
+    let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    if let Some(endpoint) = location.endpoint.or_else(|| keys.iter().find_map(|key| builder.get_config_value(key))) {
+        let invalid = |reason| Failure::permanent(format!("invalid AWS_ENDPOINT_URL: {reason}"));
+        let endpoint = parse_endpoint(&endpoint).map_err(invalid)?;
+        builder = builder.with_allow_http(endpoint.starts_with("http:"));
+        builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
+    }
+    Ok(builder.build()?)
+}
+
+/// Fetches the node's credentials. An unreachable metadata service counts as an outage only if it has responded before:
+/// otherwise the machine probably has none.
+async fn check_credentials(client: &AmazonS3, had_credentials: &AtomicBool) -> Result<(), Failure> {
+    let credentials = client.credentials().get_credential().await.map_err(|error| {
+        let Failure { cause, is_transient } = error.into();
+        let advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY on every node, or give the nodes a role";
+        let cause = format!("the node has no access key, and cannot get the credentials of a role ({cause}); {advice}");
+        Failure { cause, is_transient: is_transient && had_credentials.load(Ordering::Relaxed) }
+    })?;
+    had_credentials.store(true, Ordering::Relaxed);
+    // These two are sent as HTTP headers.
+    if credentials.token.iter().chain([&credentials.key_id]).any(|value| value.contains(char::is_control)) {
+        return Err(Failure::permanent("AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN contains a line break; remove it"));
+    }
+    Ok(())
+}
+
+impl Storage for Bucket {
+    fn url(&self) -> &str {
+        &self.url
+    }
+
+    fn get<'a>(&'a self, path: &'a str) -> StorageFuture<'a, Option<Bytes>> {
+        self.run(format!("read {path}"), async move {
+            let Some(object) = found(self.client.get(&self.key(path)).await)? else { return Ok(None) };
+            check_file_size(object.meta.size)?;
+            Ok(Some(object.bytes().await?))
+        })
+    }
+
+    fn put<'a>(&'a self, path: &'a str, content: Bytes) -> StorageFuture<'a, ()> {
+        self.run(format!("write {path}"), async move {
+            check_file_size(content.len() as u64)?;
+            Ok(self.client.put(&self.key(path), content.into()).await.map(drop)?)
+        })
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let (action, directory) = (format!("list {directory}"), self.key(directory));
+            let (mut objects, mut names) = (self.client.list(Some(&directory)), Vec::new());
+            for count in 0.. {
+                // The time limit applies to each step, because a long listing takes many requests.
+                let next = async {
+                    check_file_count(count)?;
+                    Ok(objects.try_next().await?)
+                };
+                let Some(object) = bounded(&action, &self.url, next).await? else { break };
+                if object.location.parent().as_ref() == Some(&directory) {
+                    names.extend(object.location.filename().map(str::to_owned));
+                }
+            }
+            Ok(names)
+        })
+    }
+
+    fn delete<'a>(&'a self, path: &'a str) -> StorageFuture<'a, ()> {
+        self.run(format!("delete {path}"), async move { found(self.client.delete(&self.key(path)).await).map(drop) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::ClientOptions;
+    use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
+
+    use super::*;
+
+    /// Responds to every request with one status and S3 error code.
+    #[derive(Debug, Clone, Copy)]
+    struct FailingServer(u16, &'static str);
+
+    impl HttpConnector for FailingServer {
+        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+            Ok(HttpClient::new(*self))
+        }
+    }
+
+    #[tonic::async_trait]
+    impl HttpService for FailingServer {
+        async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
+            let body = format!("<Error><Code>{}</Code><Token-0>secret</Token-0></Error>", self.1);
+            Ok(hyper::Response::builder().status(self.0).body(body.into()).unwrap())
+        }
+    }
+
+    fn builder(server: FailingServer) -> AmazonS3Builder {
+        let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+        AmazonS3Builder::new().with_bucket_name("b").with_retry(retry).with_http_connector(Checked(server))
+    }
+
+    fn bucket(server: FailingServer) -> Bucket {
+        let client = builder(server).with_access_key_id("id").with_secret_access_key("key").build().unwrap();
+        Bucket { client, prefix: String::new(), url: "s3://b".to_owned() }
+    }
+
+    #[tokio::test]
+    async fn only_outages_are_transient_and_no_response_is_quoted() {
+        for (status, code, is_transient) in [
+            (301, "PermanentRedirect", false),
+            (400, "ExpiredToken", false),
+            (403, "SignatureDoesNotMatch", false),
+            (404, "NoSuchBucket", false),
+            (507, "XMinioStorageFull", false),
+            (400, "RequestTimeout", true),
+            (503, "SlowDown", true),
+        ] {
+            let s3 = bucket(FailingServer(status, code));
+            let (get, put, list, delete) =
+                tokio::join!(s3.get("f"), s3.put("f", "x".into()), s3.list("d"), s3.delete("f"));
+            for error in [get.unwrap_err(), put.unwrap_err(), list.unwrap_err(), delete.unwrap_err()] {
+                assert_eq!(matches!(error, StorageError::Transient(_)), is_transient, "{error}");
+                assert!(error.to_string().contains(code) && !error.to_string().contains("secret"), "{error}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_file_is_no_error() {
+        let s3 = bucket(FailingServer(404, "NoSuchKey"));
+        assert_eq!((s3.get("f").await, s3.delete("f").await), (Ok(None), Ok(())));
+    }
+
+    #[tokio::test]
+    async fn metadata_service_is_retried_only_if_it_has_worked() {
+        let client = builder(FailingServer(503, "")).build().unwrap();
+        for has_worked in [false, true] {
+            assert_eq!(check_credentials(&client, &has_worked.into()).await.unwrap_err().is_transient, has_worked);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The URLs of backups. An accepted URL has no place for credentials, so it may appear in jobs, events and logs.
+
+use std::fmt;
+use std::path::{Component, Path, PathBuf};
+
+use flotilla_backup::StorageError;
+use url::Url;
+
+/// The reason why a URL is rejected. It is a constant, so it cannot quote credentials.
+type Rejection = &'static str;
+
+const UNSUPPORTED: Rejection = "expected an absolute directory, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
+const CREDENTIALS: Rejection = "it must contain no credentials, and no parameters other than one `endpoint` and one \
+                                `region`; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY on every node instead";
+
+/// A parsed URL. `Display` prints its canonical form, by which jobs and schedules recognize the same storage.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    /// An absolute path. Symbolic links are kept, because they may differ between nodes.
+    Directory(PathBuf),
+    Bucket(BucketLocation),
+}
+
+/// The parts of an `s3://` URL. None of them needs escaping.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct BucketLocation {
+    pub(super) bucket: String,
+    /// Empty, or with a slash before each segment.
+    pub(super) prefix: String,
+    pub(super) endpoint: Option<String>,
+    pub(super) region: Option<String>,
+}
+
+impl Location {
+    pub(crate) fn parse(text: &str) -> Result<Self, StorageError> {
+        let location = if text.starts_with('/') { directory(Path::new(text)) } else { parse_url(text) };
+        location.map_err(|reason| StorageError::InvalidUrl(format!("invalid backup URL: {reason}")))
+    }
+}
+
+fn parse_url(text: &str) -> Result<Location, Rejection> {
+    // A secret key may contain a slash, and the parser then does not see it as a password.
+    if text.contains('@') {
+        return Err(CREDENTIALS);
+    }
+    let url = Url::parse(text).ok().filter(|url| text.contains(":/") && url.fragment().is_none()).ok_or(UNSUPPORTED)?;
+    match url.scheme() {
+        "file" if url.query().is_none() => directory(&url.to_file_path().map_err(|()| UNSUPPORTED)?),
+        "s3" if url.port().is_none() => bucket(&url).map(Location::Bucket),
+        _ => Err(UNSUPPORTED),
+    }
+}
+
+fn directory(path: &Path) -> Result<Location, Rejection> {
+    let is_printable = path.to_str().is_some_and(|text| !text.contains(char::is_control));
+    if !is_printable || path.components().any(|part| part == Component::ParentDir) {
+        return Err("a directory must be UTF-8, without `..` or control characters");
+    }
+    Ok(Location::Directory(path.components().collect()))
+}
+
+fn bucket(url: &Url) -> Result<BucketLocation, Rejection> {
+    let (mut endpoint, mut region) = (None, None);
+    for (parameter, value) in url.query_pairs() {
+        match &*parameter {
+            "endpoint" if endpoint.is_none() => endpoint = Some(parse_endpoint(&value)?),
+            "region" if region.is_none() => region = Some(name(&value)?.to_owned()),
+            _ => return Err(CREDENTIALS),
+        }
+    }
+    let bucket = name(url.host_str().ok_or(UNSUPPORTED)?)?.to_owned();
+    Ok(BucketLocation { bucket, prefix: canonical_path(url)?, endpoint, region })
+}
+
+/// Returns the canonical form of the address of an S3 server.
+pub(super) fn parse_endpoint(text: &str) -> Result<String, Rejection> {
+    if text.contains(['@', '?', '#']) {
+        return Err(CREDENTIALS);
+    }
+    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = url.ok_or("the endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT]")?;
+    url.domain().map(name).transpose()?;
+    Ok(url.origin().ascii_serialization() + &canonical_path(&url)?)
+}
+
+fn canonical_path(url: &Url) -> Result<String, Rejection> {
+    let segments = url.path().split('/').filter(|segment| !segment.is_empty());
+    segments.map(|segment| Ok(format!("/{}", name(segment)?))).collect()
+}
+
+fn name(text: &str) -> Result<&str, Rejection> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return Err("the names in an S3 URL must consist of letters, digits, '-', '_' and '.'");
+    }
+    Ok(text)
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::Bucket(bucket) => bucket.fmt(f),
+        }
+    }
+}
+
+impl fmt::Display for BucketLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "s3://{}{}", self.bucket, self.prefix)?;
+        match (&self.endpoint, &self.region) {
+            (Some(endpoint), Some(region)) => write!(f, "?endpoint={endpoint}&region={region}"),
+            (Some(endpoint), None) => write!(f, "?endpoint={endpoint}"),
+            (None, Some(region)) => write!(f, "?region={region}"),
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canonical_form_names_the_same_location() {
+        for (given, canonical) in [
+            ("/mnt//backups/./a@b/", "/mnt/backups/a@b"),
+            ("file:///mnt/my%20backups%2541/", "/mnt/my backups%41"),
+            ("s3://b/", "s3://b"),
+            ("s3://b//x/y/?region=eu-west-1", "s3://b/x/y?region=eu-west-1"),
+            ("s3://b/x?region=r&endpoint=https%3A%2F%2FHost:443/", "s3://b/x?endpoint=https://host&region=r"),
+            ("s3://b?endpoint=http://[::1]:8333/s3/", "s3://b?endpoint=http://[::1]:8333/s3"),
+        ] {
+            assert_eq!(Location::parse(given).unwrap().to_string(), canonical);
+            assert_eq!(Location::parse(canonical), Location::parse(given));
+        }
+    }
+
+    #[test]
+    fn ambiguous_urls_and_credentials_are_rejected() {
+        let urls = "backups file:backups file://host/x /a/../b file:///a%0A file:///a?key=secret gs://b/x s3:///x \
+                    s3://host:9000/b s3://b?endpoint=host:9000 s3://b?region=a&region=b s3://b?region=a/b \
+                    s3://id:secret@b/x s3://id:/secret@b/x s3://b/x?AWS_SECRET_ACCESS_KEY=secret s3://b/x&key=secret \
+                    s3://b/x#secret s3://b?endpoint=http://id:secret%40host s3://b?endpoint=http://host/?key=secret";
+        for url in urls.split(' ').chain([""]) {
+            assert!(!Location::parse(url).expect_err(url).to_string().contains("secret"), "{url}");
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! The part of a configuration that `flotilla debug zip` collects.
+//!
+//! The summary is not redacted, so fields are listed one by one. Never list a field that can hold a credential.
+
+use super::{GatewayConfig, NodeConfig};
+
+/// The names and values of configuration fields.
+pub type ConfigSummary = Vec<(&'static str, String)>;
+
+macro_rules! summary {
+    ($config:ident: $($($field:ident).+)*) => {
+        vec![$((stringify!($($field).+), format!("{:?}", $config.$($field).+))),*]
+    };
+}
+
+impl NodeConfig {
+    pub(crate) fn summary(&self) -> ConfigSummary {
+        summary!(self: store certs_dir connections listen advertise peer_listen peer_advertise http http_advertise
+            sql_listen profiling join locality memory drain_wait sql_drain_timeout fault reserve_bytes liveness
+            max_offset gc.interval txn read_pool raft_log_priority admission versions)
+    }
+}
+
+impl GatewayConfig {
+    pub(crate) fn summary(&self) -> ConfigSummary {
+        summary!(self: certs_dir connections listen advertise http sql_listen profiling join locality memory drain_wait
+            sql_drain_timeout max_offset txn admission)
+    }
+}

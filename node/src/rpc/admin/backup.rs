@@ -1,0 +1,205 @@
+//! The `flotilla.v1.Backups` service.
+//!
+//! Requests run on the leader of the system range ([`DriverRouter`]), like the scheduler. A gateway therefore needs
+//! neither credentials nor the directory of the backups.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_backup::{
+    BackupId, Backups, Manifest, PrefixRewrite, RestoreTarget, Schedule, ScheduleOptions, TableName,
+};
+use flotilla_proto::v1::backups_client::BackupsClient;
+use flotilla_proto::v1::restore_backup_request::Target;
+use flotilla_proto::v1::{self, backups_server};
+use flotilla_system::{SystemError, records};
+use flotilla_types::{ClusterVersion, RequestId, milliseconds};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::system::job_message;
+use crate::auth::audit;
+use crate::backup::Location;
+use crate::rpc::admission::not_serving;
+use crate::rpc::driver::{DriverRouter, OnDriver};
+use crate::rpc::status::{internal, required, system_status};
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Implements `flotilla.v1.Backups`.
+pub(crate) struct BackupService {
+    pub(crate) driver: DriverRouter,
+}
+
+impl BackupService {
+    /// Runs `request` with `local` if this node leads the system range, and otherwise forwards it with `remote`.
+    async fn run<M, T, L, R>(
+        &self,
+        request: Request<M>,
+        local: impl Fn(Backups, M, OnDriver) -> L,
+        remote: impl Fn(BackupsClient<Channel>, Request<M>) -> R,
+    ) -> RpcResult<T>
+    where
+        M: Clone,
+        T: Send + 'static,
+        L: Future<Output = Result<T, SystemError>> + Send + 'static,
+        R: Future<Output = RpcResult<T>>,
+    {
+        let (admission, local) = (&self.driver.admission, &local);
+        // The check comes first, because a leader with an older binary does not have this service.
+        let (versions, admitted) = (admission.versions()?, admission.admit_admin(&request)?);
+        let version = versions.require(ClusterVersion::RECOVERY, "backups", admitted.deadline).await;
+        version.map_err(|error| system_status(&error))?;
+        drop(admitted);
+        let local = |on: OnDriver, message| async move {
+            let backups = admission.context.backups().ok_or_else(|| not_serving("node is starting"))?;
+            let service = backups.service.for_user(on.principal.authenticated_user());
+            match backups.run(local(service, message, on)).await {
+                Ok(result) => result.map_err(|error| system_status(&error)),
+                Err(error) => Err(internal(&format!("the backup request did not finish: {error}"))),
+            }
+        };
+        self.driver.run(request, local, |channel, request| remote(BackupsClient::new(channel), request)).await
+    }
+
+    /// Returns the id in the `field` of a request. A missing id is generated and stored there, because the request may
+    /// be forwarded more than once.
+    fn ensure_id<M>(
+        &self,
+        request: &mut Request<M>,
+        field: fn(&mut M) -> &mut Option<Bytes>,
+    ) -> Result<RequestId, Status> {
+        let admitted = self.driver.admission.admit_admin(request)?;
+        let field = field(request.get_mut());
+        let id = admitted.unscoped_request_id(field.as_ref())?;
+        *field = Some(Bytes::copy_from_slice(&id.0));
+        Ok(id)
+    }
+
+    fn parse_target(&self, target: Option<Target>) -> Result<RestoreTarget, Status> {
+        let admission = &self.driver.admission;
+        Ok(match required(target, "target")? {
+            Target::Cluster(_) => RestoreTarget::Cluster,
+            Target::Table(table) => RestoreTarget::Table(TableName { name: table.name, new_name: table.new_name }),
+            Target::Span(span) => RestoreTarget::Span(admission.user_span(&span.start, span.end.as_ref())?),
+            Target::RenamedPrefix(renamed) => {
+                let (from, to) = (admission.user_key(&renamed.prefix)?, admission.user_key(&renamed.new_prefix)?);
+                RestoreTarget::RenamedPrefix(PrefixRewrite { from, to })
+            }
+        })
+    }
+}
+
+/// Describes a request in the audit log. Fails without doing so if `url` is invalid, as it may then hold credentials.
+fn check_and_audit<M: std::fmt::Debug>(request: &Request<M>, url: &str) -> Result<(), Status> {
+    Location::parse(url).map_err(|error| system_status(&error.into()))?;
+    audit::describe_message(request);
+    Ok(())
+}
+
+#[tonic::async_trait]
+impl backups_server::Backups for BackupService {
+    async fn create(&self, mut request: Request<v1::CreateBackupRequest>) -> RpcResult<v1::Job> {
+        check_and_audit(&request, &request.get_ref().url)?;
+        let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
+        let local = |backups: Backups, request: v1::CreateBackupRequest, on: OnDriver| async move {
+            backups.create(id, &request.url, request.incremental, on.deadline).await.map(job_message)
+        };
+        self.run(request, local, |mut stub, r| async move { stub.create(r).await }).await
+    }
+
+    async fn list(&self, request: Request<v1::ListBackupsRequest>) -> RpcResult<v1::ListBackupsResponse> {
+        check_and_audit(&request, &request.get_ref().url)?;
+        let local = |backups: Backups, request: v1::ListBackupsRequest, on: OnDriver| async move {
+            let listed = backups.list(&request.url, on.deadline).await?.into_iter();
+            Ok(v1::ListBackupsResponse { backups: listed.map(|(id, manifest)| backup_message(id, manifest)).collect() })
+        };
+        self.run(request, local, |mut stub, r| async move { stub.list(r).await }).await
+    }
+
+    async fn verify(&self, mut request: Request<v1::VerifyBackupsRequest>) -> RpcResult<v1::Job> {
+        check_and_audit(&request, &request.get_ref().url)?;
+        let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
+        let local = |backups: Backups, request: v1::VerifyBackupsRequest, on: OnDriver| async move {
+            backups.verify(id, &request.url, request.as_of.map(Into::into), on.deadline).await.map(job_message)
+        };
+        self.run(request, local, |mut stub, r| async move { stub.verify(r).await }).await
+    }
+
+    async fn restore(&self, mut request: Request<v1::RestoreBackupRequest>) -> RpcResult<v1::Job> {
+        check_and_audit(&request, &request.get_ref().url)?;
+        let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
+        let target = self.parse_target(request.get_ref().target.clone())?;
+        let local = |backups: Backups, request: v1::RestoreBackupRequest, on: OnDriver| {
+            let (target, as_of) = (target.clone(), request.as_of.map(Into::into));
+            async move { backups.restore(id, &request.url, target, as_of, on.deadline).await.map(job_message) }
+        };
+        self.run(request, local, |mut stub, r| async move { stub.restore(r).await }).await
+    }
+
+    async fn set_schedule(&self, request: Request<v1::SetScheduleRequest>) -> RpcResult<v1::BackupSchedule> {
+        check_and_audit(&request, &request.get_ref().url)?;
+        let local = |backups: Backups, request: v1::SetScheduleRequest, on: OnDriver| async move {
+            let options = ScheduleOptions {
+                url: request.url,
+                interval: Duration::from_millis(request.interval_ms),
+                full_interval: Duration::from_millis(request.full_interval_ms),
+                retention: Duration::from_millis(request.retention_ms),
+            };
+            let schedule = backups.set_schedule(&request.name, options, on.deadline).await?;
+            Ok(schedule_message(request.name, schedule, records::now(&on.router)))
+        };
+        self.run(request, local, |mut stub, r| async move { stub.set_schedule(r).await }).await
+    }
+
+    async fn delete_schedule(
+        &self,
+        request: Request<v1::DeleteScheduleRequest>,
+    ) -> RpcResult<v1::DeleteScheduleResponse> {
+        audit::describe_message(&request);
+        let local = |backups: Backups, request: v1::DeleteScheduleRequest, on: OnDriver| async move {
+            Ok(v1::DeleteScheduleResponse { deleted: backups.delete_schedule(&request.name, on.deadline).await? })
+        };
+        self.run(request, local, |mut stub, r| async move { stub.delete_schedule(r).await }).await
+    }
+
+    async fn schedules(&self, request: Request<v1::SchedulesRequest>) -> RpcResult<v1::SchedulesResponse> {
+        let local = |backups: Backups, _, on: OnDriver| async move {
+            let (schedules, now) = (backups.schedules(on.deadline).await?, records::now(&on.router));
+            let schedules = schedules.into_iter().map(|(name, schedule)| schedule_message(name, schedule, now));
+            Ok(v1::SchedulesResponse { schedules: schedules.collect() })
+        };
+        self.run(request, local, |mut stub, r| async move { stub.schedules(r).await }).await
+    }
+}
+
+fn backup_message(id: BackupId, manifest: Result<Manifest, SystemError>) -> v1::Backup {
+    let backup = v1::Backup { id: id.to_string(), end: Some(id.timestamp().into()), ..v1::Backup::default() };
+    match manifest {
+        Ok(manifest) => v1::Backup {
+            start: Some(manifest.start.timestamp().into()),
+            incremental: !manifest.is_full(),
+            cluster_id: manifest.cluster,
+            schedule: manifest.schedule,
+            files: manifest.files,
+            versions: manifest.versions,
+            bytes: manifest.bytes,
+            ..backup
+        },
+        Err(error) => v1::Backup { damage: Some(error.to_string()), ..backup },
+    }
+}
+
+fn schedule_message(name: String, schedule: Schedule, now: u64) -> v1::BackupSchedule {
+    v1::BackupSchedule {
+        name,
+        overdue: schedule.is_overdue(now),
+        url: schedule.options.url,
+        interval_ms: milliseconds(schedule.options.interval),
+        full_interval_ms: milliseconds(schedule.options.full_interval),
+        retention_ms: milliseconds(schedule.options.retention),
+        next_run: schedule.next_run,
+        last_job_id: schedule.last_job.map(|job| job.0),
+        last_backup: schedule.last_backup.map(|backup| backup.timestamp().into()),
+    }
+}

@@ -1,0 +1,70 @@
+//! Recovery from a lost quorum on real nodes in one process, with security on. `make e2e-recover` covers more cases.
+
+use flotilla_client::Reason;
+use flotilla_node::config::NodeConfig;
+use flotilla_node::run::{Node, NodeError};
+use flotilla_proto::v1::{Membership, ReplicaKind};
+use flotilla_range::recovery::Plan;
+use flotilla_types::{KeySpan, keys};
+
+use crate::lifecycle::{assert_refused, eventually, soon};
+use crate::test_node::secure::Certs;
+use crate::test_node::{TIMEOUT, wait_for_membership};
+
+async fn reason_for_ending(mut node: Node) -> NodeError {
+    soon("the node to end", node.ended()).await;
+    node.stop().await.unwrap_err()
+}
+
+#[tokio::test]
+async fn one_of_three_nodes_recovers_and_rejects_the_others() {
+    let (certs, dirs) = (Certs::create(), tempfile::tempdir().unwrap());
+    let start = async |name: &str, join: Option<&Node>| {
+        let mut config = NodeConfig::local(dirs.path().join(name));
+        config.certs_dir = Some(certs.dir.clone());
+        config.join.extend(join.map(|node| node.peer_address().to_string()));
+        Node::start(config, None).await.unwrap()
+    };
+    let survivor = start("a", None).await;
+    survivor.init().await.unwrap();
+    let lost = (start("b", Some(&survivor)).await, start("c", Some(&survivor)).await);
+    let client = certs.client(&survivor, "root").await.with_timeout(TIMEOUT);
+    client.put("key", "value").await.unwrap();
+    let replicated = async || {
+        let ranges = client.ranges(&KeySpan::ALL, 0).await.ok()?;
+        let replicas = ranges.into_iter().flat_map(|range| range.descriptor.unwrap().replicas);
+        (replicas.filter(|replica| replica.kind() == ReplicaKind::Voter).count() == 15).then_some(())
+    };
+    eventually("three voters of all five ranges", replicated).await;
+    assert_refused(client.plan_recovery(&[2, 3]).await, Reason::WrongState, "is running");
+    tokio::try_join!(lost.0.stop(), lost.1.stop()).unwrap();
+
+    let plan = eventually("a plan", async || client.plan_recovery(&[2, 3]).await.ok()).await;
+    assert_eq!(plan.ranges.len(), 5);
+    let mut edited = Plan::decode(&plan.encoded).unwrap();
+    edited.ranges.pop();
+    assert_refused(client.apply_recovery(edited.encode()).await, Reason::WrongState, "does not match");
+    edited.cluster.0[0] ^= 1;
+    assert_refused(client.apply_recovery(edited.encode()).await, Reason::WrongState, "another cluster");
+    // A leader may append entries until it notices the loss, which makes a plan stale.
+    let apply = async || {
+        let plan = client.plan_recovery(&[2, 3]).await.ok()?.encoded;
+        client.apply_recovery(plan.clone()).await.ok().map(|()| plan)
+    };
+    let applied = eventually("a plan to be accepted", apply).await;
+    drop(client);
+    assert!(matches!(reason_for_ending(survivor).await, NodeError::Restart));
+
+    let survivor = start("a", None).await;
+    wait_for_membership(&survivor).await;
+    let client = certs.client(&survivor, "root").await.with_timeout(TIMEOUT);
+    eventually("all ranges", async || client.verify_recovery().await.ok().filter(|state| state.ranges == 5)).await;
+    client.apply_recovery(applied).await.expect("repeating a plan is harmless");
+    assert!(client.get("key").await.unwrap().is_some());
+    assert!(client.split(&keys::user(b"m")).await.unwrap().right.unwrap().range_id > plan.ranges[4].range_id);
+    let memberships = client.all_nodes().await.unwrap().into_iter().map(|node| node.membership());
+    assert!(memberships.eq([Membership::Active, Membership::Removed, Membership::Removed]));
+    assert_refused(client.plan_recovery(&[]).await, Reason::WrongState, "still has a quorum");
+    assert!(matches!(reason_for_ending(start("b", Some(&survivor)).await).await, NodeError::Removed(_)));
+    survivor.stop().await.unwrap();
+}
