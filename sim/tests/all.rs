@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
 mod anomalies;
+mod backup;
 mod checker;
 mod commit_faults;
 mod coordination;
@@ -11,6 +12,7 @@ mod guards;
 mod historical_reads;
 mod latency;
 mod lock_waits;
+mod offline_ranges;
 mod partial_partitions;
 mod placement;
 mod savepoints;

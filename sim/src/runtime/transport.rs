@@ -176,6 +176,9 @@ impl SimTransport {
         if let Command::Feed(feed) = &request.command {
             assert!(version >= ClusterVersion::COORDINATION, "{feed:?} was sent at version {version}");
         }
+        if let Command::Restore { op, .. } = &request.command {
+            assert!(version >= ClusterVersion::RECOVERY, "{op:?} was sent at version {version}");
+        }
         if let Command::Txn { header, op } = &request.command {
             assert!(header.read <= header.limit, "a real peer would reject {op:?} with {header:?} as malformed");
         }

@@ -20,34 +20,34 @@ use flotilla_types::{
 };
 use futures::FutureExt;
 
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// The time limit for anything that is expected to finish.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than any test.
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const GATEWAY: u64 = 4;
-pub(super) const OTHER_GATEWAY: u64 = 5;
+pub(crate) const HOUR: Duration = Duration::from_secs(3600);
+pub(crate) const GATEWAY: u64 = 4;
+pub(crate) const OTHER_GATEWAY: u64 = 5;
 
-pub(super) fn key(key: &str) -> Key {
+pub(crate) fn key(key: &str) -> Key {
     keys::user(key.as_bytes())
 }
 
-pub(super) fn name(name: &str) -> Name {
+pub(crate) fn name(name: &str) -> Name {
     Name::new(name).unwrap()
 }
 
-pub(super) fn bytes(text: &str) -> Bytes {
+pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 /// Returns a transaction that gives all keys the same value.
-pub(super) fn puts(keys: &[impl AsRef<str>], value: &str) -> ConditionalTxn {
+pub(crate) fn puts(keys: &[impl AsRef<str>], value: &str) -> ConditionalTxn {
     let success = keys.iter().map(|name| ConditionalOp::Write(key(name.as_ref()), Some(bytes(value)))).collect();
     ConditionalTxn { success, ..ConditionalTxn::default() }
 }
 
 /// Returns configurations that lead to one-phase, parallel, local and explicit commits.
-pub(super) fn commit_paths() -> [TxnConfig; 4] {
+pub(crate) fn commit_paths() -> [TxnConfig; 4] {
     let parallel = TxnConfig { one_phase: false, ..TxnConfig::default() };
     let local = TxnConfig { parallel_commit: false, ..parallel };
     [TxnConfig::default(), parallel, local, TxnConfig { local_commit: false, buffer_bytes_max: 0, ..local }]
@@ -63,28 +63,28 @@ impl Wake for WakeFlag {
 }
 
 /// A cluster whose user keys are split at `m`. Dropping it checks the simulator's invariants.
-pub(super) struct Scenario {
+pub(crate) struct Scenario {
     cluster: Cluster,
     /// The store through which requests are sent.
-    pub(super) gateway: u64,
+    pub(crate) gateway: u64,
 }
 
 /// The cluster.
 impl Scenario {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with_txn_config(TxnConfig::default())
     }
 
-    pub(super) fn with_txn_config(txn: TxnConfig) -> Self {
+    pub(crate) fn with_txn_config(txn: TxnConfig) -> Self {
         Self::build(1, txn, WatchConfig::default())
     }
 
-    pub(super) fn with_watch_config(watch: WatchConfig) -> Self {
+    pub(crate) fn with_watch_config(watch: WatchConfig) -> Self {
         Self::build(1, TxnConfig::default(), watch)
     }
 
     /// Uses a seed that selects a GC TTL of eight seconds.
-    pub(super) fn with_short_gc_ttl() -> Self {
+    pub(crate) fn with_short_gc_ttl() -> Self {
         Self::build(4, TxnConfig::default(), WatchConfig::default())
     }
 
@@ -92,43 +92,48 @@ impl Scenario {
         let mut cluster = Cluster::with_coordination(seed, 5, txn, watch);
         assert!(cluster.split(&key("m")));
         cluster.run_for(2 * SECOND);
+        Self::on(cluster)
+    }
+
+    /// Uses `cluster` as it is, without a split.
+    pub(crate) const fn on(cluster: Cluster) -> Self {
         Self { cluster, gateway: GATEWAY }
     }
 
-    pub(super) fn router(&self) -> Router {
+    pub(crate) fn router(&self) -> Router {
         self.cluster.router(self.gateway).unwrap()
     }
 
-    pub(super) fn coordinator(&self) -> Coordinator {
+    pub(crate) fn coordinator(&self) -> Coordinator {
         self.cluster.coordinator(self.gateway).unwrap()
     }
 
-    pub(super) fn deadline(&self) -> Duration {
+    pub(crate) fn deadline(&self) -> Duration {
         self.now() + TIMEOUT
     }
 
-    pub(super) fn id(&self) -> RequestId {
+    pub(crate) fn id(&self) -> RequestId {
         self.router().request_id().unwrap()
     }
 
     /// Crashes the first gateway for good, and continues on the other one.
-    pub(super) fn lose_gateway(&mut self) {
+    pub(crate) fn lose_gateway(&mut self) {
         self.crash(GATEWAY, HOUR);
         self.gateway = OTHER_GATEWAY;
     }
 
-    pub(super) fn crash_leader(&mut self, key: &Key, down: Duration) {
+    pub(crate) fn crash_leader(&mut self, key: &Key, down: Duration) {
         let leader = self.leader(key).unwrap();
         self.crash(leader, down);
     }
 
-    pub(super) fn move_range(&mut self, key: &Key, voters: &[u64]) {
+    pub(crate) fn move_range(&mut self, key: &Key, voters: &[u64]) {
         let target = ConfTarget { voters: voters.iter().copied().map(StoreId).collect(), learners: Default::default() };
         self.ok(self.router().change_replicas(key, target, self.deadline()));
     }
 
     /// Waits until the range that contains `key` rejects reads at `timestamp`.
-    pub(super) fn wait_for_gc(&mut self, key: &Key, timestamp: Timestamp) {
+    pub(crate) fn wait_for_gc(&mut self, key: &Key, timestamp: Timestamp) {
         self.eventually(|sim| sim.replicas(key).iter().all(|replica| replica.gc_threshold > timestamp));
     }
 }
@@ -136,7 +141,7 @@ impl Scenario {
 /// Running futures.
 impl Scenario {
     /// Polls `future` once. If it is pending, runs the cluster until it is woken, or until the time `limit`.
-    pub(super) fn step<F: Future + Unpin>(&mut self, future: &mut F, limit: Duration) -> Option<F::Output> {
+    pub(crate) fn step<F: Future + Unpin>(&mut self, future: &mut F, limit: Duration) -> Option<F::Output> {
         let woken = Arc::new(WakeFlag::default());
         if let Poll::Ready(output) = future.poll_unpin(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))) {
             return Some(output);
@@ -148,7 +153,7 @@ impl Scenario {
     }
 
     /// Runs `future` for at most `time`.
-    pub(super) fn within<F: Future>(&mut self, time: Duration, future: F) -> Option<F::Output> {
+    pub(crate) fn within<F: Future>(&mut self, time: Duration, future: F) -> Option<F::Output> {
         let (limit, mut future, mut output) = (self.now() + time, Box::pin(future), None);
         while output.is_none() && self.now() < limit {
             output = self.step(&mut future, limit);
@@ -157,25 +162,25 @@ impl Scenario {
     }
 
     #[track_caller]
-    pub(super) fn run<F: Future>(&mut self, future: F) -> F::Output {
+    pub(crate) fn run<F: Future>(&mut self, future: F) -> F::Output {
         self.within(2 * TIMEOUT, future).expect("the request did not finish")
     }
 
     #[track_caller]
-    pub(super) fn ok<T, E: Debug>(&mut self, future: impl Future<Output = std::result::Result<T, E>>) -> T {
+    pub(crate) fn ok<T, E: Debug>(&mut self, future: impl Future<Output = std::result::Result<T, E>>) -> T {
         self.run(future).unwrap()
     }
 
     /// Runs `future` for a while, asserts that it is still waiting, and returns it.
     #[track_caller]
-    pub(super) fn waiting<F: Future<Output: Debug>>(&mut self, future: F) -> Pin<Box<F>> {
+    pub(crate) fn waiting<F: Future<Output: Debug>>(&mut self, future: F) -> Pin<Box<F>> {
         let mut future = Box::pin(future);
         assert_matches!(self.within(SECOND / 2, &mut future), None);
         future
     }
 
     #[track_caller]
-    pub(super) fn eventually(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
+    pub(crate) fn eventually(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
         let limit = self.deadline();
         while !condition(self) {
             assert!(self.now() < limit, "the condition never held");
@@ -187,16 +192,16 @@ impl Scenario {
 /// Requests that many tests need.
 impl Scenario {
     /// Gives all keys the same value in one transaction, and returns its timestamp.
-    pub(super) fn write(&mut self, keys: &[impl AsRef<str>], value: &str) -> Timestamp {
+    pub(crate) fn write(&mut self, keys: &[impl AsRef<str>], value: &str) -> Timestamp {
         self.ok(self.router().transact(self.id(), &puts(keys, value), self.deadline())).at
     }
 
-    pub(super) fn read(&mut self, name: &str) -> Option<Bytes> {
+    pub(crate) fn read(&mut self, name: &str) -> Option<Bytes> {
         self.ok(self.router().get(key(name), self.deadline())).row.map(|row| row.value)
     }
 
     /// Reads all keys that start with `prefix`.
-    pub(super) fn scan(&mut self, prefix: Key) -> ScanChunk {
+    pub(crate) fn scan(&mut self, prefix: Key) -> ScanChunk {
         let span = KeySpan::prefix(prefix);
         let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 16 << 20, at: None };
         let chunk = self.ok(self.router().scan(request, self.deadline()));
@@ -204,40 +209,40 @@ impl Scenario {
         chunk
     }
 
-    pub(super) fn write_in(&mut self, txn: &mut Txn, name: &str, value: &str) {
+    pub(crate) fn write_in(&mut self, txn: &mut Txn, name: &str, value: &str) {
         self.ok(txn.write(key(name), Some(bytes(value)), Wait::Block, self.deadline()));
     }
 
     /// Returns an open transaction that has an intent on a key.
-    pub(super) fn intent(&mut self, name: &str, value: &str) -> Txn {
+    pub(crate) fn intent(&mut self, name: &str, value: &str) -> Txn {
         let mut txn = self.router().begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).unwrap();
         self.write_in(&mut txn, name, value);
         txn
     }
 
-    pub(super) fn execute(&mut self, actions: &[Action]) -> Result<Executed> {
+    pub(crate) fn execute(&mut self, actions: &[Action]) -> Result<Executed> {
         self.execute_as(self.id(), actions)
     }
 
-    pub(super) fn execute_as(&mut self, id: RequestId, actions: &[Action]) -> Result<Executed> {
+    pub(crate) fn execute_as(&mut self, id: RequestId, actions: &[Action]) -> Result<Executed> {
         self.run(self.coordinator().execute(id, actions, &[], self.deadline()))
     }
 
-    pub(super) fn session(&mut self, ttl: Duration) -> SessionId {
+    pub(crate) fn session(&mut self, ttl: Duration) -> SessionId {
         self.ok(self.coordinator().create_session(self.id(), ttl, self.deadline())).session
     }
 
-    pub(super) fn close(&mut self, session: SessionId) {
+    pub(crate) fn close(&mut self, session: SessionId) {
         self.ok(self.coordinator().close_session(session, self.deadline()));
     }
 
     /// Returns a candidate with a new session that does not expire.
-    pub(super) fn candidate(&mut self) -> Candidate {
+    pub(crate) fn candidate(&mut self) -> Candidate {
         Candidate { session: self.session(HOUR), id: Some(self.id()) }
     }
 
     /// Returns a request for a lock that waits for `wait`, or does not join the queue if that is `None`.
-    pub(super) fn acquire(
+    pub(crate) fn acquire(
         &self,
         lock: &'static str,
         candidate: Candidate,
@@ -249,14 +254,14 @@ impl Scenario {
 
     /// Waits until `candidate` holds a lock, and returns its token.
     #[track_caller]
-    pub(super) fn hold(&mut self, lock: &'static str, candidate: Candidate) -> Timestamp {
+    pub(crate) fn hold(&mut self, lock: &'static str, candidate: Candidate) -> Timestamp {
         match self.ok(self.acquire(lock, candidate, Some(TIMEOUT))) {
             Acquired::Held(token) => token,
             other => panic!("the lock was not acquired: {other:?}"),
         }
     }
 
-    pub(super) fn release(&mut self, lock: &str, candidate: Candidate) -> bool {
+    pub(crate) fn release(&mut self, lock: &str, candidate: Candidate) -> bool {
         self.ok(self.coordinator().release(&name(lock), candidate, self.deadline()))
     }
 }

@@ -14,7 +14,7 @@ mod barriers;
 mod deduplication;
 mod fences;
 mod groups;
-mod harness;
+pub(crate) mod harness;
 mod locks;
 mod queues;
 mod sessions;

@@ -11,5 +11,6 @@ mod plans;
 mod privileges;
 mod races;
 mod random;
+mod restore;
 mod schema_changes;
 mod table_watches;

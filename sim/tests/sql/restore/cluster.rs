@@ -1,0 +1,106 @@
+//! Restores of all databases.
+
+use flotilla_backup::RestoreTarget;
+
+use super::harness::{NO_NOTES, RestoreCluster};
+use crate::sql::harness::with_stack;
+
+const SCHEMA: &str = "
+    CREATE SCHEMA shop AUTHORIZATION ann;
+    CREATE SEQUENCE shop.numbers START 100 INCREMENT 10;
+    CREATE TABLE customers (id serial PRIMARY KEY, name text UNIQUE CHECK (name <> ''), unused int);
+    CREATE TABLE shop.orders (
+        id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+        number bigint DEFAULT nextval('shop.numbers'),
+        customer int REFERENCES customers ON DELETE CASCADE,
+        price numeric,
+        doubled numeric GENERATED ALWAYS AS (price * 2) STORED);
+    CREATE INDEX ON shop.orders (abs(price) DESC) INCLUDE (number) WHERE price > 1;
+    CREATE VIEW totals AS SELECT name, sum(price) FROM customers c JOIN shop.orders ON customer = c.id GROUP BY name;
+    CREATE VIEW schemas AS SELECT nspname FROM pg_namespace;
+    INSERT INTO customers (name) VALUES ('a'), ('b');
+    INSERT INTO shop.orders (customer, price) VALUES (1, 1), (2, 2.50);
+    CREATE TABLE log AS SELECT generate_series(1, 3) AS line;
+    ALTER TABLE log ALTER line TYPE text;
+    ALTER TABLE customers DROP unused, ADD level int DEFAULT 7, ADD CHECK (id > 1) NOT VALID;
+    ALTER TABLE log OWNER TO ann;
+    GRANT SELECT ON totals TO ann;
+    GRANT CREATE ON SCHEMA public TO ann;
+    COMMENT ON TABLE customers IS 'people';
+    COMMENT ON COLUMN customers.name IS 'in full'";
+
+/// Queries whose results contain no OIDs, and together describe the objects and rows of [`SCHEMA`].
+const DESCRIPTION: [&str; 10] = [
+    "SELECT datname, datacl FROM pg_database ORDER BY 1",
+    "SELECT nspname, pg_get_userbyid(nspowner), nspacl FROM pg_namespace ORDER BY 1",
+    "SELECT oid::regclass::text, pg_get_userbyid(relowner), relacl FROM pg_class WHERE oid >= 16384 ORDER BY 1",
+    "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint ORDER BY 1",
+    "SELECT pg_get_indexdef(indexrelid) FROM pg_index ORDER BY 1",
+    "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef ORDER BY 1",
+    "SELECT obj_description('customers'::regclass, 'pg_class'), col_description('customers'::regclass, 2)",
+    "SELECT * FROM customers; SELECT * FROM shop.orders; SELECT * FROM log; SELECT * FROM shop.numbers",
+    "SELECT * FROM totals ORDER BY 1; SELECT * FROM schemas ORDER BY 1",
+    "CHECK TABLE customers; CHECK TABLE shop.orders",
+];
+
+#[test]
+fn a_new_cluster_gets_every_kind_of_object() {
+    with_stack(|| {
+        let mut source = RestoreCluster::new();
+        for statement in ["CREATE ROLE ann", SCHEMA, "CREATE DATABASE other"] {
+            source.run(statement);
+        }
+        source.full_backup();
+        let mut target = source.another();
+        // This also makes the restored ids differ from the old ones, and the node cache the row ids that `log` has.
+        target.run("CREATE TABLE t (v int); INSERT INTO t VALUES (1)");
+        target.assert_rejects(RestoreTarget::Cluster, "already has SQL objects, such as table flotilla.public.t;");
+        target.run("DROP TABLE t");
+        assert_eq!(target.restore(RestoreTarget::Cluster, None), NO_NOTES);
+        // A simulated node does not poll the roles. It reads them after one of its own statements has changed them.
+        target.run("CREATE ROLE bob");
+        for query in DESCRIPTION {
+            assert_eq!(target.run(query), source.run(query), "{query}");
+        }
+
+        assert_eq!(target.run("INSERT INTO customers (name) VALUES ('c') RETURNING *"), ["3 c 7"]);
+        assert_eq!(target.run("INSERT INTO shop.orders (customer, price) VALUES (3, 4) RETURNING *"), ["3 120 3 4 8"]);
+        assert_eq!(target.run("INSERT INTO log VALUES ('4'); SELECT * FROM log"), ["1", "2", "3", "4"]);
+        assert_eq!(target.error("INSERT INTO customers (name) VALUES ('a')"), "23505");
+        assert_eq!(target.error("INSERT INTO shop.orders (customer) VALUES (9)"), "23503");
+        assert_eq!(target.error("DROP SEQUENCE shop.numbers"), "2BP01");
+        assert_eq!(target.run("DELETE FROM customers WHERE id < 3; SELECT id FROM shop.orders"), ["3"]);
+        target.run("TRUNCATE customers RESTART IDENTITY CASCADE");
+        assert_eq!(target.run("INSERT INTO shop.orders DEFAULT VALUES; SELECT id FROM shop.orders"), ["1"]);
+    });
+}
+
+#[test]
+fn the_initial_database_and_schema_become_those_of_the_backup() {
+    const NAMES: &str = "SELECT datname FROM pg_database ORDER BY 1; SELECT nspname FROM pg_namespace WHERE oid = 2200";
+    with_stack(|| {
+        let mut source = RestoreCluster::new();
+        source.full_backup();
+        let mut target = source.another();
+        target.run("DROP SCHEMA public");
+        target.restore(RestoreTarget::Cluster, None);
+        assert_eq!(target.run(NAMES), ["flotilla", "public"]);
+
+        source.run("ALTER SCHEMA public RENAME TO renamed");
+        source.run("CREATE DATABASE other");
+        source.connect("other");
+        source.run("ALTER DATABASE flotilla RENAME TO old");
+        source.run("CREATE DATABASE flotilla");
+        source.full_backup();
+        target.restore(RestoreTarget::Cluster, None);
+        target.connect("old");
+        assert_eq!(target.run(NAMES), ["flotilla", "old", "other", "renamed"]);
+
+        source.run("DROP DATABASE old");
+        source.full_backup();
+        let mut target = source.another();
+        target.restore(RestoreTarget::Cluster, None);
+        target.connect("flotilla");
+        assert_eq!(target.run(NAMES), ["flotilla", "other"]);
+    });
+}

@@ -1,0 +1,6 @@
+//! Backups and restores of SQL objects.
+
+mod cluster;
+mod harness;
+mod publishing;
+mod table;
