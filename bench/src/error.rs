@@ -27,7 +27,7 @@ pub(crate) enum BenchError {
     TpccNotLoaded,
     #[error("the schema tpcc already exists: pass --drop to replace it")]
     TpccExists,
-    /// The cluster did not deliver an event, a lock or a task as it must.
+    /// The cluster did not behave as it must: for example, it lost an event or failed a job.
     #[error("{0}")]
     Check(String),
     #[error("interrupted by a signal")]

@@ -57,7 +57,8 @@ use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
 use scenario::{
-    breakdown, contention, coordination, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus,
+    adversity, backup, breakdown, contention, coordination, failover, geo, idle, overload, scaling, soak, tls_cost,
+    txn_cost, versus,
 };
 use workload::{bank, consistency, counter, kv, tpcc, txn, ycsb};
 
@@ -128,6 +129,8 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::Idle(args) => idle::run(&args).await,
         Command::Coordination(args) => coordination::run(&args).await,
         Command::Failover(args) => failover::run(&args).await,
+        Command::Adversity(args) => adversity::run(&args).await,
+        Command::Backup(args) => backup::run(&args).await,
         Command::Geo(args) => geo::run(&args).await,
         Command::Soak(args) => soak::run(&args).await,
         Command::Compare(args) => Ok(saved::compare(&args)?),

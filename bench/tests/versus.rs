@@ -244,3 +244,30 @@ fn geo_latency_is_at_least_the_network_minimum() {
     assert_eq!(lines.len(), 3 * 3 * 2, "3 client regions, 3 leader regions, puts and gets: {lines:#?}");
     assert!(lines.iter().all(|line| field(line, "p50_ms") >= field(line, "distance_ms")), "{lines:#?}");
 }
+
+#[test]
+#[ignore = "slow; run by `make test-scenarios`"]
+fn adversity_loses_nothing_and_reports_the_gap_of_each_failover() {
+    let page = tempfile::NamedTempFile::new().unwrap();
+    let quick = ["--rate", "30", "--phase-duration", "6s", "--html", page.path().to_str().unwrap()];
+    let small = ["--ranges", "6", "--keys", "600", "--sql-rows", "500"];
+    let (lines, report) = run_scenario("adversity", &[quick, small].concat());
+    assert!(field(&lines[0], "acknowledged") > 0.0 && field(&lines[0], "lost") == 0.0, "{lines:#?}");
+    let (phases, page) = (report["phases"].as_array().unwrap(), std::fs::read_to_string(page).unwrap());
+    assert_eq!((phases.len(), page.matches("<svg").count()), (6, 3));
+    for name in ["disk-stall", "partition", "datacenter-loss"] {
+        let phase = phases.iter().find(|phase| phase["phase"] == name).unwrap();
+        assert!(phase["longest_gap_ms"].as_u64() >= Some(1_000), "a lease must expire before the failover: {phase}");
+        assert!(page.contains(phase["observed"].as_str().unwrap()), "{phase}");
+    }
+}
+
+#[test]
+#[ignore = "slow; run by `make test-scenarios`"]
+fn backup_is_measured_under_load_and_restored() {
+    let quick = ["--keys", "2000", "--clients", "2", "--rounds", "1", "--duration", "500ms", "--warm-up", "100ms"];
+    let (lines, report) = run_scenario("backup", &quick);
+    assert_eq!(field(&lines[0], "rows"), 2000.0);
+    assert!(["foreground_ratio", "restore_speedup"].iter().all(|name| field(&lines[0], name) > 0.0), "{lines:#?}");
+    assert!(report["backup_bytes"].as_u64() > Some(0), "{}", report["backup_bytes"]);
+}

@@ -2,6 +2,7 @@
 
 mod common;
 mod coordination;
+mod recovery;
 mod scenario;
 mod tpcc;
 mod versus;
@@ -14,6 +15,7 @@ use clap_complete::Shell;
 
 pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use coordination::{Coordination, CoordinationPart};
+pub(crate) use recovery::{Adversity, Backup, Phase};
 pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
 };
@@ -74,6 +76,11 @@ pub(crate) enum Command {
     Coordination(Coordination),
     /// Measure how long writes are unavailable after a leader fails (starts local clusters).
     Failover(Failover),
+    /// Run one workload through a backup, a stalled disk, a partition, a rolling restart and the loss of a datacenter
+    /// (starts a local cluster).
+    Adversity(Adversity),
+    /// Measure throughput during a backup, and compare a restore with `kv import` (starts local clusters).
+    Backup(Backup),
     /// Measure latency across three simulated regions (starts a local cluster).
     Geo(Geo),
     /// Run a long read/update load with range splits and a node restart (starts a local cluster).

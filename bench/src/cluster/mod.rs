@@ -1,9 +1,11 @@
 //! Starts, loads and stops the three-node clusters that scenarios run on this machine.
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
-//! is dropped. [`proxy`] adds latency or partitions between the nodes. The placement driver places the
-//! leaders, as directed by the policies of [`leaders`]. [`etcd`] and [`postgres`] start those systems for comparison.
+//! is dropped. [`proxy`] adds latency or partitions between the nodes, and [`stall`] stalls their disks. The placement
+//! driver places the leaders, as directed by the policies of [`leaders`]. [`etcd`] and [`postgres`] start those systems
+//! for comparison.
 
+pub(crate) mod backup;
 pub(crate) mod etcd;
 mod leaders;
 pub(crate) mod postgres;
@@ -11,6 +13,7 @@ mod program;
 mod proxy;
 mod servers;
 pub(crate) mod sql;
+mod stall;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +39,8 @@ pub(crate) use program::Program;
 use proxy::process_at;
 pub(crate) use proxy::{Link, Mesh, Proxies};
 use servers::free_ports_with_sql;
-pub(crate) use servers::{Ports, Servers, free_ports};
+pub(crate) use servers::{NODES, Ports, Servers, free_ports};
+pub(crate) use stall::DiskStall;
 
 /// Default value size in bytes.
 pub(crate) const VALUE_SIZE: u32 = 256;
@@ -79,6 +83,37 @@ pub(crate) async fn with_temp_dir<T>(
     }
 }
 
+/// The addresses, certificates and environment variables with which the nodes of a cluster start.
+struct Layout {
+    ports: Vec<Ports>,
+    /// The peer address that each node advertises.
+    peers: Vec<String>,
+    /// `None` for an insecure cluster.
+    certs_dir: Option<PathBuf>,
+    environment: Vec<(&'static str, PathBuf)>,
+}
+
+impl Layout {
+    /// Describes insecure nodes that connect to each other directly.
+    fn new(ports: Vec<Ports>) -> Self {
+        let peers = ports.iter().map(|node| node.peer.clone()).collect();
+        Self { ports, peers, certs_dir: None, environment: Vec::new() }
+    }
+
+    /// Starts a proxy for each node, and describes nodes that connect to each other through the links of `mesh`.
+    async fn proxied(ports: Vec<Ports>, mesh: &Mesh) -> Result<(Self, Proxies), ServerError> {
+        let (mut proxies, mut peers) = (Proxies::default(), Vec::new());
+        // The proxy identifies the connecting node by the `--peer-listen` address on its command line.
+        let markers: Vec<String> = ports.iter().map(|node| format!("--peer-listen\0{}\0", node.peer)).collect();
+        for (callee, node) in ports.iter().enumerate() {
+            let (markers, mesh) = (markers.clone(), mesh.clone());
+            let link = move |ends| mesh.between(process_at(ends, &markers)?, callee);
+            peers.push(proxies.start_proxy(node.peer.clone(), link).await?);
+        }
+        Ok((Self { peers, ..Self::new(ports) }, proxies))
+    }
+}
+
 impl LocalArgs {
     /// Returns the path of the `flotilla` binary: `--flotilla` if given, and otherwise the one next to this program.
     pub(crate) fn program(&self) -> Result<PathBuf, ServerError> {
@@ -89,21 +124,12 @@ impl LocalArgs {
 
     /// Starts three nodes with the extra command-line `options` and waits until the placement driver has settled.
     pub(crate) async fn start(&self, name: &'static str, dir: &Path, options: &[&str]) -> Result<Servers, BenchError> {
-        let ports = free_ports()?;
-        let peers = ports.iter().map(|node| node.peer.clone()).collect();
-        self.start_at(name, dir, options, ports, peers, None).await
+        self.launch(name, dir, options, Layout::new(free_ports()?)).await
     }
 
     /// Starts a cluster like [`LocalArgs::start`], and waits until every node accepts SQL connections.
     pub(crate) async fn start_sql(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
-        let ports = free_ports_with_sql()?;
-        let peers = ports.iter().map(|node| node.peer.clone()).collect();
-        let mut servers = self.start_at(name, dir, &[], ports, peers, None).await?;
-        for address in servers.sql_addresses() {
-            let accepts = || async { sql::connect(name, &address, sql::DATABASE).await.is_ok() };
-            servers.wait_until("every node accepts SQL connections", accepts).await?;
-        }
-        Ok(servers)
+        self.launch(name, dir, &[], Layout::new(free_ports_with_sql()?)).await
     }
 
     /// Starts a cluster like [`LocalArgs::start`], with TLS. The nodes and the client share one certificate directory.
@@ -115,9 +141,7 @@ impl LocalArgs {
             authority.issue_client(&certs_dir, "root", Validity::from_now(lifetime), Existing::Fail)
         };
         issue().map_err(std::io::Error::other)?;
-        let ports = free_ports()?;
-        let peers = ports.iter().map(|node| node.peer.clone()).collect();
-        self.start_at(name, dir, &[], ports, peers, Some(certs_dir)).await
+        self.launch(name, dir, &[], Layout { certs_dir: Some(certs_dir), ..Layout::new(free_ports()?) }).await
     }
 
     /// Starts a cluster like [`LocalArgs::start`] and loads it with [`fill`].
@@ -136,27 +160,31 @@ impl LocalArgs {
         options: &[&str],
         mesh: &Mesh,
     ) -> Result<(Servers, Proxies), BenchError> {
-        let (ports, mut proxies, mut peers) = (free_ports()?, Proxies::default(), Vec::new());
-        // The proxy identifies the connecting node by the `--peer-listen` address on its command line.
-        let markers: Vec<String> = ports.iter().map(|node| format!("--peer-listen\0{}\0", node.peer)).collect();
-        for (callee, node) in ports.iter().enumerate() {
-            let (markers, mesh) = (markers.clone(), mesh.clone());
-            let link = move |ends| mesh.between(process_at(ends, &markers)?, callee);
-            peers.push(proxies.start_proxy(node.peer.clone(), link).await?);
-        }
-        Ok((self.start_at(name, dir, options, ports, peers, None).await?, proxies))
+        let (layout, proxies) = Layout::proxied(free_ports()?, mesh).await?;
+        Ok((self.launch(name, dir, options, layout).await?, proxies))
     }
 
-    /// Starts and initialises a cluster whose nodes advertise the addresses in `peers`.
-    async fn start_at(
+    /// Starts a cluster like [`LocalArgs::start_sql`] whose links `mesh` can cut and whose disks `stall` can stall.
+    pub(crate) async fn start_with_faults(
+        &self,
+        name: &'static str,
+        dir: &Path,
+        mesh: &Mesh,
+        stall: &DiskStall,
+    ) -> Result<(Servers, Proxies), BenchError> {
+        let (layout, proxies) = Layout::proxied(free_ports_with_sql()?, mesh).await?;
+        Ok((self.launch(name, dir, &[], Layout { environment: stall.environment(), ..layout }).await?, proxies))
+    }
+
+    /// Starts and initialises a cluster.
+    async fn launch(
         &self,
         name: &'static str,
         dir: &Path,
         options: &[&str],
-        ports: Vec<Ports>,
-        peers: Vec<String>,
-        certs_dir: Option<PathBuf>,
+        layout: Layout,
     ) -> Result<Servers, BenchError> {
+        let Layout { ports, peers, certs_dir, environment } = layout;
         let all = peers.join(",");
         let security =
             certs_dir.as_ref().map_or("--insecure".to_owned(), |dir| format!("--certs-dir={}", dir.display()));
@@ -171,7 +199,7 @@ impl LocalArgs {
             let sql = node.sql.iter().map(|address| format!("--sql-listen={address}"));
             (node.clone(), words.map(|word| (*word).to_owned()).chain(sql).collect())
         });
-        let mut servers = Servers::start(name, Program::new(self.program()?), nodes, dir)?;
+        let mut servers = Servers::start(name, Program { environment, ..Program::new(self.program()?) }, nodes, dir)?;
         servers.certs_dir = certs_dir;
         let args = servers.args();
         // Wait for every node before `init`, which would block on a crashed node without reporting its log.
@@ -186,6 +214,10 @@ impl LocalArgs {
         Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(&SETTINGS).await?;
         wait_until_joined(&mut servers).await?;
         leaders::spread_leaders(&mut servers).await?;
+        for address in servers.sql_addresses() {
+            let accepts = || async { sql::connect(name, &address, sql::DATABASE).await.is_ok() };
+            servers.wait_until("every node accepts SQL connections", accepts).await?;
+        }
         Ok(servers)
     }
 }

@@ -67,7 +67,7 @@ impl Installation {
             let arguments = server_arguments(n, data, &node.client, &primary, clients);
             (Ports { sql: (n == 0).then(|| primary.clone()), ..node }, arguments)
         });
-        let postgres = Program { path: self.path("postgres"), user, stop: StopSignal::Quit };
+        let postgres = Program { user, stop: StopSignal::Quit, ..Program::new(self.path("postgres")) };
         let mut servers = Servers::start(NAME, postgres, nodes, dir)?;
         wait_for_quorum(&mut servers).await?;
         let session = sql::connect(NAME, &primary, "postgres").await?;

@@ -27,6 +27,8 @@ pub(crate) struct Program {
     /// The user and group id to run as, or `None` for those of this process.
     pub(super) user: Option<u32>,
     pub(super) stop: StopSignal,
+    /// Variables to set in addition to those of this process.
+    pub(super) environment: Vec<(&'static str, PathBuf)>,
 }
 
 /// The signal that stops a program at once.
@@ -56,7 +58,7 @@ impl StopSignal {
 impl Program {
     /// Describes a program that runs as the current user and is stopped with SIGKILL.
     pub(crate) fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), user: None, stop: StopSignal::Kill }
+        Self { path: path.into(), user: None, stop: StopSignal::Kill, environment: Vec::new() }
     }
 
     /// Returns a command without arguments and without standard input. Dropping its child process kills the process.
@@ -64,6 +66,7 @@ impl Program {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", self.stop.name(), "--", "sh", "-c", UNLESS_ORPHANED]);
         command.arg(std::process::id().to_string()).arg(&self.path).stdin(Stdio::null()).kill_on_drop(true);
+        command.envs(self.environment.iter().cloned());
         if let Some(user) = self.user {
             // The other user may have no access to the current directory.
             command.uid(user).gid(user).current_dir("/");

@@ -3,6 +3,7 @@
 use std::fs::OpenOptions;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Discovery;
@@ -17,7 +18,7 @@ use crate::error::ServerError;
 /// Timeout of one operation, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of nodes per cluster.
-pub(super) const NODES: usize = 3;
+pub(crate) const NODES: usize = 3;
 /// Timeout for each setup step, generous enough for a slow machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,7 +71,7 @@ pub(crate) struct Servers {
 struct Node {
     ports: Ports,
     arguments: Vec<String>,
-    /// `None` after [`Servers::kill`], until the node is started again.
+    /// `None` after [`Servers::kill`] or [`Servers::terminate`], until the node is started again.
     child: Option<Child>,
 }
 
@@ -107,10 +108,25 @@ impl Servers {
         child.kill().await.map_err(|error| ServerError::System("kill a node".to_owned(), error))
     }
 
+    /// Shuts a node down with SIGTERM. Fails unless it exits with status 0 within [`STEP_TIMEOUT`].
+    pub(crate) async fn terminate(&mut self, node: usize) -> Result<(), ServerError> {
+        self.signal(node, Signal::TERM)?;
+        let Some(mut child) = self.nodes[node].child.take() else { return Ok(()) };
+        match tokio::time::timeout(STEP_TIMEOUT, child.wait()).await {
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(self.exited(node, status)),
+            Ok(Err(error)) => Err(ServerError::System("wait for a node to exit".to_owned(), error)),
+            Err(_) => Err(self.timed_out("a node has shut down")),
+        }
+    }
+
     /// Suspends a node with SIGSTOP, or resumes it if `pause` is false.
     pub(crate) fn pause(&self, node: usize, pause: bool) -> Result<(), ServerError> {
+        self.signal(node, if pause { Signal::STOP } else { Signal::CONT })
+    }
+
+    fn signal(&self, node: usize, signal: Signal) -> Result<(), ServerError> {
         let id = self.nodes[node].child.as_ref().and_then(pid);
-        let signal = if pause { Signal::STOP } else { Signal::CONT };
         let signalled = id.map_or(Ok(()), |id| kill_process(id, signal));
         signalled.map_err(|error| ServerError::System("signal a node".to_owned(), error.into()))
     }
@@ -150,19 +166,26 @@ impl Servers {
         description: &'static str,
         condition: impl Fn() -> F,
     ) -> Result<(), ServerError> {
+        self.wait_for(description, || async { condition().await.then_some(()) }).await
+    }
+
+    /// Polls like [`Servers::wait_until`] until `poll` returns a value, and returns that value.
+    pub(crate) async fn wait_for<T, F: Future<Output = Option<T>>>(
+        &mut self,
+        description: &'static str,
+        poll: impl Fn() -> F,
+    ) -> Result<T, ServerError> {
         let began = Instant::now();
-        while !condition().await {
+        loop {
+            if let Some(value) = poll().await {
+                return Ok(value);
+            }
             self.check_alive()?;
             if began.elapsed() > STEP_TIMEOUT {
-                return Err(ServerError::Timeout {
-                    cluster: self.cluster,
-                    condition: description,
-                    timeout: STEP_TIMEOUT,
-                });
+                return Err(self.timed_out(description));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     /// Fails if a node has exited without being killed. Call this after each measurement too: the SDK fails over to
@@ -172,11 +195,19 @@ impl Servers {
             let Some(child) = &mut self.nodes[node].child else { continue };
             let failed = |error| ServerError::System("check the status of a node".to_owned(), error);
             if let Some(status) = child.try_wait().map_err(failed)? {
-                let log = tail(&std::fs::read(self.log(node)).unwrap_or_default());
-                return Err(ServerError::Exited { cluster: self.cluster, number: node + 1, status, log });
+                return Err(self.exited(node, status));
             }
         }
         Ok(())
+    }
+
+    fn exited(&self, node: usize, status: ExitStatus) -> ServerError {
+        let log = tail(&std::fs::read(self.log(node)).unwrap_or_default());
+        ServerError::Exited { cluster: self.cluster, number: node + 1, status, log }
+    }
+
+    const fn timed_out(&self, condition: &'static str) -> ServerError {
+        ServerError::Timeout { cluster: self.cluster, condition, timeout: STEP_TIMEOUT }
     }
 
     fn log(&self, node: usize) -> PathBuf {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::run::Run;
 use super::saved::{SavedReport, Series};
@@ -13,22 +14,28 @@ use crate::runner::record::{LatencyStats, SecondStats};
 const SIZE: (u32, u32) = (960, 440);
 
 /// One line of a chart.
-struct Line {
-    label: String,
-    points: Vec<(f64, f64)>,
+pub(crate) struct Line {
+    pub(crate) label: String,
+    pub(crate) points: Vec<(f64, f64)>,
+}
+
+/// A labelled section of the x axis, such as a phase of a run.
+pub(crate) struct Band {
+    pub(crate) label: &'static str,
+    pub(crate) x: Range<f64>,
 }
 
 /// The title and tick format of an axis.
-struct Axis {
-    title: &'static str,
-    write: fn(&f64) -> String,
+pub(crate) struct Axis {
+    pub(crate) title: &'static str,
+    pub(crate) write: fn(&f64) -> String,
 }
 
 /// Latencies span several orders of magnitude, so the axis is logarithmic.
-const LATENCY: Axis = Axis { title: "latency (ms, log scale)", write: |log| short(10_f64.powf(*log)) };
+pub(crate) const LATENCY: Axis = Axis { title: "latency (ms, log scale)", write: |log| short(10_f64.powf(*log)) };
 
-const THROUGHPUT: Axis = Axis { title: "throughput (operations/s)", write: |number| short(*number) };
-const SECONDS: Axis = Axis { title: "time (s)", write: |number| short(*number) };
+pub(crate) const THROUGHPUT: Axis = Axis { title: "throughput (operations/s)", write: |number| short(*number) };
+pub(crate) const SECONDS: Axis = Axis { title: "time (s)", write: |number| short(*number) };
 /// Percentiles are plotted by their number of nines: 90% at 1, 99% at 2, and so on.
 const PERCENTILE: Axis = Axis {
     title: "percentile",
@@ -50,21 +57,29 @@ pub(crate) fn write(args: &Html) -> std::io::Result<bool> {
 fn page(environment: &str, series: &[Series]) -> Result<String, Box<dyn std::error::Error>> {
     let throughputs = timelines(series, |second| Some(second.operations as f64));
     let latencies = timelines(series, |second| (second.operations > 0).then(|| log_ms(second.p99_us)));
-    let mut plots = plot("Latency versus throughput", &THROUGHPUT, &LATENCY, &latency_curves(series))?;
-    plots += &plot("Latency percentiles", &PERCENTILE, &LATENCY, &percentiles(series))?;
-    plots += &plot("Throughput over time", &SECONDS, &THROUGHPUT, &throughputs)?;
-    plots += &plot("p99 latency over time", &SECONDS, &LATENCY, &latencies)?;
+    let mut plots = plot("Latency versus throughput", &THROUGHPUT, &LATENCY, &latency_curves(series), &[])?;
+    plots += &plot("Latency percentiles", &PERCENTILE, &LATENCY, &percentiles(series), &[])?;
+    plots += &plot("Throughput over time", &SECONDS, &THROUGHPUT, &throughputs, &[])?;
+    plots += &plot("p99 latency over time", &SECONDS, &LATENCY, &latencies, &[])?;
+    Ok(document("flotilla-bench", &plots, environment))
+}
+
+/// Returns a complete page. `title` and `body` are HTML, and `environment` is plain text.
+pub(crate) fn document(title: &str, body: &str, environment: &str) -> String {
     let environment = escaped(environment);
-    Ok(format!(
-        "<!doctype html><meta charset=utf-8><title>flotilla-bench</title>\
-         <style>body{{font:16px sans-serif;margin:2em auto;max-width:{}px}}svg{{display:block}}</style>\
-         <h1>flotilla-bench</h1>{plots}<h2>Configuration and environment</h2><pre>{environment}</pre>\n",
+    format!(
+        "<!doctype html><meta charset=utf-8><title>{title}</title>\
+         <style>body{{font:16px/1.4 sans-serif;margin:2em auto;max-width:{}px}}svg{{display:block}}\
+         table{{border-collapse:collapse;width:100%}}\
+         td,th{{border-bottom:1px solid #ddd;padding:.3em;text-align:right}}\
+         tr>:first-child{{text-align:left}}</style>\
+         <h1>{title}</h1>{body}<h2>Configuration and environment</h2><pre>{environment}</pre>\n",
         SIZE.0
-    ))
+    )
 }
 
 /// Escapes text for use as the content of an HTML element.
-fn escaped(text: &str) -> String {
+pub(crate) fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
@@ -73,7 +88,8 @@ fn short(number: f64) -> String {
     if number >= 10.0 { format!("{number:.0}") } else { format!("{number:.2}") }
 }
 
-fn log_ms(micros: u64) -> f64 {
+/// Converts microseconds to a position on the [`LATENCY`] axis.
+pub(crate) fn log_ms(micros: u64) -> f64 {
     (micros.max(1) as f64 / 1e3).log10()
 }
 
@@ -131,13 +147,20 @@ fn span(values: impl Iterator<Item = f64>) -> Range<f64> {
 }
 
 /// Renders one chart as a heading, an SVG image and a legend.
-fn plot(title: &str, x: &Axis, y: &Axis, lines: &[Line]) -> Result<String, Box<dyn std::error::Error>> {
+pub(crate) fn plot(
+    title: &str,
+    x: &Axis,
+    y: &Axis,
+    lines: &[Line],
+    bands: &[Band],
+) -> Result<String, Box<dyn std::error::Error>> {
     let mut svg = String::new();
     {
         let points = || lines.iter().flat_map(|line| &line.points);
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
         let mut chart = ChartBuilder::on(&area)
             .margin(10)
+            .margin_top(25)
             .margin_right(30)
             .x_label_area_size(45)
             .y_label_area_size(75)
@@ -150,6 +173,12 @@ fn plot(title: &str, x: &Axis, y: &Axis, lines: &[Line]) -> Result<String, Box<d
             .x_label_formatter(&x.write)
             .y_label_formatter(&y.write)
             .draw()?;
+        for (band, opacity) in bands.iter().zip([0.0, 0.07].into_iter().cycle()) {
+            let (x, y) = (&band.x, chart.y_range());
+            chart.draw_series([Rectangle::new([(x.start, y.end), (x.end, y.start)], BLUE.mix(opacity).filled())])?;
+            let style = TextStyle::from(("sans-serif", 16)).pos(Pos::new(HPos::Center, VPos::Bottom));
+            area.draw_text(band.label, &style, chart.backend_coord(&(f64::midpoint(x.start, x.end), y.end)))?;
+        }
         for (line, colour) in lines.iter().zip(colours()) {
             chart.draw_series(LineSeries::new(line.points.iter().copied(), colour).point_size(2))?;
         }

@@ -25,7 +25,7 @@ pub(crate) struct Run {
     /// Offered rate in operations per second, or `None` in a closed loop.
     pub(crate) rate: Option<u32>,
     /// Length of the measurement.
-    seconds: f64,
+    pub(crate) seconds: f64,
     pub(crate) operations_per_second: f64,
     /// Throughput and latency of each kind of operation that succeeded at least once.
     pub(crate) kinds: Vec<LatencyStats>,

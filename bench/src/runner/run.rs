@@ -6,11 +6,13 @@
 //! server CPU time is attributed to the mode of each phase.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
+use futures::FutureExt;
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -62,6 +64,8 @@ pub(crate) struct OpContext<'a> {
     pub(crate) client: u32,
     /// Mode of the current phase. See [`Workload::phases`].
     pub(crate) mode: usize,
+    /// The time from which the operation's latency is measured.
+    pub(crate) scheduled: Instant,
     /// The client's own random number generator.
     pub(crate) random: &'a mut StdRng,
 }
@@ -136,6 +140,33 @@ pub(crate) async fn measure_each<C: Clone + Send + Sync + 'static, W: Workload<C
     args: &RunArgs,
     load: Load,
 ) -> Result<(RawRun, W), BenchError> {
+    measure_until(connected, workload, args, load, std::future::pending()).await
+}
+
+/// Runs a workload with one phase like [`measure`], but starts `task` after the warm-up and measures until it ends.
+/// Also returns the result of `task`. Fails if `task` fails or takes longer than `args.duration`.
+pub(crate) async fn measure_during<C: Clone + Send + Sync + 'static, W: Workload<C>, T>(
+    client: &C,
+    workload: W,
+    args: &RunArgs,
+    load: Load,
+    task: impl Future<Output = Result<T, BenchError>>,
+) -> Result<(RawRun, W, T), BenchError> {
+    let mut result = Err(BenchError::Task(format!("timed out after {:?}", args.duration)));
+    let end = async { result = task.await };
+    let (measured, workload) = measure_until(std::slice::from_ref(client), workload, args, load, end).await?;
+    Ok((measured, workload, result?))
+}
+
+/// Implements [`measure_each`]. Polls `end` during the measurement, and ends the current phase when it completes.
+async fn measure_until<C: Clone + Send + Sync + 'static, W: Workload<C>>(
+    connected: &[C],
+    workload: W,
+    args: &RunArgs,
+    load: Load,
+    end: impl Future<Output = ()>,
+) -> Result<(RawRun, W), BenchError> {
+    let mut end = pin!(end.fuse());
     let clients = load.clients;
     let phases = workload.phases();
     let all = clients + workload.checker_clients();
@@ -175,7 +206,10 @@ pub(crate) async fn measure_each<C: Clone + Send + Sync + 'static, W: Workload<C
     for mode in phases {
         let phase_start = Instant::now();
         state.mode.store(mode, Ordering::Relaxed);
-        show_progress(&state, &bar, clients, "measuring", phase_length).await;
+        tokio::select! {
+            () = show_progress(&state, &bar, clients, "measuring", phase_length) => {}
+            () = &mut end => {}
+        }
         state.wait_until_recorded(mode).await;
         let now = snapshot_or_fallback(args).await;
         let cpu = now.cpu_since(&after);
@@ -260,7 +294,8 @@ async fn client_loop<C: Sync, W: Workload<C>>(
         let due = match state.arrivals.as_ref().filter(|_| paced) {
             None => {
                 let mode = state.mode.load(Ordering::Relaxed);
-                let pause = state.workload.pause(OpContext { client: number, mode, random: &mut random });
+                let context = OpContext { client: number, mode, scheduled: Instant::now(), random: &mut random };
+                let pause = state.workload.pause(context);
                 if !pause.is_zero() && state.stops_within(pause).await {
                     break;
                 }
@@ -278,7 +313,8 @@ async fn client_loop<C: Sync, W: Workload<C>>(
             state.record(number).unsent += u64::from(recording);
             continue;
         }
-        let done = state.workload.operate(&client, OpContext { client: number, mode, random: &mut random }).await;
+        let context = OpContext { client: number, mode, scheduled: due, random: &mut random };
+        let done = state.workload.operate(&client, context).await;
         state.done.fetch_add(1, Ordering::Relaxed);
         if recording {
             let at = state.began.get().map_or(Duration::ZERO, Instant::elapsed);

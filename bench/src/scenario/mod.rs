@@ -3,6 +3,8 @@
 //! Each scenario has a `run` function that measures, prints its report and returns whether it succeeded. Its processes
 //! and data are removed when the function returns.
 
+pub(crate) mod adversity;
+pub(crate) mod backup;
 pub(crate) mod breakdown;
 pub(crate) mod contention;
 pub(crate) mod coordination;

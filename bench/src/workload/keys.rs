@@ -74,8 +74,14 @@ pub(crate) struct ValueGenerator {
 
 impl ValueGenerator {
     pub(crate) fn new(size: u32, random: &mut StdRng) -> Self {
+        Self::with_distinct(size, 1 << 16, random)
+    }
+
+    /// Creates a generator of `distinct` different values. They overlap in a block of about that many bytes, so many of
+    /// them together are incompressible only if the block is much larger than the compressor's window.
+    pub(crate) fn with_distinct(size: u32, distinct: usize, random: &mut StdRng) -> Self {
         let size = size as usize;
-        let mut block = vec![0; size + (1 << 16)];
+        let mut block = vec![0; size + distinct];
         random.fill(&mut block[..]);
         Self { block: block.into(), size }
     }
@@ -86,7 +92,7 @@ impl ValueGenerator {
     }
 
     pub(crate) fn next(&self, random: &mut StdRng) -> Bytes {
-        let start = random.random_range(0..1 << 16);
+        let start = random.random_range(0..self.block.len() - self.size);
         self.block.slice(start..start + self.size)
     }
 }
