@@ -14,6 +14,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo test test-scenarios
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
+.PHONY: e2e-backup e2e-console e2e-recover
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -36,6 +37,11 @@ Usage: make TARGET [VARIABLE=value ...]
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
+  e2e-console        Test every page of the web console in headless Chromium, also on a phone's screen, by keyboard
+                     and without a quorum.  ARGS="--screenshots DIR"
+  e2e-recover        Destroy a majority of the nodes under load, and test flotilla recover.  ARGS="--help"
+  e2e-backup         Test backups and restores under load while nodes are killed, with a directory and with S3
+                     (SeaweedFS).  ARGS="--help"
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
                      builds under faults; the disk space of dropped data. Default: all three, in about ten minutes.
                      SCENARIO=clients|faults|space  ARGS="--help"
@@ -48,7 +54,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-postgres|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|
-                     coordination|geo|soak|overload
+                     adversity|backup|coordination|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
@@ -67,7 +73,7 @@ demo: build
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
 CRATES := $(filter-out fuzz,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml)))
-IO_CRATES := coordination sql-lite node client bench proto security xtask
+IO_CRATES := backup coordination sql-lite node client bench proto security xtask
 OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 # Expands to the options that apply the profile setting $(1) to the crates $(2).
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))
@@ -133,8 +139,17 @@ endif
 e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
 
+e2e-recover: build
+	@scripts/e2e/run recover $(ARGS)
+
 e2e-coordination: build
 	@scripts/e2e/run coordination/faults $(ARGS)
+
+e2e-console: build
+	@scripts/e2e/run console/pages $(ARGS)
+
+e2e-backup: build
+	@scripts/e2e/run backup $(ARGS)
 
 e2e-sql: build
 ifdef SCENARIO
@@ -171,6 +186,8 @@ packages:
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-sql sqllogictest versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
+		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
+		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \

@@ -167,7 +167,7 @@ class Process:
             command = [
                 str(BINARY),
                 "start",
-                "--insecure",
+                *([] if "FLOTILLA_CERTS_DIR" in self.settings else ["--insecure"]),
                 "--until-stdin-closes",
                 "--disk-reserve",
                 "256MiB",

@@ -17,6 +17,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import zlib
 
 from cluster import BINARY, ROOT, Failed, wait_for
 
@@ -67,7 +68,7 @@ def run(command, timeout=300, check=True, **options):
 
 def debian_root(name, *options, suite=SUITE):
     """Returns the path of a tar file with a Debian root file system. mmdebstrap builds it once, with `options`."""
-    archive = CACHE / f"{name}-{suite}.tar"
+    archive = CACHE / f"{name}-{suite}-{zlib.crc32(repr(options).encode()):08x}.tar"
     if not archive.exists():
         print(f"building {archive}", flush=True)
         CACHE.mkdir(parents=True, exist_ok=True)
@@ -152,7 +153,7 @@ class Engine:
 
     def import_base(self):
         """Imports the equivalent of Debian's slim image, and returns its name."""
-        self.docker("import", debian_root("base", "--variant=apt"), BASE)
+        self.docker("import", debian_root("base", "--variant=apt", "--include=ca-certificates"), BASE)
         return BASE
 
     def build_flotilla(self, binaries, image=IMAGE):

@@ -30,17 +30,8 @@ DASHBOARD_VARIABLES = {"$cluster": ".*", "$instance": ".*", "$__rate_interval": 
 # Whether these alerts are pending depends on the speed of the machine.
 LOAD_DEPENDENT = {"FlotillaCommitLatencyHigh", "FlotillaFsyncSlow", "FlotillaRoundTripHigh", "FlotillaDiskSpaceLow"}
 
-# A library for LD_PRELOAD that makes every fdatasync hang while the file $STALL_FILE exists.
-STALL_LIBRARY = """
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-
-int fdatasync(int fd) {
-    while (access(getenv("STALL_FILE"), F_OK) == 0) usleep(50000);
-    return syscall(SYS_fdatasync, fd);
-}
-"""
+# A library for LD_PRELOAD that makes every sync of a process hang while the file $STALL_DIR/stall-PID exists.
+STALL_SOURCE = ROOT / "bench" / "src" / "cluster" / "stall.c"
 
 
 class Deployment(contextlib.ExitStack):
@@ -50,7 +41,7 @@ class Deployment(contextlib.ExitStack):
         super().__init__()
         self.directory, self.binaries = pathlib.Path(directory).resolve(), binaries
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.certs, self.stall_file = self.directory / "certs", self.directory / "stall"
+        self.certs = self.directory / "certs"
         self.nodes = layout([f"dc=dc-{number}" for number in (1, 2, 3)])
         self.gateway, self.gateway_sql, self.gateway_http, self.prometheus = free_addresses(4)
         self.processes = {}
@@ -77,12 +68,11 @@ class Deployment(contextlib.ExitStack):
         run([str(self.binaries / "flotilla"), "cert", "create-ca", *authority])
         for arguments in (["create-node", "localhost"], ["create-client", "root"], ["create-client", "metrics"]):
             run(self.flotilla("cert", *arguments, *authority))
-        source, library = self.directory / "stall.c", self.directory / "stall.so"
-        source.write_text(STALL_LIBRARY)
-        run(["cc", "-shared", "-fPIC", "-o", str(library), str(source)])
+        library = self.directory / "stall.so"
+        run(["cc", "-shared", "-fPIC", "-o", str(library), str(STALL_SOURCE)])
         for number, variables in enumerate(self.nodes, 1):
             store = ["--store", str(self.directory / f"node{number}"), "--disk-reserve", "64MiB"]
-            stall = {"LD_PRELOAD": str(library), "STALL_FILE": str(self.stall_file)} if number == 3 else {}
+            stall = {"LD_PRELOAD": str(library), "STALL_DIR": str(self.directory)} if number == 3 else {}
             self.spawn(f"node{number}", self.flotilla("start", "--until-stdin-closes", *store), **variables, **stall)
         addresses = ["--listen", self.gateway, "--http", self.gateway_http, "--join", self.nodes[0]["FLOTILLA_JOIN"]]
         addresses += ["--sql-listen", self.gateway_sql]
@@ -174,9 +164,10 @@ def check_healthy(deployment):
 
 def check_stall(deployment):
     """Makes the syncs of node 3 hang until the alert fires, and checks that its log reports this once."""
-    deployment.stall_file.touch()
+    stall_file = deployment.directory / f"stall-{deployment.processes['node3'].pid}"
+    stall_file.touch()
     fired = deployment.expect_alerts("FlotillaRaftLogStalled", seconds=60)
-    deployment.stall_file.unlink()
+    stall_file.unlink()
     wait_for("the end of the stall", lambda: "INFO the Raft log is no longer stalled" in deployment.log("node3"))
     if (count := deployment.log("node3").count("WARN the Raft log is stalled")) != 1:
         raise Failed(f"node 3 logged {count} warnings about one stall")

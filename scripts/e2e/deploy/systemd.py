@@ -113,7 +113,7 @@ def run_all(arguments, directory):
     # Current versions of systemd need cgroup v2.
     suite = SUITE if os.path.exists("/sys/fs/cgroup/cgroup.controllers") else "bookworm"
     with Engine() as engine:
-        root = debian_root("systemd", "--variant=apt", "--include=systemd,adduser", suite=suite)
+        root = debian_root("systemd", "--variant=apt", "--include=systemd,adduser,ca-certificates", suite=suite)
         engine.docker("import", root, "machine")
         engine.docker("network", "create", "site")
         engine.join_network()

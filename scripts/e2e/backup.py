@@ -1,0 +1,361 @@
+#!/usr/bin/env python3
+"""Tests backup and restore on real processes, with a directory and with S3.
+
+Backups run under KV and SQL transfers while nodes are killed. Restored data must have the bank's total, and must equal
+a historical read of the source cluster.
+"""
+
+import argparse
+import collections
+import contextlib
+import datetime
+import json
+import os
+import pathlib
+import random
+import re
+import subprocess
+import sys
+import threading
+import time
+
+import grpc
+import psycopg
+
+import backup_storage
+import flotilla_grpc
+from cluster import BINARY, in_background, require, run_script
+from sql_cluster import SqlCluster, check_index, load, rows, say, value
+
+STORAGES = {"directory": backup_storage.directory, "s3": backup_storage.s3}
+ACCOUNTS = 100
+BALANCE = 1000
+# The filler takes half a minute at the slow rate, which leaves time to kill the owner of a job.
+FILLER_KEYS = 1000
+FILLER_VALUE_BYTES = 4096
+SLOW_RATE = "128KiB"
+TRANSFER_PAUSE_SECONDS = 0.05
+PASSWORD = "a password from the backup"
+EPOCH = datetime.datetime.fromtimestamp(0, datetime.timezone.utc)
+
+
+class BackupCluster(SqlCluster):
+    """A cluster that has the credentials of `storage`. It adds what it has checked to the counter `figures`."""
+
+    def __init__(self, stores, timeout, storage, figures):
+        super().__init__(stores, timeout)
+        self.storage, self.url, self.figures = storage, storage.url("bank"), figures
+        for node in self.nodes:
+            node.settings.update(storage.credentials)
+
+    def command(self, *arguments):
+        """Runs a command that must succeed at its first attempt, and returns its last JSON document."""
+        done = self.cli(*arguments, "--json", "--host", ",".join(self.addresses), check=False)
+        require(done.returncode == 0, f"`flotilla {' '.join(arguments)}` failed: {done.stdout}{done.stderr}")
+        return json.loads(done.stdout.splitlines()[-1])
+
+    def require_failure(self, expected, *arguments):
+        """Runs a command that must fail with a message that matches `expected`, and returns its output."""
+        done = self.cli(*arguments, "--host", ",".join(self.addresses), check=False)
+        output = done.stdout + done.stderr
+        failed = done.returncode != 0 and re.search(expected, output)
+        require(failed, f"`flotilla {' '.join(arguments)}` did not fail with '{expected}': {output}")
+        return output
+
+    def wait_for_job(self, job, description, condition):
+        """Waits until `condition` holds for the job's record, and returns that. The job must not end before."""
+
+        def holds():
+            nonlocal job
+            (job,) = self.query("jobs", "show", str(job["job"]))
+            require(condition(job) or not job["finished"], f"the job ended, but was expected to {description}: {job}")
+            return condition(job)
+
+        self.wait(f"job {job['job']} to {description}", holds)
+        return job
+
+    @contextlib.contextmanager
+    def interrupted_job(self, *arguments):
+        """Starts a job, and kills its owner after a checkpoint. The body runs once another node continues the job."""
+        nodes = self.nodes_by_id()
+        self.query("settings", "set", "backup.max_rate", SLOW_RATE)
+        job = self.command(*arguments, "--no-wait")
+        job = self.wait_for_job(job, "store a checkpoint", lambda job: re.search(r"[1-9].* written", job["status"]))
+        owner = job["node"]
+        self.crash(nodes[owner])
+        say(f"killed node {owner} at '{job['status']}'")
+        job = self.wait_for_job(job, "move to another node", lambda job: job["node"] not in (owner, None))
+        yield
+        self.restart(nodes[owner])
+        third = next(node for number, node in nodes.items() if number not in (owner, job["node"]))
+        self.crash(third)
+        self.query("settings", "reset", "backup.max_rate")
+        self.restart(third)
+        say(self.wait_for_job(job, "succeed", lambda job: job["state"] == "succeeded")["status"])
+        self.figures.update(kills=2, jobs_moved=1)
+
+    def sql(self):
+        return self.connect(next(node for node in self.nodes if not node.has_exited()))
+
+    def now(self):
+        with self.sql() as connection:
+            return value(connection, "SELECT now()")
+
+    def keys(self, prefix, at=None):
+        """Returns the values under `prefix` by the rest of their keys, now or at the time `at`."""
+        options = ["--at", timestamp(at)] if at else []
+        found = self.query("kv", "scan", "--hex", "--prefix", prefix.encode().hex(), "--limit", "0", *options)
+        return {bytes.fromhex(row["key_hex"])[len(prefix) :]: bytes.fromhex(row["value_hex"]) for row in found}
+
+    def balances(self, table, at=None):
+        clause = f"AS OF SYSTEM TIME '{at}'" if at else ""
+        with self.sql() as connection:
+            return dict(rows(connection, f"SELECT id, balance FROM {table} {clause}"))
+
+
+def timestamp(at):
+    return f"{(at - EPOCH) // datetime.timedelta(seconds=1)}.{at.microsecond:06}000,0"
+
+
+def increment(account, amount):
+    return {"increment": {"key": b"bank/%03d" % account, "by": amount}}
+
+
+class Bank:
+    """A context manager that transfers money between KV accounts and between SQL accounts, through every node."""
+
+    def __init__(self, cluster):
+        self.cluster, self.clients = cluster, flotilla_grpc.connect(cluster.addresses)
+        self.stopped, self.commits, self.workers = threading.Event(), [], []
+
+    def __enter__(self):
+        self.clients[0].kv.Transact(timeout=60, success=[increment(number, BALANCE) for number in range(ACCOUNTS)])
+        for key in ("bank/033", "bank/066", "filler/0500"):
+            self.cluster.query("range", "split", key)
+        with self.cluster.sql() as connection:
+            connection.execute("CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL)")
+            connection.execute("CREATE INDEX by_balance ON accounts (balance)")
+            load(connection, "accounts", f"n - 1, {BALANCE}", ACCOUNTS, ACCOUNTS)
+        for node in range(len(self.clients)):
+            self.workers += [in_background(self.work, transfer, node) for transfer in (self.in_kv, self.in_sql)]
+        return self
+
+    def __exit__(self, *_):
+        self.stopped.set()
+        for worker in self.workers:
+            worker.result(self.cluster.timeout)
+        self.cluster.figures.update(transfers=len(self.commits))
+
+    def in_kv(self, node, changes):
+        self.clients[node].kv.Transact(success=[increment(*change) for change in changes])
+
+    def in_sql(self, node, changes):
+        with self.cluster.connect(self.cluster.nodes[node]) as connection, connection.transaction():
+            for account, amount in changes:
+                connection.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (amount, account))
+
+    def work(self, transfer, node):
+        while not self.stopped.wait(TRANSFER_PAUSE_SECONDS):
+            amount = random.randrange(1, 100)
+            # The total is the same whether or not a failed transfer has committed.
+            with contextlib.suppress(grpc.RpcError, psycopg.OperationalError):
+                transfer(node, zip(random.sample(range(ACCOUNTS), 2), (amount, -amount)))
+                self.commits.append(transfer)
+
+    def wait_for_transfers(self):
+        first = len(self.commits)
+        kinds = (self.in_kv, self.in_sql)
+        self.cluster.wait("transfers to commit", lambda: min(map(self.commits[first:].count, kinds)) >= 10)
+
+    def write_filler(self):
+        # The node may have just restarted.
+        grpc.channel_ready_future(self.clients[0].channel).result(self.cluster.timeout)
+        for first in range(0, FILLER_KEYS, 50):
+            keys = (b"filler/%04d" % number for number in range(first, first + 50))
+            puts = [{"put": {"key": key, "value": os.urandom(FILLER_VALUE_BYTES)}} for key in keys]
+            self.clients[0].kv.Transact(timeout=60, success=puts)
+
+
+def back_up_under_load(source):
+    """Takes a full and an incremental backup. Returns a time between them, and the end of the second."""
+    with source.sql() as connection:
+        connection.execute(f"CREATE USER teller PASSWORD '{PASSWORD}'")
+    source.command("grant", "read", "--prefix", "bank/", "--to", "teller")
+    with Bank(source) as bank:
+        bank.write_filler()
+        with source.interrupted_job("backup", "create", source.url):
+            between = source.now()
+            bank.wait_for_transfers()
+        source.command("policy", "set", "--prefix", "bank/", "--survive", "datacenter")
+        bank.write_filler()
+        with source.interrupted_job("backup", "create", source.url, "--incremental"):
+            bank.wait_for_transfers()
+    backups = source.query("backup", "ls", source.url)
+    require([backup["kind"] for backup in backups] == ["full", "incremental"], f"wrong backups: {backups}")
+    say(source.command("backup", "verify", source.url)["status"])
+    return between, datetime.datetime.strptime(backups[-1]["to"], "%Y-%m-%dT%H:%M:%S.%f%z")
+
+
+def check_bank(source, at, target, prefix, table):
+    """Checks that the accounts under `prefix` and in `table` of `target` are those that `source` had at `at`."""
+    keys, balances = target.keys(prefix), target.balances(table)
+    totals = [sum(int.from_bytes(balance, "big", signed=True) for balance in keys.values()), sum(balances.values())]
+    require(totals == [ACCOUNTS * BALANCE] * 2, f"the totals of {prefix} and {table} are {totals}")
+    require(keys == source.keys("bank/", at), f"{prefix} differs from the source at {at}")
+    require(balances == source.balances("accounts", at), f"{table} differs from the source at {at}")
+    say(f"{prefix} and {table} each have a total of {totals[0]}, and equal the source at {at}")
+    target.figures.update(totals_intact=2)
+
+
+def check_restores(source, target, between, end):
+    with target.interrupted_job("restore", target.url, "--cluster"):
+        target.require_failure("offline", "kv", "get", "bank/000")
+        with target.sql() as connection:
+            tables = rows(connection, "SELECT relname FROM pg_class WHERE relname = 'accounts'")
+            require(not tables, "the table is visible during the restore")
+    check_bank(source, end, target, "bank/", "accounts")
+    require(target.keys("filler/") == source.keys("filler/"), "the filler differs from the source")
+    with target.sql() as connection:
+        check_index(connection, "accounts", "by_balance", ["balance"])
+    policies = [cluster.query("policy", "ls") for cluster in (source, target)]
+    require(policies[0] == policies[1], f"the policies differ: {policies}")
+
+    target.command("restore", target.url, "--prefix", "bank/", "--into", "earlier/", "--as-of", str(between))
+    target.command("restore", target.url, "--table", "accounts", "--into", "earlier", "--as-of", str(between))
+    check_bank(source, between, target, "earlier/", "earlier")
+
+
+def check_dropped_table(cluster):
+    with cluster.sql() as connection:
+        connection.execute("INSERT INTO accounts VALUES (-1, 0)")
+        expected, second = cluster.balances("accounts"), datetime.timedelta(seconds=1)
+        written = cluster.now()
+        cluster.wait("the last write to be a second old", lambda: cluster.now() > written + second)
+        dropped = cluster.now()
+        connection.execute("DROP TABLE accounts")
+        cluster.command("backup", "create", cluster.url, "--incremental")
+        restore = ("restore", cluster.url, "--table", "accounts")
+        cluster.require_failure("no table", *restore)
+        say(f"dropped table: {cluster.command(*restore, '--as-of', str(dropped - second))['status']}")
+        require(cluster.balances("accounts") == expected, "the table differs from its state before the drop")
+        check_index(connection, "accounts", "by_balance", ["balance"])
+    cluster.figures.update(drops_undone=1)
+
+
+def check_damage(cluster):
+    storage, full = cluster.storage, cluster.query("backup", "ls", cluster.url)[0]["backup"]
+    # The largest file holds filler.
+    path = max(storage.files(f"bank/data/{full}"), key=lambda path: len(storage.read(path)))
+    intact, restore = storage.read(path), ("restore", cluster.url, "--prefix", "filler/", "--into", "copy/")
+    damages = {
+        "truncated": lambda: storage.write(path, intact[:-1]),
+        "corrupt": lambda: storage.write(path, intact[:-1] + bytes([intact[-1] ^ 1])),
+        "missing": lambda: storage.delete(path),
+    }
+    for name, damage in damages.items():
+        damage()
+        for command in (("backup", "verify", cluster.url), restore):
+            cluster.require_failure(f"{path.removeprefix('bank/')} in .* is {name}", *command)
+        require(not cluster.keys("copy/"), f"the restore of a {name} file left keys")
+    storage.write(path, intact)
+    cluster.command(*restore)
+    require(cluster.keys("copy/") == cluster.keys("filler/"), "the repaired backup has other data")
+    say(f"verify and restore report a file that is {', '.join(damages)}")
+    cluster.figures.update(damages_found=len(damages))
+
+
+@contextlib.contextmanager
+def checked_schedule(cluster):
+    """Runs a schedule during the body, and then checks that it deletes its first chain."""
+    url = cluster.storage.url("scheduled")
+    intervals = ("--every", "10s", "--full-every", "20s", "--retain", "15s")
+    cluster.command("backup", "schedule", "set", "regular", url, *intervals)
+    cluster.wait("the first scheduled backup", lambda: cluster.query("backup", "ls", url))
+    first = cluster.query("backup", "ls", url)[0]
+    files = f"scheduled/data/{first['backup']}"
+    require(cluster.storage.files(files), f"{files} is empty")
+    yield
+    cluster.wait("the first backup to expire", lambda: first not in cluster.query("backup", "ls", url))
+    cluster.command("backup", "schedule", "rm", "regular")
+    jobs = [job for job in cluster.wait_for_jobs() if url in job["description"]]
+    require(all(job["state"] == "succeeded" for job in jobs), f"a scheduled backup failed: {jobs}")
+    require(not cluster.storage.files(files), f"{files} has expired, but still has files")
+    say(f"after {len(jobs)} scheduled backups, {cluster.command('backup', 'verify', url)['status']}")
+    cluster.figures.update(expired=len(jobs) - len(cluster.query("backup", "ls", url)))
+
+
+def restart_with(cluster, **variables):
+    for node in cluster.nodes:
+        node.kill()
+    for node in cluster.nodes:
+        node.settings.update(variables)
+        node.start()
+
+
+def check_wrong_credentials(cluster):
+    wrong = "a-wrong-secret"
+    restart_with(cluster, AWS_SECRET_ACCESS_KEY=wrong)
+    for node in cluster.nodes:
+        cluster.wait_for_sql(node)
+    commands = (("backup", "create"), ("backup", "ls"), ("restore", "--cluster"))
+    texts = [cluster.require_failure("check the AWS credentials", *command, cluster.url) for command in commands]
+    say(f"wrong credentials: {texts[0].strip()}")
+    texts += [json.dumps(cluster.jobs()), *(node.log.read_text() for node in cluster.nodes)]
+    for secret in (wrong, *cluster.storage.credentials.values()):
+        require(secret not in "".join(texts), "an error, a job or a log contains credentials")
+
+
+def check_login(cluster):
+    """Restarts the restored cluster with TLS, because an insecure one checks no passwords."""
+
+    def flotilla(*arguments, password=PASSWORD, check=False):
+        options = {"env": dict(os.environ, FLOTILLA_PASSWORD=password), "cwd": cluster.stores, "timeout": 120}
+        return subprocess.run([BINARY, *arguments], capture_output=True, check=check, **options).returncode == 0
+
+    flotilla("cert", "create-ca", "--ca-dir", "ca", check=True)
+    flotilla("cert", "create-node", "--ca-dir", "ca", "--certs-dir", "certs", "127.0.0.1", check=True)
+    restart_with(cluster, FLOTILLA_CERTS_DIR=str(cluster.stores / "certs"))
+    get = ("kv", "get", "--hex", "--certs-dir", "certs", "--user", "teller", "--host", cluster.addresses[0])
+    cluster.wait("the restored user to log in and read", lambda: flotilla(*get, b"bank/000".hex()))
+    require(not flotilla(*get, b"filler/0000".hex()), "the restored user can read without a grant")
+    require(not flotilla(*get, b"bank/000".hex(), password="another password"), "a wrong password is accepted")
+    say("the restored user logs in, and has the same grant")
+
+
+def check_storage(storage, root, timeout, figures):
+    with BackupCluster(root / "source", timeout, storage, figures) as source:
+        between, end = back_up_under_load(source)
+        with checked_schedule(source), BackupCluster(root / "target", timeout, storage, figures) as target:
+            check_restores(source, target, between, end)
+            check_damage(target)
+            figures.update(checksums=len(target.checksums()))
+            target.check_alive()
+            check_login(target)
+        check_dropped_table(source)
+        source.check_alive()
+        if storage.credentials:
+            check_wrong_credentials(source)
+
+
+def run(arguments, stores):
+    figures, began = collections.Counter(), time.monotonic()
+    for name in arguments.storage or STORAGES:
+        root = pathlib.Path(stores).resolve() / name
+        print(f"[{time.monotonic() - began:3.0f} s] {name}; stores in {root}", flush=True)
+        with STORAGES[name](root / "backups") as storage:
+            check_storage(storage, root, arguments.timeout, figures)
+    figures.update(seconds=round(time.monotonic() - began))
+    print("result", *(f"{key}={count}" for key, count in figures.items()), flush=True)
+    return 0
+
+
+def main():
+    formatter = argparse.ArgumentDefaultsHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
+    parser.add_argument("--storage", action="append", choices=STORAGES, help="use only this kind of storage")
+    parser.add_argument("--timeout", type=int, default=300, help="seconds to wait for any one condition")
+    return run_script(parser, run, "backup")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
