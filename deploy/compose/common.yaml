@@ -52,8 +52,13 @@ services:
       FLOTILLA_DISK_RESERVE: ${DISK_RESERVE:-256MiB}
       FLOTILLA_FAULT_MARKER_DIR: /var/lib/flotilla-faults
       FLOTILLA_CLEAR_FAULT: ${CLEAR_FAULT:-}
-    # An anonymous volume, which keeps a node down after a disk fault even if the store's volume cannot be written.
-    volumes: [/var/lib/flotilla-faults]
+    # Credentials for backups to S3 (docs/guides/backup.md).
+    #env_file: [/etc/flotilla/backup.env]
+    volumes:
+      # An anonymous volume, which keeps a node down after a disk fault even if the store's volume cannot be written.
+      - /var/lib/flotilla-faults
+      # A directory of the host for backups. The user 65532 must own it.
+      #- /mnt/backups:/backups
     # The node derives its memory budget from this limit. There is no CPU limit, because throttling delays heartbeats.
     mem_limit: ${NODE_MEMORY:-1g}
     memswap_limit: ${NODE_MEMORY:-1g}

@@ -212,13 +212,14 @@ groups:
           summary: "Round trips from {{ $labels.from }} to {{ $labels.to }} take {{ $value | humanizeDuration }}."
           runbook_url: docs/guides/runbook.md#flotillaroundtriphigh
 
+      # Leaders report only replicated locks. The gateway of a transaction also knows those of its locking reads.
       - alert: FlotillaLockHeldLong
-        expr: flotilla_lock_age_seconds > 300
+        expr: flotilla_txn_lock_holder_age_seconds > 300 or flotilla_lock_age_seconds > 300
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "A lock in a range led by {{ $labels.instance }} is {{ $value | humanizeDuration }} old."
+          summary: "{{ $labels.instance }} reports a lock holder that is {{ $value | humanizeDuration }} old."
           runbook_url: docs/guides/runbook.md#flotillalockheldlong
 
   - name: flotilla-sql
@@ -291,6 +292,28 @@ groups:
         annotations:
           summary: "The free disk space of {{ $labels.instance }} is below the watermark."
           runbook_url: docs/guides/runbook.md#flotilladiskfull
+
+  - name: flotilla-backups
+    rules:
+      - alert: FlotillaBackupFailed
+        expr: |
+          sum by (cluster, kind) (
+            increase(flotilla_jobs_finished_total{kind=~"backup|verify_backup", state="failed"}[1h])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A job of the kind {{ $labels.kind }} has failed within the last hour."
+          runbook_url: docs/guides/runbook.md#flotillabackupfailed
+
+      - alert: FlotillaBackupOverdue
+        expr: max by (cluster) (flotilla_backup_schedules_overdue) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} schedules have had no successful backup for two of their intervals."
+          runbook_url: docs/guides/runbook.md#flotillabackupoverdue
 
   - name: flotilla-security
     rules:

@@ -339,6 +339,8 @@ tests:
     input_series:
       - series: flotilla_lock_age_seconds{job="flotilla", instance="a"}
         values: 5x60 400x30
+      - series: flotilla_txn_lock_holder_age_seconds{job="flotilla-gateway", instance="b"}
+        values: 5x60 400x30
     promql_expr_test:
       - expr: ALERTS
         eval_time: 60m
@@ -347,6 +349,7 @@ tests:
         eval_time: 91m
         exp_samples:
           - {labels: '{alertname="FlotillaLockHeldLong", instance="a"}', value: 1}
+          - {labels: '{alertname="FlotillaLockHeldLong", instance="b"}', value: 1}
 
   - name: FlotillaSqlErrors
     interval: 1m
@@ -463,6 +466,38 @@ tests:
         eval_time: 91m
         exp_samples:
           - {labels: '{alertname="FlotillaDiskFull", instance="a"}', value: 1}
+
+  - name: FlotillaBackupFailed
+    interval: 1m
+    input_series:
+      - series: flotilla_jobs_finished_total{job="flotilla", instance="a", kind="backup", state="failed"}
+        values: 0x60 1x30
+      - series: flotilla_jobs_finished_total{job="flotilla", instance="a", kind="backup", state="succeeded"}
+        values: 0+1x91
+      - series: flotilla_jobs_finished_total{job="flotilla", instance="a", kind="drain", state="failed"}
+        values: 0+1x91
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBackupFailed"}', value: 1}
+
+  - name: FlotillaBackupOverdue
+    interval: 1m
+    input_series:
+      - series: flotilla_backup_schedules_overdue{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBackupOverdue"}', value: 1}
 
   - name: FlotillaCertificateExpiresSoon
     interval: 1m

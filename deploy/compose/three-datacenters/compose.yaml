@@ -42,7 +42,7 @@ services:
     extends: { file: ../common.yaml, service: gateway }
     hostname: dc1-gateway
     volumes: ["dc1-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432"]
+    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432", "127.0.0.1:26280:26280"]
 
   dc2-node1:
     <<: *dc2

@@ -87,6 +87,9 @@ spec:
             {{- range $.Values.nodes.env }}
             - {{ toJson . }}
             {{- end }}
+          {{- with $.Values.nodes.backupSecret }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           ports:
             - {name: client, containerPort: 26257}
             - {name: sql, containerPort: 5432}
@@ -97,9 +100,15 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/flotilla}
             - {name: fault-marker, mountPath: /run/flotilla}
+            {{- if $.Values.nodes.backupClaim }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
             {{- include "flotilla.certsMount" $ | nindent 12 }}
       volumes:
         - {name: fault-marker, emptyDir: {}}
+        {{- with $.Values.nodes.backupClaim }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+        {{- end }}
         {{- include "flotilla.certsVolume" (list $ "node") | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
