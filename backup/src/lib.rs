@@ -13,8 +13,8 @@
 //! | `protection`, `throttle` | what a backup keeps from garbage collection, and how fast it runs |
 //!
 //! The crate does no I/O of its own and depends on no async runtime. It reaches the cluster through a
-//! [`Router`](flotilla_kv::Router), files through a [`Storage`], and SQL through a [`SqlCatalog`], so the simulator runs
-//! the same code. Every `deadline` is an instant on [`Clock::mono`](flotilla_kv::Clock::mono).
+//! [`Router`](flotilla_kv::Router), files through a [`Storage`], and SQL through a [`SqlCatalog`], so the simulator
+//! runs the same code. Every `deadline` is an instant on [`Clock::mono`](flotilla_kv::Clock::mono).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

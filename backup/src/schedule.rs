@@ -22,6 +22,8 @@ use crate::{BackupId, Manifest, Result};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(10)..=DAY.saturating_mul(90);
+/// The longest wait after a failed backup.
+const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 const SCHEDULES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 63;
 
@@ -173,6 +175,20 @@ async fn start(env: &Environment, jobs: &Jobs, name: &str, now: u64) -> Result<(
         txn.put(&key(), &schedules).await
     })
     .await
+}
+
+/// Moves up the next backup of the schedule, if any, that started the failed job of `context`.
+pub(crate) async fn retry_soon(env: &Environment, context: &JobContext) -> Result<()> {
+    context
+        .transact(|txn| async move {
+            let mut schedules: Schedules = txn.get_for_update(&key()).await?.unwrap_or_default();
+            if let Some(schedule) = schedules.values_mut().find(|it| it.last_job == Some(context.job().id)) {
+                schedule.next_run = schedule.next_run.min(records::now(&env.router) + nanoseconds(RETRY_DELAY));
+                txn.put(&key(), &schedules).await?;
+            }
+            Ok(JobUpdate::default())
+        })
+        .await
 }
 
 /// Records that the schedule `name` has taken `backup`, protects the changes that its next backup needs, and deletes

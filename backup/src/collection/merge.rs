@@ -127,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_equal_a_replay_of_all_versions(mut files in vec(btree_set((0..20u8, 0..9u8), 1..9), 0..9), at in 0..9u8) {
+        fn rows_equal_a_full_replay(mut files in vec(btree_set((0..20u8, 0..9u8), 1..9), 0..9), at in 0..9u8) {
             let replay = |key| {
                 let newest = files.iter().flatten().filter(|(other, time)| *other == key && *time <= at).max()?;
                 let Version { key, timestamp, value } = version(newest);

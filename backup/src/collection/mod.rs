@@ -195,6 +195,16 @@ impl Collection {
         Ok(index)
     }
 
+    /// Checks that all files of a backup exist, without reading its data. Returns the other files in its directory.
+    pub(crate) async fn check_files_exist(&self, manifest: &Manifest) -> Result<BTreeSet<String>> {
+        let (index, mut unused) = (self.index(manifest).await?, self.data_paths(manifest.id).await?);
+        let data_files = index.entries.iter().filter_map(|entry| Some(&entry.data.as_ref()?.file));
+        match data_files.chain(&index.index_files).find(|file| !unused.remove(&file.path)) {
+            Some(missing) => Err(self.damaged(&missing.path, &Damage::Missing)),
+            None => Ok(unused),
+        }
+    }
+
     /// Reads and decodes a data file.
     pub(crate) async fn versions(&self, data: &DataFile) -> Result<Vec<Version>> {
         let payload = format::unpack(&self.read_checked(&data.file).await?);
@@ -250,11 +260,7 @@ impl Collection {
 
     /// Deletes the files that interrupted attempts left behind, checks that all others exist, and writes the manifest.
     pub(crate) async fn commit(&self, manifest: &Manifest) -> Result<()> {
-        let (index, mut unused) = (self.index(manifest).await?, self.data_paths(manifest.id).await?);
-        let data_files = index.entries.iter().filter_map(|entry| Some(&entry.data.as_ref()?.file));
-        if let Some(missing) = data_files.chain(&index.index_files).find(|file| !unused.remove(&file.path)) {
-            return Err(self.damaged(&missing.path, &Damage::Missing));
-        }
+        let unused = self.check_files_exist(manifest).await?;
         // A bucket that protects backups from deletion rejects this, and the files do no harm.
         if let Err(error) = self.delete_all(unused).await {
             tracing::warn!(%error, "cannot delete the unused files of a backup");

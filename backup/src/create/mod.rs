@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use flotilla_kv::KvError;
-use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate};
+use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
 use flotilla_system::{SystemError, nodes};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt};
@@ -52,6 +52,9 @@ impl JobKind for BackupJob {
     fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             protection::release_for_job(&self.0, context).await?;
+            if context.job().error.is_some() {
+                schedule::retry_soon(&self.0, context).await?;
+            }
             // The storage may be the reason why the job ends, so it must not hold up the clean-up.
             if let Err(error) = delete_unfinished(&self.0, context).await {
                 tracing::warn!(%error, "cannot delete the files of an unfinished backup");
@@ -92,7 +95,8 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
     }
     collection.commit(manifest).await?;
     let (time, size) = (format_time(manifest.id.timestamp()), ByteSize(manifest.bytes));
-    let mut status = vec![format!("{} backup as of {time}: {} versions, {size}", manifest.kind(), manifest.versions)];
+    let versions = counted(manifest.versions, "version");
+    let mut status = vec![format!("{} backup as of {time}: {versions}, {size}", manifest.kind())];
     if let BackupMode::Scheduled { name, .. } = &mode {
         status.extend(schedule::after_backup(env, context, &collection, name, manifest).await?);
     }
@@ -139,7 +143,11 @@ fn needs_full_backup(reason: &str) -> SystemError {
 
 /// Returns the newest backup, and protects the changes since. Fails if backup `id` cannot continue from it.
 async fn protect_previous(env: &Environment, job: JobId, collection: &Collection, id: BackupId) -> Result<Manifest> {
-    let previous = collection.chain(collection.require_latest().await?).await?.swap_remove(0);
+    let mut chain = collection.chain(collection.require_latest().await?).await?;
+    for backup in &chain {
+        collection.check_files_exist(backup).await?;
+    }
+    let previous = chain.swap_remove(0);
     let rejected = |reason| Err(SystemError::Rejected(format!("the newest backup, {}, {reason}", previous.id)));
     if previous.cluster != env.cluster {
         return rejected("is from another cluster");

@@ -1,4 +1,4 @@
-//! Operations on the spans that a restore writes to (docs/design/durability.md, "Offline ranges"). Each can be repeated.
+//! Operations on the spans that a restore writes to (docs/design/durability.md, "Offline ranges"). All are idempotent.
 
 use flotilla_kv::{KvError, ScanRequest};
 use flotilla_system::SystemError;
@@ -97,7 +97,7 @@ impl Destination<'_> {
                 Ok(_) => Ok(self.env.router.clear_offline(self.job.0, &rest, self.env.deadline()).await?),
                 // Only a recovery from a lost quorum causes this. The other ranges must still be brought online.
                 Err(error @ KvError::Invalid { .. }) => {
-                    tracing::error!(span = %rest, %error, "cannot undo a restore; the span may hold a part of its keys");
+                    tracing::error!(span = %rest, %error, "cannot undo a restore; the span may hold some of its keys");
                     Ok(None)
                 }
                 Err(error) => Err(error.into()),

@@ -1,7 +1,7 @@
 //! Writes the rows of a backup to offline ranges.
 //!
-//! The keys are divided into a few *partitions*, which are loaded concurrently and each in key order. A partition splits
-//! its range ahead of its writes, so no range outgrows the size limit. Writing a row twice is harmless.
+//! The keys are divided into a few *partitions*, which are loaded concurrently and each in key order. A partition
+//! splits its range ahead of its writes, so no range outgrows the size limit. Writing a row twice is harmless.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

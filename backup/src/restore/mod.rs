@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_placement::PolicySet;
-use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
+use flotilla_system::jobs::{JobContext, JobKind, JobUpdate, counted};
 use flotilla_system::{auth, policies};
 use flotilla_types::{Key, KeySpan, Timestamp, keys};
 use futures::future::BoxFuture;
@@ -108,7 +108,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         }
     };
     checkpoint.destination(env, context).bring_online().await?;
-    let mut status = vec![format!("restored {} keys as of {}", checkpoint.rows, format_time(work.as_of))];
+    let mut status = vec![format!("restored {} as of {}", counted(checkpoint.rows, "key"), format_time(work.as_of))];
     status.extend(checkpoint.notes);
     context.update(JobUpdate::default().progress(1.0, status.join("; ")).finish()).await
 }

@@ -5,7 +5,7 @@ use flotilla_system::jobs::Control;
 use flotilla_system::{SystemError, records};
 
 use super::harness::{BackupCluster, DATA, SECOND, SHORT_GC_TTL, assert_contains, copy_to, key};
-use super::storage::{Fault, Operation, URL};
+use super::storage::{Fault, Operation, URL, is_data};
 
 const NAME: &str = "regular";
 
@@ -145,4 +145,27 @@ fn setting_a_schedule_is_validated_and_can_be_repeated() {
     ] {
         assert_contains(set(sim, name, seconds).unwrap_err(), expected);
     }
+}
+
+#[test]
+fn chain_that_has_lost_a_file_is_not_continued() {
+    let sim = &mut BackupCluster::new(1);
+    sim.fill(10, 0);
+    set(sim, NAME, [10, 1000, 1000]).unwrap();
+    assert!(next_backup(sim).is_full() && !next_backup(sim).is_full());
+    sim.storage.set_files(sim.storage.files().into_iter().filter(|(path, _)| !is_data(path)).collect());
+    assert!(next_backup(sim).is_full());
+    assert_eq!(sim.restored(None), sim.content(DATA));
+}
+
+#[test]
+fn failed_daily_backup_is_due_again_in_ten_minutes() {
+    let sim = &mut BackupCluster::new(1);
+    sim.storage.inject(|operation, _| matches!(operation, Operation::Put).then_some(Fault::Deny));
+    set(sim, NAME, [86_400; 3]).unwrap();
+    sim.wait_until(|sim| schedule(sim).last_job.is_some());
+    let job = schedule(sim).last_job.unwrap();
+    sim.failure(Ok(job));
+    let seconds = (schedule(sim).next_run - records::now(&sim.router())) / 1_000_000_000;
+    assert!((590..=600).contains(&seconds), "{seconds}");
 }

@@ -92,6 +92,12 @@ pub struct Progress {
     pub status: String,
 }
 
+/// Formats a count with its noun for a job's status, such as `1 replica` or `2 replicas`.
+#[must_use]
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// A node's exclusive right to run a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -232,7 +238,8 @@ impl Job {
             (Control::Resume, Paused) if self.lease.is_some() => Running,
             (Control::Resume, Paused) => Pending,
             (Control::Cancel, Pending | Running | Paused) if self.cancel_forbidden => {
-                let message = format!("cannot cancel job {}: its last step cannot be undone, so let it finish", self.id);
+                let message =
+                    format!("cannot cancel job {}: its last step cannot be undone, so let it finish", self.id);
                 return Err(SystemError::Rejected(message));
             }
             (Control::Cancel, Pending | Running | Paused) => Cancelling,

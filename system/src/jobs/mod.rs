@@ -28,7 +28,7 @@ mod runner;
 mod store;
 
 pub use self::context::{JobContext, JobKind, JobUpdate};
-pub use self::job::{Control, Job, JobId, JobState, Lease, NewJob, Progress};
+pub use self::job::{Control, Job, JobId, JobState, Lease, NewJob, Progress, counted};
 pub use self::runner::{JobRunner, RunnerConfig};
 pub use self::store::Jobs;
 pub(crate) use self::store::unfinished_job;

@@ -9,10 +9,10 @@ use flotilla_types::StoreId;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::progress::{DriverProgress, Remaining, counted, ranges_on, some_ranges};
+use super::progress::{DriverProgress, Remaining, ranges_on, some_ranges};
 use super::record::{Entry, Memberships};
 use crate::SystemError;
-use crate::jobs::{JobContext, JobKind, JobRunner, JobUpdate};
+use crate::jobs::{JobContext, JobKind, JobRunner, JobUpdate, counted};
 
 /// The names of the job kinds.
 pub(super) const DRAIN: &str = "drain";

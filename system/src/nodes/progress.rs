@@ -7,6 +7,7 @@ use flotilla_placement::{Membership, Reason, Status};
 use flotilla_types::{CheckId, Key, KeySpan, RangeDescriptor, RangeId, StoreId};
 use futures::future::BoxFuture;
 
+use crate::jobs::counted;
 use crate::{SystemError, records};
 
 /// Maximum number of range ids in a message.
@@ -93,11 +94,6 @@ pub fn some_ranges(count: u64, examples: &[RangeId]) -> String {
         ids.push("...".to_owned());
     }
     format!("{} ({})", counted(count, "range"), ids.join(", "))
-}
-
-/// Formats a count with its noun, such as `1 replica` or `2 replicas`.
-pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
