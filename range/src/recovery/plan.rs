@@ -48,8 +48,8 @@ pub struct NodeSurvey {
 pub struct Plan {
     /// The cluster for which the plan was made.
     pub cluster: ClusterId,
-    /// A number above all range ids, replica ids, generations and terms in use. The new ranges count each of these from
-    /// it, so they supersede whatever is cached or recorded about their keys. A later recovery has a higher base.
+    /// A number above all range ids, replica ids, generations and terms in use. Those of the new ranges start here, so
+    /// their descriptors supersede all cached ones and all addressing records. A later recovery has a higher base.
     pub base: u64,
     /// The stores that can never return, including those that were removed earlier.
     pub removed: BTreeSet<StoreId>,
@@ -183,7 +183,7 @@ fn check_nodes(removed: &BTreeSet<StoreId>, surveys: &Surveys) -> Result<(), Pla
 }
 
 /// Checks that no store still has replicas that an earlier plan replaces. Their age could not be compared with that of
-/// the ranges that this plan has created.
+/// the ranges that the earlier plan created.
 fn check_previous_plan(surveys: &Surveys) -> Result<(), PlanError> {
     let Some(latest) = surveys.values().filter_map(|node| node.staged.as_ref()).max() else { return Ok(()) };
     let is_behind = |node: &NodeSurvey| !node.applied || node.staged.as_ref() != Some(latest);
@@ -191,7 +191,7 @@ fn check_previous_plan(surveys: &Surveys) -> Result<(), PlanError> {
     behind.map_or(Ok(()), |store| Err(PlanError::Unfinished(*store)))
 }
 
-/// Returns the newest applied descriptor of each range that the survivors can continue without help.
+/// Returns the newest applied descriptor of each range that has a surviving quorum and a possible leader.
 ///
 /// Such a range has lost nothing. Every committed entry, including the next membership change, is in the log of a
 /// quorum and therefore of a survivor.
@@ -247,7 +247,7 @@ fn recency((store, replica): Survivor<'_>) -> impl Ord {
 impl Plan {
     fn add_range(&mut self, Segment { span, best }: &Segment<'_>) {
         // A new id keeps the range's messages from destroying an old replica on a store that has yet to apply the plan.
-        // Only the two ranges that are found by their ids keep them.
+        // Meta1 and the system range keep their ids, which are hard-coded.
         let range = match &span.start {
             start if *start == Key::MIN => RangeId::META1,
             start if *start == flotilla_types::keys::SYSTEM => RangeId::SYSTEM,

@@ -4,7 +4,8 @@
 //! rejected and not silently ignored.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -71,7 +72,13 @@ impl PlanDocument {
     pub(super) fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = format!("{:#}\n", self.0);
         let write = |mut file: File| file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-        File::create_new(path).and_then(write).map_err(Failure::file(format!("create {}", path.display())))
+        // The plan contains keys, and an earlier one is the only record of what its recovery has lost.
+        match File::options().write(true).create_new(true).mode(0o600).open(path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                Err(Failure::Stopped(format!("{} already exists: choose another name, or delete it", path.display())))
+            }
+            created => created.and_then(write).map_err(Failure::file(format!("create {}", path.display()))),
+        }
     }
 
     pub(super) const fn json(&self) -> &Value {

@@ -19,7 +19,7 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_STEPS: &str = "next steps:
   1. Start the gateways again, and add new nodes. Until then, a recovered range may have only one replica.
   2. Check the spans and transactions in the plan, and repair them or restore them from a backup.
-  3. Take a new full backup. Do not add incremental backups to one from before the recovery.";
+  3. Take a new full backup. Incremental backups cannot build on one from before the recovery.";
 
 pub(crate) async fn run(client: &Client, command: RecoverCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     match command {
