@@ -94,7 +94,9 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     *target.lock().unwrap() = Some(node.peer_address());
     let waits_for_replicas = async || {
         let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
-        (reason.contains("catch up") && reason.contains(&new_range.to_string())).then_some(())
+        // The reason names only five ranges, so it omits the new one if all six are behind.
+        let includes_new_range = reason.contains(&new_range.to_string()) || reason.contains("in 6 ranges");
+        (reason.contains("catch up") && includes_new_range).then_some(())
     };
     eventually("the node to wait for its replicas", waits_for_replicas).await;
     let (code, text) = flotilla(node.client_address(), "ready").await;
