@@ -149,7 +149,7 @@ impl Exporter<'_> {
     }
 }
 
-/// Removes the key that signs tokens. Whoever can read a backup could otherwise log in to the cluster.
+/// Removes the key that signs tokens. Otherwise, read access to a backup would be enough to forge a login.
 fn remove_token_key(versions: &mut [Version]) -> Result<()> {
     let users = auth::catalog_key();
     for version in versions.iter_mut().filter(|version| version.key == users) {

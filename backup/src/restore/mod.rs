@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_placement::PolicySet;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate, counted};
-use flotilla_system::{auth, policies};
+use flotilla_system::{SystemError, auth, policies};
 use flotilla_types::{Key, KeySpan, Timestamp, keys};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
@@ -166,6 +166,7 @@ impl Metadata {
 struct Restore<'a> {
     env: &'a Environment,
     context: &'a JobContext,
+    target: &'a RestoreTarget,
     /// Lists only the files that `plan` reads.
     view: BackupView,
     metadata: Metadata,
@@ -179,7 +180,7 @@ impl<'a> Restore<'a> {
         env: &'a Environment,
         context: &'a JobContext,
         mut view: BackupView,
-        target: &RestoreTarget,
+        target: &'a RestoreTarget,
         stored: Option<Checkpoint>,
     ) -> Result<Self> {
         let metadata = Metadata::read(env, &view, target).await?;
@@ -198,7 +199,7 @@ impl<'a> Restore<'a> {
             rows: 0,
             notes: Vec::new(),
         });
-        Ok(Self { env, context, view, metadata, plan, throttle: Throttle::new(env).await?, checkpoint })
+        Ok(Self { env, context, target, view, metadata, plan, throttle: Throttle::new(env).await?, checkpoint })
     }
 
     /// Runs the remaining stages, each of which ends by storing the next. Returns the last checkpoint.
@@ -209,6 +210,7 @@ impl<'a> Restore<'a> {
                 Stage::TakingOffline => self.take_offline().await?,
                 Stage::Loading { remaining } => {
                     self.load(remaining).await?;
+                    self.check_span_had_keys()?;
                     self.begin_publishing().await?;
                 }
                 Stage::Publishing => self.publish().await?,
@@ -267,6 +269,21 @@ impl<'a> Restore<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Fails if the restore of a span has loaded no key. Its prefix or time is probably mistyped, and success would
+    /// tell a script that the data is back. A table or a cluster may be empty.
+    fn check_span_had_keys(&self) -> Result<()> {
+        match self.target {
+            RestoreTarget::Span(_) | RestoreTarget::RenamedPrefix(_) if self.checkpoint.rows == 0 => {
+                Err(SystemError::Rejected(
+                    "the backup has no keys in this span at the restore time: check the prefix or the bounds; if the \
+                     keys were deleted, use --as-of with an earlier time"
+                        .to_owned(),
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Enters [`Stage::Publishing`]. The same transaction restores the users, to whom the SQL descriptors refer.

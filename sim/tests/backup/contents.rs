@@ -13,7 +13,7 @@ use flotilla_system::auth::{self, Actor, Catalog, Change};
 use flotilla_system::policies;
 use flotilla_types::{KeySpan, Locality, StoreId, VersionRange};
 
-use super::harness::{BackupCluster, Content, DATA, GATEWAY, HOUR, assert_contains, bytes, key, name, span};
+use super::harness::{BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, assert_contains, bytes, key, name, span};
 use super::storage::Files;
 use crate::coordination::harness::puts;
 
@@ -181,4 +181,12 @@ fn backup_of_an_empty_cluster_can_be_restored() {
     assert_eq!((sim.full_backup().files, sim.incremental_backup().files), (0, 0));
     assert_contains(sim.restore(RestoreTarget::Cluster, None).progress.status, "restored 0 keys");
     sim.write(&["a"], "online");
+}
+
+#[test]
+fn restore_of_a_mistyped_prefix_fails() {
+    let (mut sim, _) = BackupCluster::with_backup(10);
+    let started = sim.start_restore(RestoreTarget::Span(span("date/")), None);
+    assert_contains(sim.failure(started), NO_KEYS);
+    sim.write(&["date/1"], "the span is online again");
 }

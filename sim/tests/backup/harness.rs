@@ -30,6 +30,8 @@ pub(super) const RUNNER: RunnerConfig =
 pub(super) const SHORT_GC_TTL: u64 = 4;
 /// The prefix of the keys that [`BackupCluster::fill`] writes.
 pub(super) const DATA: &str = "data/";
+/// Part of the error for a restore of a span that is empty in the backup.
+pub(super) const NO_KEYS: &str = "the backup has no keys in this span";
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The keys under a prefix, without that prefix, and their values.
@@ -334,11 +336,14 @@ impl BackupCluster {
         self.succeed(job)
     }
 
-    /// Restores the keys of [`DATA`] under a new prefix, and returns them.
+    /// Restores the keys of [`DATA`] under a new prefix, and returns them. The backup need not have any.
     #[track_caller]
     pub(super) fn restored(&mut self, at: Option<Timestamp>) -> Content {
         let prefix = self.new_prefix();
-        self.restore(copy_to(&prefix), at);
+        let job = self.start_restore(copy_to(&prefix), at).unwrap();
+        if !self.finish(job).error.is_some_and(|error| error.contains(NO_KEYS)) {
+            self.succeed(job);
+        }
         self.content(&prefix)
     }
 
