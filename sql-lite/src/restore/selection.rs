@@ -91,6 +91,13 @@ fn decode_catalog(rows: &[Row]) -> Result<Snapshot> {
 }
 
 fn unknown_table(backup: &Snapshot, name: &FullName) -> SqlError {
+    if name.find(backup).is_some() {
+        return error!(
+            WRONG_OBJECT_TYPE,
+            "{name} is not a table: to get a view, an index or a sequence back, create it again, or restore the table \
+             that owns it or the whole cluster"
+        );
+    }
     let tables = backup.descriptors().filter(|descriptor| matches!(descriptor, Descriptor::Table(_)));
     let mut tables: Vec<_> = tables.map(Descriptor::header).collect();
     // A table of the same name in another schema is probably the intended one.

@@ -69,7 +69,8 @@ fn a_copy_next_to_the_original_shares_nothing_with_it() {
         sim.assert_rejects(table("t", Some("s.t")), "schema s does not exist");
         sim.assert_rejects(table("t", Some("d.public.t")), "database d does not exist");
         sim.assert_rejects(table("t", Some("\"\"")), "invalid table name");
-        sim.assert_rejects(table("v", Some("u")), "the backup has no table flotilla.public.v");
+        sim.assert_rejects(table("v", Some("u")), "flotilla.public.v is not a table");
+        sim.assert_rejects(table("w", None), "the backup has no table flotilla.public.w");
 
         let clause = "ADD FOREIGN KEY (p) REFERENCES flotilla.public.parent(k) ON DELETE CASCADE";
         let notes = [
