@@ -562,7 +562,8 @@ fn final_error(safety: RetrySafety, maybe_applied: bool, error: Error) -> Error 
         RetrySafety::Deduplicated(id) => Some(id),
         RetrySafety::Idempotent | RetrySafety::IdempotentWrite | RetrySafety::Unsafe => None,
     };
-    Error::Ambiguous { request_id, message: error.to_string() }
+    // The error may say that the request had no effect, which is true only for the attempt that returned it.
+    Error::Ambiguous { request_id, message: format!("one attempt failed with: {error}") }
 }
 
 #[cfg(test)]
