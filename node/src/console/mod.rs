@@ -83,6 +83,6 @@ impl Console {
     /// the process reports only its number of Raft leaders.
     pub(crate) async fn run(self: Arc<Self>, metrics: Option<PrometheusHandle>, stop: CancellationToken) {
         let exchange = Exchange::new(self.nodes.clone(), metrics);
-        stop.run_until_cancelled(join(Box::pin(exchange.run()), Box::pin(self.sources.follow()))).await;
+        stop.run_until_cancelled(join(Box::pin(exchange.run()), Box::pin(self.sources.refresh_periodically()))).await;
     }
 }

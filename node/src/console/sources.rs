@@ -51,7 +51,7 @@ impl Sources {
     }
 
     /// Keeps the last known values up to date. Never returns.
-    pub(super) async fn follow(&self) {
+    pub(super) async fn refresh_periodically(&self) {
         let (mut interval, reader) = (ticks(RETRY_INTERVAL), Reader::Background);
         loop {
             interval.tick().await;

@@ -7,7 +7,7 @@ use flotilla_types::{
     StoreId, Term, TxnId,
 };
 
-use super::{Plan, PlannedRange, RecordState, ReplicaSurvey, Source, Staged, StoreSurvey, TxnTrace};
+use super::{Plan, PlannedRange, RecordState, ReplicaSurvey, Source, Staged, StoreSurvey, TxnFragment};
 
 const VERSION: u8 = 1;
 
@@ -109,7 +109,7 @@ fn write_replica(record: RecordWriter, replica: &ReplicaSurvey) -> RecordWriter 
     let record = record.u64(replica.replica.0).bytes(&replica.descriptor.encode());
     let record = write_list(record, replica.unapplied.iter(), |record, next| record.bytes(&next.encode()));
     let record = write_position(record, replica.last).timestamp(replica.closed).u8(replica.damaged.into());
-    write_list(record, replica.transactions.iter(), write_trace)
+    write_list(record, replica.transactions.iter(), write_fragment)
 }
 
 fn read_replica(record: &mut RecordReader<'_>) -> Decoded<ReplicaSurvey> {
@@ -120,21 +120,25 @@ fn read_replica(record: &mut RecordReader<'_>) -> Decoded<ReplicaSurvey> {
         last: read_position(record)?,
         closed: record.timestamp()?,
         damaged: record.flag()?,
-        transactions: read_list(record, read_trace)?,
+        transactions: read_list(record, read_fragment)?,
     })
 }
 
-fn write_trace(record: RecordWriter, trace: &TxnTrace) -> RecordWriter {
-    let state = match trace.record {
+fn write_fragment(record: RecordWriter, fragment: &TxnFragment) -> RecordWriter {
+    let state = match fragment.record {
         RecordState::Missing => 0,
         RecordState::Pending => 1,
         RecordState::Staging => 2,
         RecordState::Committed => 3,
     };
-    write_list(record.bytes(&trace.txn.0).bytes(trace.anchor.as_bytes()).u8(state), trace.spans.iter(), write_span)
+    write_list(
+        record.bytes(&fragment.txn.0).bytes(fragment.anchor.as_bytes()).u8(state),
+        fragment.spans.iter(),
+        write_span,
+    )
 }
 
-fn read_trace(record: &mut RecordReader<'_>) -> Decoded<TxnTrace> {
+fn read_fragment(record: &mut RecordReader<'_>) -> Decoded<TxnFragment> {
     let (txn, anchor) = (TxnId(read_id(record)?), read_key(record)?);
     let state = match record.u8()? {
         0 => RecordState::Missing,
@@ -143,7 +147,7 @@ fn read_trace(record: &mut RecordReader<'_>) -> Decoded<TxnTrace> {
         3 => RecordState::Committed,
         _ => return record.reject("unknown transaction status"),
     };
-    Ok(TxnTrace { txn, anchor, record: state, spans: read_list(record, read_span)? })
+    Ok(TxnFragment { txn, anchor, record: state, spans: read_list(record, read_span)? })
 }
 
 fn write_list<T>(

@@ -24,7 +24,7 @@ mod transactions;
 pub use plan::{NodeSurvey, Plan, PlanError, PlannedRange, Source, plan};
 pub use rewrite::{Staged, rewrite, stage, staged};
 pub use survey::{ReplicaSurvey, StoreSurvey, survey};
-pub use transactions::{AffectedTxn, RecordState, TxnTrace};
+pub use transactions::{AffectedTxn, RecordState, TxnFragment};
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::log::LogFatal;

@@ -155,10 +155,10 @@ pub fn plan(
             return Err(PlanError::CatchingUp(replica.descriptor.range, store));
         }
     }
-    let traces = segments.iter().flat_map(|Segment { span, best }| {
-        best.iter().flat_map(|(_, replica)| &replica.transactions).filter(|trace| trace.is_stored_in(span))
+    let fragments = segments.iter().flat_map(|Segment { span, best }| {
+        best.iter().flat_map(|(_, replica)| &replica.transactions).filter(|fragment| fragment.is_stored_in(span))
     });
-    let transactions = affected(traces, |span| plan.overlaps(span));
+    let transactions = affected(fragments, |span| plan.overlaps(span));
     Ok((plan, transactions))
 }
 

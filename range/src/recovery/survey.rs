@@ -9,7 +9,7 @@ use flotilla_storage::{keys, mvcc};
 use flotilla_types::{Key, KeySpan, RangeDescriptor, RangeId, ReplicaId, Timestamp, keys as logical};
 
 use super::tail::{StoredReplica, scan};
-use super::transactions::{OpenTxns, TxnTrace};
+use super::transactions::{OpenTxns, TxnFragment};
 use super::{RecoveryError, staged};
 use crate::codec::command::Command;
 
@@ -46,7 +46,7 @@ pub struct ReplicaSurvey {
     /// Whether the replica is quarantined, has failed a consistency check, or cannot be read completely.
     pub damaged: bool,
     /// The intents and transaction records, as they are after the log tail.
-    pub transactions: Vec<TxnTrace>,
+    pub transactions: Vec<TxnFragment>,
 }
 
 /// Surveys a store, which may be running. `unhealthy` is the result of
@@ -137,7 +137,7 @@ impl StoreSurvey {
             last: replayed.state.applied.pos,
             closed: replica.state.applied.closed,
             damaged: read.is_err() || replayed.damaged || has_verdict || !self.is_usable(descriptor.range, replica.id),
-            transactions: open.into_traces(),
+            transactions: open.into_fragments(),
             descriptor,
             unapplied,
         });

@@ -175,7 +175,7 @@ fn initial_ranges_are_recreated_with_their_well_known_ids() {
 #[test]
 fn transactions_that_touch_a_lost_span_are_listed() {
     use RecordState::{Committed, Missing, Pending, Staging};
-    let trace = |n, anchor: &str, record, keys| TxnTrace {
+    let fragment = |n, anchor: &str, record, keys| TxnFragment {
         txn: TxnId([n; 16]),
         anchor: keys::user(anchor.as_bytes()),
         record,
@@ -183,14 +183,14 @@ fn transactions_that_touch_a_lost_span_are_listed() {
     };
     let mut survivors = Survivors::new();
     survivors.add(1, range(5, "-m", 2, &[1]), (6, 20)).transactions = vec![
-        trace(1, "x", Missing, "a-b"),
-        trace(2, "a", Committed, "x-y"),
-        trace(3, "a", Pending, "x-y"),
-        trace(4, "a", Staging, "b-c"),
+        fragment(1, "x", Missing, "a-b"),
+        fragment(2, "a", Committed, "x-y"),
+        fragment(3, "a", Pending, "x-y"),
+        fragment(4, "a", Staging, "b-c"),
     ];
     survivors.add(1, range(16, "m-", 2, &[1, 2, 3, 4]), (6, 20)).transactions =
-        vec![trace(3, "a", Missing, "x-y"), trace(5, "x", Pending, "x-y")];
-    survivors.add(2, range(16, "m-", 2, &[1, 2, 3, 4]), (6, 15)).transactions = vec![trace(6, "x", Staging, "x-y")];
+        vec![fragment(3, "a", Missing, "x-y"), fragment(5, "x", Pending, "x-y")];
+    survivors.add(2, range(16, "m-", 2, &[1, 2, 3, 4]), (6, 15)).transactions = vec![fragment(6, "x", Staging, "x-y")];
     let listed = survivors.plan_without(&[3, 4, 5]).unwrap().1.into_iter().map(|txn| (txn.txn.0[0], txn.record));
     assert_eq!(Vec::from_iter(listed), [(1, Missing), (2, Committed), (5, Pending)]);
 }

@@ -29,12 +29,12 @@ pub enum RecordState {
 
 /// Either the record of a transaction, or its intents on one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TxnTrace {
+pub struct TxnFragment {
     /// The transaction.
     pub txn: TxnId,
     /// The key at which its record is stored.
     pub anchor: Key,
-    /// The state of the record, or `Missing` if this trace describes intents.
+    /// The state of the record, or `Missing` if this fragment describes intents.
     pub record: RecordState,
     /// The spans that the record lists, or one span that covers the intents.
     pub spans: Vec<KeySpan>,
@@ -96,23 +96,23 @@ impl OpenTxns {
         self.records.insert(record.meta.id, record);
     }
 
-    pub(super) fn into_traces(self) -> Vec<TxnTrace> {
-        let mut traces: Vec<TxnTrace> = Vec::new();
+    pub(super) fn into_fragments(self) -> Vec<TxnFragment> {
+        let mut fragments: Vec<TxnFragment> = Vec::new();
         for ((txn, key), anchor) in self.intents {
-            match traces.last_mut().filter(|last| last.txn == txn) {
+            match fragments.last_mut().filter(|last| last.txn == txn) {
                 Some(last) => last.spans[0].end = key.next(),
                 None => {
                     let spans = vec![KeySpan::point(key)];
-                    traces.push(TxnTrace { txn, anchor, record: RecordState::Missing, spans });
+                    fragments.push(TxnFragment { txn, anchor, record: RecordState::Missing, spans });
                 }
             }
         }
-        traces.extend(self.records.into_values().map(record_trace));
-        traces
+        fragments.extend(self.records.into_values().map(record_fragment));
+        fragments
     }
 }
 
-fn record_trace(TxnRecord { status, meta, lock_spans: mut spans, .. }: TxnRecord) -> TxnTrace {
+fn record_fragment(TxnRecord { status, meta, lock_spans: mut spans, .. }: TxnRecord) -> TxnFragment {
     let record = match status {
         TxnStatus::Pending => RecordState::Pending,
         TxnStatus::Committed(_) => RecordState::Committed,
@@ -121,10 +121,10 @@ fn record_trace(TxnRecord { status, meta, lock_spans: mut spans, .. }: TxnRecord
             RecordState::Staging
         }
     };
-    TxnTrace { txn: meta.id, anchor: meta.anchor, record, spans }
+    TxnFragment { txn: meta.id, anchor: meta.anchor, record, spans }
 }
 
-impl TxnTrace {
+impl TxnFragment {
     /// Returns whether the record, or any of the intents, may be stored in `span`.
     pub(super) fn is_stored_in(&self, span: &KeySpan) -> bool {
         match self.record {
@@ -134,13 +134,13 @@ impl TxnTrace {
     }
 }
 
-/// Combines the traces by transaction, and returns the transactions that touch a span for which `is_lost` holds.
+/// Combines the fragments by transaction, and returns the transactions that touch a span for which `is_lost` holds.
 pub(super) fn affected<'a>(
-    traces: impl Iterator<Item = &'a TxnTrace>,
+    fragments: impl Iterator<Item = &'a TxnFragment>,
     is_lost: impl Fn(&KeySpan) -> bool,
 ) -> Vec<AffectedTxn> {
     let mut all = BTreeMap::new();
-    for TxnTrace { txn, anchor, record, spans } in traces {
+    for TxnFragment { txn, anchor, record, spans } in fragments {
         let new = || AffectedTxn { txn: *txn, anchor: anchor.clone(), record: *record, spans: Vec::new() };
         let known = all.entry(*txn).or_insert_with(new);
         known.record = known.record.max(*record);
