@@ -21,7 +21,7 @@ Usage: make TARGET [VARIABLE=value ...]
 
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
   test               Run the tests and a short end-to-end run.
-  test-scenarios     Run each benchmark scenario briefly and check its report. `make test` runs only versus-etcd.
+  test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy and the dependency rules.
   build              Build bin/flotilla and bin/flotilla-bench.
   dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
@@ -59,7 +59,7 @@ Usage: make TARGET [VARIABLE=value ...]
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, sim, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit with a
-nonzero status on failure.
+nonzero status on failure. e2e-backup, e2e-compose and e2e-kubernetes install some of their tools with micromamba.
 endef
 
 help:
