@@ -20,6 +20,7 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import ROOT, Failed, free_addresses, layout, run_script, wait_for
 from engine import add_binaries_option, run
@@ -101,10 +102,21 @@ class Deployment(contextlib.ExitStack):
         self.spawn("kv", [bench, "kv", "--keys", "1000", "--rate", "50", *common])
         self.spawn("bank", [bench, "bank", "--accounts", "4", "--rate", "20", *common])
 
+    def sql(self, *statements, check=True):
+        options = [f"--execute={statement}" for statement in statements]
+        return run(self.flotilla("sql", "--host", self.gateway_sql, *options), check=check)
+
+    def cause_lock_wait(self):
+        """Locks one row in two sessions at once. The transactions of the load are too short to overlap reliably."""
+        self.sql("CREATE TABLE IF NOT EXISTS t (k int PRIMARY KEY)", "INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING")
+        hold = ["BEGIN", "SELECT k FROM t WHERE k = 1 FOR UPDATE", "SELECT pg_sleep(0.5)", "COMMIT"]
+        with ThreadPoolExecutor() as sessions:
+            for session in [sessions.submit(self.sql, *hold) for _ in range(2)]:
+                session.result()
+
     def run_sql(self):
         """Runs a statement that succeeds and one that fails, so that all SQL metrics exist and change."""
-        statements = ["--execute", "SELECT 1", "--execute", "SELECT 1 / 0"]
-        done = run(self.flotilla("sql", "--host", self.gateway_sql, *statements), check=False)
+        done = self.sql("SELECT 1", "SELECT 1 / 0", check=False)
         if "division by zero" not in done.stderr:
             raise Failed(f"the gateway does not run SQL: {done.stdout}{done.stderr}")
 
@@ -148,6 +160,8 @@ def check_healthy(deployment):
     # A rate needs two scrapes between which the counter has grown.
     growing = "sum(rate(flotilla_sql_errors_total[20s])) > 0"
     wait_for(growing, lambda: deployment.run_sql() or deployment.holds(growing), 120, pause=1)
+    growing = "sum(rate(flotilla_txn_lock_wait_seconds_count[20s])) > 0"
+    wait_for(growing, lambda: deployment.cause_lock_wait() or deployment.holds(growing), 120, pause=1)
     for address in (*(node["FLOTILLA_HTTP"] for node in deployment.nodes), deployment.gateway_http):
         run(["promtool", "check", "metrics"], input=deployment.scrape(address))
     rules = [rule for group in deployment.api("rules")["groups"] for rule in group["rules"]]
