@@ -44,7 +44,12 @@ pub(super) fn step_in(step: wire::RestoreStep) -> Result<Command, WireError> {
         }
         Op::Load(load) => {
             let rows = load.rows.into_iter().map(|row| Ok((key_in(row.key)?, row.value)));
-            RestoreOp::Load(rows.collect::<Result<_, WireError>>()?)
+            let rows = rows.collect::<Result<Vec<_>, WireError>>()?;
+            // A range latches the span from the first key to the last before it looks at the rows.
+            if !rows.is_sorted_by(|a, b| a.0 < b.0) {
+                return Err(WireError::new("the rows of a restore are not in ascending key order"));
+            }
+            RestoreOp::Load(rows)
         }
         Op::FirstRow(span) => RestoreOp::FirstRow(span_in(span)?),
         Op::Clear(span) => RestoreOp::Clear(span_in(span)?),
@@ -58,4 +63,20 @@ fn span_out(span: &KeySpan) -> Span {
 
 fn span_in(Span { start, end }: Span) -> Result<KeySpan, WireError> {
     wire::KeySpan { start, end }.try_into()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use flotilla_types::Key;
+
+    use super::*;
+
+    #[test]
+    fn unsorted_and_repeated_rows_are_rejected() {
+        for (keys, is_valid) in [([1, 2], true), ([2, 1], false), ([1, 1], false)] {
+            let rows = keys.map(|key| (Key::new(vec![0x10, key]), Bytes::new()));
+            assert_eq!(step_in(step_out(7, &RestoreOp::Load(rows.to_vec()))).is_ok(), is_valid, "{keys:?}");
+        }
+    }
 }
