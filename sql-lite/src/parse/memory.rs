@@ -6,6 +6,7 @@
 use pg_query::Node;
 use pg_query::protobuf::Token;
 
+use super::tokens::scan_with_comments;
 use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, error};
 
@@ -39,7 +40,7 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
         return Ok(tokens_max * WORD_NODES * size_of::<Node>());
     }
     let _scanner_memory = budget.reserve_bytes(tokens_max * SCANNER_BYTES)?;
-    let Ok(tokens) = pg_query::scan_tokens(sql) else { return Ok(tokens_max * RAW_TREE_BYTES) };
+    let Ok(tokens) = scan_with_comments(sql) else { return Ok(tokens_max * RAW_TREE_BYTES) };
     if tokens.len() > TOKENS_MAX {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
             .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));

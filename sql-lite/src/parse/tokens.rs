@@ -4,6 +4,8 @@ use pg_query::protobuf::{ScanToken, Token as Kind};
 
 /// Size after which a normalized text is truncated, in bytes.
 const NORMALIZED_BYTES_MAX: usize = 2048;
+/// The characters that the scanner skips.
+const WHITESPACE: &[u8] = b" \t\n\r\x0b\x0c";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Token<'a> {
@@ -40,9 +42,18 @@ pub(super) fn try_scan(sql: &str) -> pg_query::Result<Vec<Token<'_>>> {
         let (start, end) = (usize::try_from(token.start).ok()?, usize::try_from(token.end).ok()?);
         Some(Token { kind: token.token(), text: sql.get(start..end)?, start })
     };
-    let tokens = pg_query::scan_tokens(sql)?.into_iter();
+    let tokens = scan_with_comments(sql)?.into_iter();
     let tokens = tokens.filter(|token| !matches!(token.token(), Kind::SqlComment | Kind::CComment));
     tokens.map(convert).collect::<Option<_>>().ok_or_else(|| pg_query::Error::Scan("invalid token offset".to_owned()))
+}
+
+/// Returns the tokens of `sql` in the scanner's own form, which includes comments.
+pub(super) fn scan_with_comments(sql: &str) -> pg_query::Result<Vec<ScanToken>> {
+    // If there are no tokens, pg_query 18.1 builds a slice from a null pointer, which is undefined behaviour.
+    if sql.bytes().all(|byte| WHITESPACE.contains(&byte)) {
+        return Ok(Vec::new());
+    }
+    pg_query::scan_tokens(sql)
 }
 
 /// Returns the start of a statement with parameters in place of its constants, and without comments. Unlike
