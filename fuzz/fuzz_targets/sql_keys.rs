@@ -1,5 +1,5 @@
 #![no_main]
 
-use flotilla_sql_lite::fuzz::sql_keys::{check, seeds};
+use flotilla_sql_lite::fuzz::sql_keys::{BUFFER_BYTES, check, seeds};
 
-libfuzzer_sys::fuzz_target!(init: flotilla_fuzz::init(seeds), |input| flotilla_fuzz::run(check, input, 0));
+libfuzzer_sys::fuzz_target!(init: flotilla_fuzz::init(seeds), |input| flotilla_fuzz::run(check, input, BUFFER_BYTES));

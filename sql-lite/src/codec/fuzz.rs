@@ -5,6 +5,7 @@
 
 use super::key::{self, KeyReader, Order};
 use super::value::{self, ValueReader};
+pub use crate::value::fuzz::BUFFER_BYTES;
 use crate::value::{Datum, Interval, Numeric};
 
 /// Checks that only canonical keys decode, that they sort as their values do, and that values round-trip. Returns
