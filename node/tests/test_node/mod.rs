@@ -6,12 +6,14 @@ pub mod secure;
 pub mod slow_link;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{Client, Discovery, Options};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, Progress};
+use flotilla_node::store::OnFailure;
 use flotilla_proto::reason::{DOMAIN, Reason};
 use flotilla_proto::v1;
 use flotilla_proto::v1::admin_client::AdminClient;
@@ -38,7 +40,7 @@ pub struct TestNode {
     pub node: Node,
     pub kv: KvClient<Channel>,
     pub admin: AdminClient<Channel>,
-    _dir: tempfile::TempDir,
+    _dir: Arc<tempfile::TempDir>,
 }
 
 /// Returns a configuration with a long support duration, so that the node's clock stays readable even if its Raft log
@@ -50,8 +52,15 @@ pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
 }
 
 pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Arc::new(tempfile::tempdir().unwrap());
     let mut config = stall_tolerant_config(dir.path().join("store"));
+    // A dropped node stops in the background, and its last flush fails because the directory is gone by then.
+    let weak_dir = Arc::downgrade(&dir);
+    config.on_failure = OnFailure::new(move |failure| {
+        if weak_dir.strong_count() > 0 {
+            eprintln!("fatal store failure: {failure}");
+        }
+    });
     change(&mut config);
     let node = Node::start(config, None).await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
