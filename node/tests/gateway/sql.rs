@@ -33,6 +33,9 @@ impl Session {
         let connected = certs.sql(address, user, (user == "root").then_some(user), PASSWORD).await;
         let (client, connection) = connected.unwrap();
         let process_id = client.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+        // The driver closes that prepared statement in the background. Wait for it, or the driver could take the error
+        // that terminates the session for the response, and discard it.
+        client.batch_execute("SELECT").await.unwrap();
         Self { address, client, connection, process_id }
     }
 
