@@ -10,7 +10,7 @@ use flotilla_proto::v1::{self, JobControl, JobState, Membership, ReplicaKind};
 use flotilla_types::{KeySpan, keys};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +44,9 @@ pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reaso
 pub(crate) struct Cluster {
     pub(crate) dirs: Vec<TempDir>,
     pub(crate) running: BTreeMap<u64, Node>,
+    /// Sockets that keep the client ports of stopped nodes, and refuse connections. Clients still use these ports, so
+    /// the kernel must not assign them to the nodes of another test.
+    pub(crate) reserved_ports: Vec<TcpSocket>,
 }
 
 impl Cluster {
@@ -58,7 +61,7 @@ impl Cluster {
         change(&mut config);
         let first = Node::start(config, None).await.unwrap();
         first.init_with(&[("placement.balance_replicas", "false")]).await.unwrap();
-        let mut cluster = Self { dirs: vec![dir], running: BTreeMap::from([(1, first)]) };
+        let mut cluster = Self { dirs: vec![dir], running: BTreeMap::from([(1, first)]), reserved_ports: Vec::new() };
         for _ in 0..2 {
             cluster.add(&change).await;
         }
@@ -98,7 +101,13 @@ impl Cluster {
     }
 
     pub(crate) async fn stop(&mut self, id: u64) {
-        self.running.remove(&id).unwrap().stop().await.unwrap();
+        let node = self.running.remove(&id).unwrap();
+        let (address, socket) = (node.client_address(), TcpSocket::new_v4().unwrap());
+        node.stop().await.unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        if socket.bind(address).is_ok() {
+            self.reserved_ports.push(socket);
+        }
     }
 
     /// Stops the node as soon as it ends by itself, as the binary does. The task asserts that it ended by removal.

@@ -49,7 +49,7 @@ async fn gateway_reaches_the_leaseholder_through_another_node() {
         }
     });
     first.init_with(&[("placement.balance_replicas", "false"), ("placement.balance_leaders", "false")]).await.unwrap();
-    let mut cluster = Cluster { dirs: vec![dir], running: BTreeMap::from([(1, first)]) };
+    let mut cluster = Cluster { dirs: vec![dir], running: BTreeMap::from([(1, first)]), reserved_ports: Vec::new() };
     cluster.add(|_| {}).await;
 
     let gateway = ready_gateway(GatewayConfig::local(vec![cluster.running[&2].peer_address().to_string()])).await;
