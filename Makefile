@@ -72,8 +72,8 @@ demo: build
 
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
-CRATES := $(filter-out fuzz,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml)))
-IO_CRATES := backup coordination sql-lite node client bench proto security xtask
+CRATES := $(filter-out fuzz,$(notdir $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml */*/Cargo.toml))))
+IO_CRATES := backup coordination sql-lite node client bench proto security lints
 OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 # Expands to the options that apply the profile setting $(1) to the crates $(2).
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))
@@ -89,7 +89,7 @@ test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $
 test: packages
 	scripts/run-tests $(TEST_PROFILE) --workspace
 	@$(call link,release)
-	@scripts/e2e/run load --kills 3 --records 6000 --acknowledged 6000
+	@testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
 test-scenarios: packages
 	cargo test $(TEST_PROFILE) --workspace --no-run
@@ -98,9 +98,9 @@ test-scenarios: packages
 
 lint: packages
 	cargo fmt --all --check
-	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --release --workspace --all-targets -- -D warnings
-	cargo test $(TEST_PROFILE) -p flotilla-xtask
+	cargo test $(TEST_PROFILE) -p flotilla-lints
 
 build: packages
 	cargo build --release -p flotilla-node -p flotilla-bench -p flotilla-sim
@@ -129,42 +129,42 @@ random-sql: packages
 # The scenarios are described in docs/design/testing.md.
 e2e: build
 ifdef SCENARIO
-	@scripts/e2e/run $(SCENARIO) $(ARGS)
+	@testing/e2e/run $(SCENARIO) $(ARGS)
 else
-	@scripts/e2e/run load
-	@scripts/e2e/run bank
-	@scripts/e2e/run histories
+	@testing/e2e/run load
+	@testing/e2e/run bank
+	@testing/e2e/run histories
 endif
 
 e2e-placement: build
-	@scripts/e2e/run placement $(ARGS)
+	@testing/e2e/run placement $(ARGS)
 
 e2e-recover: build
-	@scripts/e2e/run recover $(ARGS)
+	@testing/e2e/run recover $(ARGS)
 
 e2e-coordination: build
-	@scripts/e2e/run coordination/faults $(ARGS)
+	@testing/e2e/run coordination/faults $(ARGS)
 
 e2e-console: build
-	@scripts/e2e/run console/pages $(ARGS)
+	@testing/e2e/run console/pages $(ARGS)
 
 e2e-backup: build
-	@scripts/e2e/run backup $(ARGS)
+	@testing/e2e/run backup $(ARGS)
 
 e2e-sql: build
 ifdef SCENARIO
-	@scripts/e2e/run sql/$(SCENARIO) $(ARGS)
+	@testing/e2e/run sql/$(SCENARIO) $(ARGS)
 else
-	@scripts/e2e/run sql/clients
-	@scripts/e2e/run sql/faults
-	@scripts/e2e/run sql/space
+	@testing/e2e/run sql/clients
+	@testing/e2e/run sql/faults
+	@testing/e2e/run sql/space
 endif
 
 sqllogictest: build
-	@scripts/e2e/run sql/logictest $(CORPUS) $(ARGS)
+	@testing/e2e/run sql/logictest $(CORPUS) $(ARGS)
 
 e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd: e2e-%: build
-	@scripts/e2e/run deploy/$* $(ARGS)
+	@testing/e2e/run deploy/$* $(ARGS)
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
@@ -174,9 +174,9 @@ bench: dist-binaries
 instruction-count: packages
 	@scripts/instruction-count $(ARGS)
 
-# What scripts/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
+# What testing/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
 ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
-# What scripts/e2e/deploy/kube.py needs besides. Later releases of Kubernetes reject cgroup v1 by default.
+# What testing/e2e/deploy/kube.py needs besides. Later releases of Kubernetes reject cgroup v1 by default.
 KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit conntrack openssl \
 	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:kubernetes-helm conda:etcd conda:coredns
 

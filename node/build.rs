@@ -4,6 +4,6 @@
 //! fingerprints, and Flotilla uses neither. The simulator and the fuzz targets share this script.
 
 fn main() {
-    println!("cargo::rerun-if-changed=../node/build.rs");
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     println!("cargo::rustc-link-arg=-Wl,--allow-multiple-definition");
 }

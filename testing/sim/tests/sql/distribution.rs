@@ -23,7 +23,7 @@ fn show_ranges_names_the_leaseholders_of_ranges_that_the_node_has_never_used() {
     });
 }
 
-/// A second checkpoint takes too many rows for this suite, so scripts/e2e/sql/fault_builds.py checks the percentage.
+/// A second checkpoint takes too many rows for this suite, so testing/e2e/sql/fault_builds.py checks the percentage.
 #[test]
 fn an_index_build_reports_its_rows() {
     with_stack(|| {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 8] = ["backup", "coordination", "kv", "node", "range", "sql-lite", "storage", "system"];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn read(path: impl AsRef<Path>) -> String {

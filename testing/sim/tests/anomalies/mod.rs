@@ -90,7 +90,7 @@ fn scripts_match_recorded_traces() {
 
 #[test]
 fn isolation_table_in_docs_is_current() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/isolation.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/isolation.md");
     let page = fs::read_to_string(&file).unwrap();
     assert_file(&file, &page_with_table(&page, all()));
 }

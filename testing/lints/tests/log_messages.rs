@@ -66,7 +66,7 @@ fn rule_accepts_only_constant_summaries() {
 
 #[test]
 fn log_messages_start_with_a_constant() {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").read_dir().unwrap();
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").read_dir().unwrap();
     let files: Vec<_> = crates.flat_map(|entry| rust_files(entry.unwrap().path().join("src"))).collect();
     assert!(!files.is_empty());
     let found = files.iter().map(|file| (file, violations(&std::fs::read_to_string(file).unwrap())));

@@ -41,7 +41,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("check", &[]),
     ("sim", &["backup", "coordination", "sql-lite", "kv", "range", "placement", "storage", "system", "check", "types"]),
     ("bench", &["client", "check", "security", "types"]),
-    ("xtask", &[]),
+    ("lints", &[]),
 ];
 
 /// For each crate that must stay free of I/O or of an async runtime, the dependencies that would introduce them.
@@ -151,7 +151,7 @@ fn module_imports(src: &Path) -> BTreeSet<(String, String)> {
 #[test]
 fn top_level_modules_have_no_import_cycles() {
     for name in ["range", "client", "bench"] {
-        let imports = module_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src"));
+        let imports = module_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name).join("src"));
         assert!(imports.len() > 10, "found only these imports in {name}: {imports:?}");
         let graph: DiGraphMap<&str, ()> = imports.iter().map(|(from, to)| (from.as_str(), to.as_str())).collect();
         let cycles: Vec<_> = tarjan_scc(&graph).into_iter().filter(|modules| modules.len() > 1).collect();

@@ -33,7 +33,7 @@ pub(super) struct Generator {
 impl Generator {
     pub(super) fn new(seed: u64) -> Self {
         let mut values = BTreeMap::<_, Vec<_>>::new();
-        let lines = include_str!("../../../../sql-lite/src/value/boundary_values.txt").lines();
+        let lines = include_str!("../../../../../sql-lite/src/value/boundary_values.txt").lines();
         for (names, list) in lines.filter_map(|line| line.split_once(": ")) {
             names.split(' ').for_each(|name| values.entry(name).or_default().extend(list.split(" ; ")));
         }
