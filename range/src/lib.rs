@@ -46,8 +46,7 @@
 //!
 //! # Invariants
 //!
-//! - Every request gets exactly one reply. A write is acknowledged only after it is committed and applied. The
-//!   exception is a pipelined write from an older gateway, which is acknowledged when proposed and verified at commit.
+//! - Every request gets exactly one reply. A write is acknowledged only after it is committed and applied.
 //! - A replica grants a vote, acknowledges entries or gives lead support only after syncing that to its Raft log.
 //! - The engine has no write-ahead log. The Raft log drops information only after the engine state that replaces it
 //!   has been flushed (docs/design/durability.md).

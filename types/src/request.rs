@@ -48,7 +48,7 @@ pub enum Command {
         /// The write to perform.
         write: Write,
     },
-    /// An operation within a transaction. Unless it is pipelined, the range responds after the locks that it acquires
+    /// An operation within a transaction. The range responds after the locks that it acquires
     /// have been applied. A retry with the same sequence number is idempotent.
     Txn {
         /// The transaction's identity, timestamps and options.

@@ -535,7 +535,6 @@ impl Txn {
             can_forward,
             historical: self.options.as_of.is_some(),
             wait,
-            pipelined: false,
             durable: self.options.durable_locks,
         })
     }

@@ -118,7 +118,6 @@ impl TryFrom<wire::RangeError> for RangeError {
             | Kind::LockHeld
             | Kind::LockTimeout
             | Kind::StaleWrite
-            | Kind::IntentMissing
             | Kind::AlreadyCommitted => return Err(WireError::new("unexpected transaction rejection kind")),
         })
     }

@@ -153,7 +153,6 @@ impl From<&TxnHeader> for wire::TxnHeader {
             can_forward: header.can_forward,
             historical: header.historical,
             wait: v1::WaitPolicy::from(header.wait).into(),
-            pipelined: header.pipelined,
             durable: header.durable,
         }
     }
@@ -180,7 +179,6 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
             can_forward: header.can_forward,
             historical: header.historical,
             wait,
-            pipelined: header.pipelined,
             durable: header.durable,
         })
     }
@@ -351,7 +349,6 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
             commit_at: if let EndKind::Commit(at) = end.kind { Some(at.into()) } else { None },
             stage: if let EndKind::Stage(staged) = &end.kind { Some(staged_out(staged)) } else { None },
             succeeded: end.succeeded,
-            unverified_writes: end.unverified_writes.iter().map(in_flight_out).collect(),
             lock_spans: spans_out(&end.lock_spans),
             ignored: ignored_out(&end.ignored),
             local: end.local.iter().map(key_out).collect(),
@@ -387,7 +384,6 @@ pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError>
                 (None, None) => EndKind::Abort,
             },
             succeeded: end.succeeded,
-            unverified_writes: end.unverified_writes.into_iter().map(in_flight_in).collect::<Result<_, _>>()?,
             lock_spans: spans_in(end.lock_spans)?,
             ignored: ignored_in(end.ignored),
             local: end.local.into_iter().map(key_in).collect::<Result<_, _>>()?,
@@ -608,7 +604,6 @@ pub(super) fn rejection_out(rejection: TxnRejection) -> wire::RangeError {
         TxnRejection::Aborted => of(Kind::TxnAborted),
         TxnRejection::LockHeld(locked) => by(Kind::LockHeld, &locked),
         TxnRejection::LockTimeout(locked) => by(Kind::LockTimeout, &locked),
-        TxnRejection::IntentMissing { key } => about(Kind::IntentMissing, &key),
         TxnRejection::StaleWrite { key } => about(Kind::StaleWrite, &key),
         TxnRejection::AlreadyCommitted { at: committed, succeeded } => {
             wire::RangeError { succeeded, ..at(Kind::AlreadyCommitted, committed) }
@@ -629,7 +624,6 @@ pub(super) fn rejection_in(error: &wire::RangeError) -> Result<Option<TxnRejecti
         Kind::TxnAborted => TxnRejection::Aborted,
         Kind::LockHeld => TxnRejection::LockHeld(by()?),
         Kind::LockTimeout => TxnRejection::LockTimeout(by()?),
-        Kind::IntentMissing => TxnRejection::IntentMissing { key: key()? },
         Kind::StaleWrite => TxnRejection::StaleWrite { key: key()? },
         Kind::AlreadyCommitted => TxnRejection::AlreadyCommitted { at: timestamp()?, succeeded: error.succeeded },
         _ => return Ok(None),

@@ -38,7 +38,6 @@ fn header(wait: Wait) -> TxnHeader {
         can_forward: true,
         historical: true,
         wait,
-        pipelined: wait == Wait::Error,
         durable: wait == Wait::Skip,
     }
 }
@@ -75,7 +74,6 @@ pub(super) fn commands() -> Vec<Command> {
     };
     let end = |kind, local| {
         let (meta, lock_spans) = (meta(Isolation::ReadCommitted, Priority::Low), vec![span()]);
-        let unverified_writes = vec![InFlightWrite { key: key(2), seq: Seq(8) }];
         record(RecordOp::End(EndTxn {
             commit_max: Some(Timestamp::ZERO.next()),
             meta,
@@ -83,7 +81,6 @@ pub(super) fn commands() -> Vec<Command> {
             lock_spans,
             ignored: Vec::new(),
             local,
-            unverified_writes,
             succeeded: Some(true),
         }))
     };
@@ -211,7 +208,6 @@ pub(super) fn errors() -> Vec<RangeError> {
         TxnRejection::LockHeld(by()),
         TxnRejection::LockTimeout(by()),
         TxnRejection::StaleWrite { key: key(1) },
-        TxnRejection::IntentMissing { key: key(1) },
         TxnRejection::AlreadyCommitted { at: at(2), succeeded: None },
         TxnRejection::AlreadyCommitted { at: at(2), succeeded: Some(true) },
     ];

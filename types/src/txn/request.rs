@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{InFlightWrite, Isolation, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
+use super::{Isolation, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
 use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
 
 /// The transaction state that accompanies every [`TxnOp`].
@@ -35,9 +35,6 @@ pub struct TxnHeader {
     pub historical: bool,
     /// The behaviour on encountering another transaction's lock.
     pub wait: Wait,
-    /// Whether the range may acknowledge a write before it is applied. The coordinator verifies the write later with
-    /// `QueryIntent`. Only binaries that predate cluster version 3 set this.
-    pub pipelined: bool,
     /// Whether locks without a value are replicated, so that they survive a leader change. Below SERIALIZABLE they
     /// always are.
     pub durable: bool,
@@ -221,9 +218,6 @@ pub struct EndTxn {
     /// The keys of all the transaction's locks if they are all in the anchor range, and empty otherwise. These locks
     /// are resolved atomically with the record update.
     pub local: Vec<Key>,
-    /// Pipelined writes in the anchor range that have not been verified yet. The commit succeeds only if their intents
-    /// exist. Only binaries that predate cluster version 3 pipeline writes.
-    pub unverified_writes: Vec<InFlightWrite>,
     /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
     /// The highest timestamp to which the range may move a commit at a weaker isolation level. Above it, the commit is
@@ -232,19 +226,10 @@ pub struct EndTxn {
 }
 
 impl EndTxn {
-    /// Creates a request with no rolled-back or unverified writes. The locks are left to be resolved separately.
+    /// Creates a request with no rolled-back writes. The locks are left to be resolved separately.
     #[must_use]
     pub const fn new(meta: TxnMeta, kind: EndKind, lock_spans: Vec<KeySpan>) -> Self {
-        Self {
-            meta,
-            kind,
-            lock_spans,
-            ignored: Vec::new(),
-            local: Vec::new(),
-            unverified_writes: Vec::new(),
-            succeeded: None,
-            commit_max: None,
-        }
+        Self { meta, kind, lock_spans, ignored: Vec::new(), local: Vec::new(), succeeded: None, commit_max: None }
     }
 }
 
@@ -416,12 +401,6 @@ pub enum TxnRejection {
     /// The deadline expired while the request was waiting for a lock.
     #[error("timed out waiting for {}, which is locked by transaction {}", .0.key, .0.holder)]
     LockTimeout(LockedBy),
-    /// A pipelined write was acknowledged but never applied.
-    #[error("the transaction's pipelined write to {key} was lost")]
-    IntentMissing {
-        /// The key of the lost write.
-        key: Key,
-    },
     /// The request is a delayed duplicate: the transaction has since written the key with a higher sequence number. No
     /// caller is waiting for this response.
     #[error("stale write: a later step of the same transaction has already written {key}")]
@@ -445,10 +424,7 @@ impl TxnRejection {
     #[must_use]
     pub const fn key(&self) -> Option<&Key> {
         match self {
-            Self::WriteTooOld { key, .. }
-            | Self::RefreshFailed { key, .. }
-            | Self::IntentMissing { key }
-            | Self::StaleWrite { key } => Some(key),
+            Self::WriteTooOld { key, .. } | Self::RefreshFailed { key, .. } | Self::StaleWrite { key } => Some(key),
             Self::LockHeld(by) | Self::LockTimeout(by) => Some(&by.key),
             Self::Pushed { .. } | Self::Aborted | Self::AlreadyCommitted { .. } => None,
         }
@@ -481,7 +457,6 @@ impl TxnHeader {
             can_forward: false,
             historical: false,
             wait: Wait::default(),
-            pipelined: false,
             durable: false,
         }
     }
@@ -566,13 +541,12 @@ impl RecordOp {
 }
 
 impl RecordOp {
-    /// Returns the smallest span that covers the anchor and any keys that are resolved or verified in the same request.
+    /// Returns the smallest span that covers the anchor and any keys that are resolved in the same request.
     #[must_use]
     pub fn span(&self) -> KeySpan {
         let anchor = &self.meta().anchor;
-        let (local, unverified_writes) =
-            if let Self::End(end) = self { (&end.local[..], &end.unverified_writes[..]) } else { (&[][..], &[][..]) };
-        let keys = || local.iter().chain(unverified_writes.iter().map(|write| &write.key)).chain([anchor]);
+        let local = if let Self::End(end) = self { &end.local[..] } else { &[] };
+        let keys = || local.iter().chain([anchor]);
         let (first, last) = (keys().min().unwrap_or(anchor), keys().max().unwrap_or(anchor));
         KeySpan { start: first.clone(), end: last.next() }
     }

@@ -458,7 +458,7 @@ impl Evaluation<'_> {
 }
 
 /// Returns whether `lock` is the intent of write `seq`, at or below timestamp `at`.
-pub(crate) fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
+fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
     lock.strength == Strength::Intent && lock.seq == seq && lock.ts <= at
 }
 

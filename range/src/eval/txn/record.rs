@@ -13,14 +13,13 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::{keys, locks};
+use flotilla_storage::keys;
 use flotilla_types::{
     AbortCause, AbortedBy, EndKind, EndTxn, Isolation, KeySpan, Outcome, PushKind, PushResult, PushTxn, RangeError,
     RangeId, RangeReply, RecordOp, Reply, RequestId, SeqRange, Staged, Timestamp, TxnDedupRecord, TxnId, TxnMeta,
     TxnRecord, TxnRejection, TxnState, TxnStatus,
 };
 
-use super::ops::is_intent_of;
 use super::resolve;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
@@ -222,15 +221,6 @@ impl RecordContext {
             // Weaker isolation levels need no refresh at the later timestamp. If the commit had to retry instead,
             // readers could push it again each time.
             commit_at = self.min_commit_ts.next();
-        }
-        for write in &end.unverified_writes {
-            let present = locks::of_key(reader, &write.key)?
-                .into_iter()
-                .any(|lock| lock.txn.id == meta.id && is_intent_of(&lock, write.seq, commit_at));
-            if !present {
-                let key = write.key.clone();
-                return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::IntentMissing { key })));
-            }
         }
         match &end.kind {
             // A transaction stages at most once, so this request is a duplicate.

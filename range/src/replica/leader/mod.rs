@@ -50,7 +50,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
     Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeError, RangeId, RangeReply,
-    ReplicaId, StoreId, Term, Timestamp, TxnOp,
+    ReplicaId, StoreId, Term, Timestamp,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -450,14 +450,7 @@ impl Leader {
         if let Some(changes) = &mut self.changes {
             changes.on_evaluated(&command);
         }
-        let mut caller = Some(caller);
-        // A pipelined write is acknowledged now. Its coordinator verifies the intent before it commits.
-        if matches!(&request.command, RangeCommand::Txn { header, op: TxnOp::Write { .. } } if header.pipelined)
-            && let Some(caller) = caller.take()
-        {
-            core.reply(ctx, caller, reply.clone(), deadline, effects);
-        }
-        entry.push(EntryCommand { request: id, body }, Proposal { caller, latch, reply, deadline });
+        entry.push(EntryCommand { request: id, body }, Proposal { caller: Some(caller), latch, reply, deadline });
     }
 
     /// Proposes the commands collected in `entry`, together with the closed timestamp if it has advanced.

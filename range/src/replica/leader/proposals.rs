@@ -18,7 +18,7 @@ const MAX_ENTRY_BYTES: usize = 1 << 20;
 
 /// One proposed command.
 pub(super) struct Proposal {
-    /// `None` if the caller already has its reply, because it timed out or the write is pipelined.
+    /// `None` if the caller already has its reply, because it timed out.
     pub(super) caller: Option<CallerId>,
     pub(super) latch: LatchId,
     /// The reply to send if the command takes effect.

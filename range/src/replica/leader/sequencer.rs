@@ -316,9 +316,8 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         },
         RangeCommand::Record(op) => {
             let mut spans: Vec<_> = record_latches(op.meta()).collect();
-            if let RecordOp::End(EndTxn { local, unverified_writes, .. }) = &**op {
-                let unverified = unverified_writes.iter().map(|write| &write.key).filter(|key| !local.contains(key));
-                spans.extend(local.iter().chain(unverified).map(write_latch));
+            if let RecordOp::End(EndTxn { local, .. }) = &**op {
+                spans.extend(local.iter().map(write_latch));
             }
             spans
         }
