@@ -4,12 +4,15 @@
 //! legitimately differ: replica-local records, the `via_snapshot` flag, and versions that garbage collection may remove
 //! at any time. The data is hashed in chunks so that a mismatch can be located. Reading the data also verifies the
 //! engine's block checksums.
+//!
+//! The hash function is XXH64. It detects accidental differences and is not cryptographic.
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{Applied, Thresholds};
 use flotilla_types::{LogIndex, RangeDescriptor, ReplicaDescriptor, ReplicaHash, ReplicaId, ReplicaKind, Timestamp};
+use xxhash_rust::xxh64::Xxh64;
 
 /// The target size of a chunk, in bytes of keys and values.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -50,10 +53,10 @@ pub struct ChunkedHash {
 
 impl ChunkedHash {
     fn new(replica: ReplicaId, applied: LogIndex, chunks: Vec<Chunk>) -> Self {
-        let mut hasher = Hasher::default();
-        chunks.iter().for_each(|chunk| hasher.add(&chunk.hash.to_be_bytes()));
+        let mut hasher = Xxh64::default();
+        chunks.iter().for_each(|chunk| hasher.update(&chunk.hash.to_be_bytes()));
         let pairs = chunks.iter().map(|chunk| chunk.pairs).sum();
-        Self { hash: ReplicaHash { replica, applied, hash: hasher.finish(), pairs }, chunks }
+        Self { hash: ReplicaHash { replica, applied, hash: hasher.digest(), pairs }, chunks }
     }
 }
 
@@ -171,7 +174,7 @@ struct ChunkBuilder {
     chunks: Vec<Chunk>,
     /// The first key of the current chunk. The fields below also describe that chunk.
     first: Vec<u8>,
-    hasher: Hasher,
+    hasher: Xxh64,
     bytes: usize,
     pairs: u64,
 }
@@ -206,8 +209,8 @@ impl ChunkBuilder {
             self.first = key.to_vec();
         }
         for part in [key, value] {
-            self.hasher.add(&(part.len() as u64).to_be_bytes());
-            self.hasher.add(part);
+            self.hasher.update(&(part.len() as u64).to_be_bytes());
+            self.hasher.update(part);
         }
         self.bytes += key.len() + value.len();
         self.pairs += 1;
@@ -220,27 +223,8 @@ impl ChunkBuilder {
         }
         let (first, pairs) = (std::mem::take(&mut self.first), std::mem::take(&mut self.pairs));
         self.bytes = 0;
-        self.chunks.push(Chunk { first, hash: std::mem::take(&mut self.hasher).finish(), pairs });
+        self.chunks.push(Chunk { first, hash: std::mem::take(&mut self.hasher).digest(), pairs });
         should_continue(CHUNK_BYTES)
-    }
-}
-
-/// A 64-bit checksum: a CRC of all bytes, and a rolling mix of the CRCs of the individual inputs. It detects accidental
-/// corruption and is not cryptographic.
-#[derive(Default)]
-struct Hasher {
-    low: u32,
-    high: u32,
-}
-
-impl Hasher {
-    fn add(&mut self, bytes: &[u8]) {
-        self.low = crc32c::crc32c_append(self.low, bytes);
-        self.high = self.high.rotate_left(5).wrapping_mul(0x9e37_79b1) ^ crc32c::crc32c(bytes);
-    }
-
-    fn finish(self) -> u64 {
-        u64::from(self.high) << 32 | u64::from(self.low)
     }
 }
 
@@ -394,5 +378,24 @@ mod tests {
         let found = first_difference(&chunks_of(&one), &chunks_of(&other)).unwrap();
         let (key, _) = keys::decode_version(&found).unwrap();
         assert!(key <= user(2500) && key > user(1000), "{key}");
+    }
+
+    #[test]
+    fn values_with_the_same_crc_have_different_hashes() {
+        let [one, other] = crate::util::hash::crc_collision().map(|value| {
+            let engine = MemoryEngine::new();
+            write(&engine, 1, 20, Some(value));
+            hashed(&engine)
+        });
+        assert_ne!(one, other);
+    }
+
+    #[test]
+    fn halves_of_the_hash_of_a_single_chunk_differ() {
+        let engine = MemoryEngine::new();
+        write(&engine, 1, 20, Some(b"value"));
+        assert_eq!(chunks_of(&engine).len(), 1);
+        let (hash, _) = hashed(&engine);
+        assert_ne!(hash >> 32, hash & 0xffff_ffff);
     }
 }

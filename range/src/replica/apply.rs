@@ -18,6 +18,7 @@ use flotilla_types::{
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
+use xxhash_rust::xxh64::xxh64;
 
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
@@ -174,7 +175,7 @@ impl RangeState {
         batch: &mut WriteBatch,
         outcome: &mut AppliedEntry,
     ) -> Result<(), String> {
-        let sum = crc32c::crc32c(&data);
+        let checksum = self.checksum_after(&data);
         let payload = Payload::decode(self.descriptor.range, data).map_err(|error| error.to_string())?;
         for command in payload.commands {
             let decoded = Command::decode(&command.body).map_err(|error| error.to_string())?;
@@ -188,7 +189,7 @@ impl RangeState {
             }
         }
         if outcome.accepted {
-            self.add_to_checksum(sum);
+            self.applied.checksum = checksum;
         }
         Ok(())
     }
@@ -218,13 +219,15 @@ impl RangeState {
         }
         batch.put(keys::range_record(self.descriptor.range, RangeRecord::Descriptor), descriptor.encode());
         self.descriptor = descriptor;
-        self.add_to_checksum(crc32c::crc32c(&entry.context));
+        self.applied.checksum = self.checksum_after(&entry.context);
         (outcome.accepted, outcome.conf_change) = (true, Some(change));
         Ok(())
     }
 
-    fn add_to_checksum(&mut self, sum: u32) {
-        self.applied.checksum = self.applied.checksum.rotate_left(7) ^ u64::from(sum);
+    /// Returns the apply checksum that includes `payload`. The previous checksum is the seed, so the result depends on
+    /// all applied payloads and on their order.
+    fn checksum_after(&self, payload: &[u8]) -> u64 {
+        xxh64(payload, self.applied.checksum)
     }
 
     /// Returns whether a command takes effect: it must belong to the term of the current lease, and its keys must lie
@@ -361,36 +364,73 @@ mod tests {
     use flotilla_types::{Generation, KeySpan, RangeId, keys::user};
 
     use super::*;
+    use crate::codec::command::Versions;
     use crate::codec::entry::EntryCommand;
 
-    #[test]
-    fn left_hand_side_does_not_expire_records_that_were_split_off() {
-        let (range, term) = (RangeId(7), Term(6));
+    const RANGE: RangeId = RangeId(7);
+    const TERM: Term = Term(6);
+
+    /// Returns the state of a range from "a" to "m" that has a lease in `TERM`.
+    fn state() -> RangeState {
         let descriptor = RangeDescriptor {
-            range,
+            range: RANGE,
             span: KeySpan::new(user(b"a"), user(b"m")).unwrap(),
             generation: Generation(2),
             replicas: Default::default(),
             next_replica: ReplicaId(2),
         };
-        let (applied, thresholds) = (Applied::default(), Thresholds::default());
-        let mut state = RangeState {
+        RangeState {
             descriptor,
-            applied,
-            lease: LeaseState { term, ..LeaseState::default() },
-            thresholds,
+            applied: Applied::default(),
+            lease: LeaseState { term: TERM, ..LeaseState::default() },
+            thresholds: Thresholds::default(),
             successors: Box::default(),
             restore: None,
-        };
-        let mut expires = |anchor: &[u8]| {
-            let finished = vec![(user(anchor), RequestId::new(1, 1, 1))];
-            let body = Command::DedupGc { floor_ms: 9, records: finished }.encode();
-            let commands = vec![EntryCommand { request: RequestId([0; 16]), body }];
-            let data = Payload { term, commands }.encode(range);
-            let entry = LogEntry { pos: LogPos { index: LogIndex(11), term }, kind: 0, data, context: Bytes::new() };
-            state.apply(&entry, &mut WriteBatch::default(), false).unwrap().accepted
+        }
+    }
+
+    /// Applies `command` as the next entry, and returns whether it took effect.
+    fn apply(state: &mut RangeState, command: &Command) -> Result<bool, String> {
+        let commands = vec![EntryCommand { request: RequestId([0; 16]), body: command.encode() }];
+        let payload = Payload { term: TERM, commands }.encode(RANGE);
+        let pos = LogPos { index: state.applied.pos.index.next(), term: TERM };
+        let entry = LogEntry { pos, kind: 0, data: payload, context: Bytes::new() };
+        Ok(state.apply(&entry, &mut WriteBatch::default(), false)?.accepted)
+    }
+
+    #[test]
+    fn left_hand_side_does_not_expire_records_that_were_split_off() {
+        let expires = |anchor: &[u8]| {
+            let records = vec![(user(anchor), RequestId::new(1, 1, 1))];
+            apply(&mut state(), &Command::DedupGc { floor_ms: 9, records }).unwrap()
         };
         assert!(!expires(b"n"), "the dedup floor would rise only on the left-hand side");
         assert!(expires(b"b"));
+    }
+
+    /// Returns the apply checksum after one write of each value.
+    fn checksum_of(values: &[&'static [u8]]) -> u64 {
+        let mut state = state();
+        for value in values {
+            let changes = vec![(user(b"b"), Some(Bytes::from_static(value)))];
+            let versions = Versions { timestamp: Timestamp::from_wall(1), changes, dedup_record: None };
+            assert_eq!(apply(&mut state, &Command::Write(versions)), Ok(true));
+        }
+        state.applied.checksum
+    }
+
+    #[test]
+    fn entries_with_the_same_crc_have_different_checksums() {
+        let [one, other] = crate::util::hash::crc_collision();
+        assert_ne!(checksum_of(&[one]), checksum_of(&[other]));
+    }
+
+    #[test]
+    fn checksum_depends_on_the_order_of_distant_entries() {
+        let mut values: [&[u8]; 65] = [b"same"; 65];
+        values[0] = b"moved";
+        let before = checksum_of(&values);
+        values.swap(0, 64);
+        assert_ne!(checksum_of(&values), before);
     }
 }

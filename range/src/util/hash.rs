@@ -20,3 +20,12 @@ pub(crate) type ByFingerprint<V> = FxHashMap<u32, V>;
 pub(crate) fn fingerprint(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
+
+/// Returns two values that differ by the CRC-32C polynomial. Replacing one with the other anywhere in a message leaves
+/// its CRC unchanged.
+#[cfg(test)]
+pub(crate) fn crc_collision() -> [&'static [u8]; 2] {
+    let values: [&[u8]; 2] = [&[0; 5], &[0xf1, 0x76, 0xec, 0x05, 0x01]];
+    assert_eq!(crc32c::crc32c(values[0]), crc32c::crc32c(values[1]));
+    values
+}
