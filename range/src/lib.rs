@@ -56,6 +56,8 @@
 //!   reused.
 //! - A replica that has lost data or broken an invariant is quarantined: it stops voting and serving, and waits to be
 //!   replaced. The store's other replicas keep running.
+//!
+//! docs/design/invariants.md lists the assertions that check these and other invariants.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod check;

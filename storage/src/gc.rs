@@ -193,6 +193,9 @@ impl Thresholds {
         if start >= end {
             return;
         }
+        if let Some((other, (until, _))) = self.by_start.range::<Vec<u8>, _>(..&end).next_back() {
+            assert!(*until <= start, "GC thresholds overlap: [{start:x?}, {end:x?}) and [{other:x?}, {until:x?})");
+        }
         match self.by_start.range_mut(..start.clone()).next_back() {
             Some((_, (until, known))) if *until == start && *known == threshold => *until = end,
             _ => {

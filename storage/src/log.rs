@@ -33,6 +33,19 @@ pub struct HardState {
     pub commit: LogIndex,
 }
 
+impl HardState {
+    /// Asserts that a replica of `range` may replace this state with `next`.
+    ///
+    /// # Panics
+    /// Panics if the term decreases or a vote changes within its term. Either would allow two leaders in one term.
+    pub fn assert_precedes(self, range: RangeId, next: Self) {
+        let Self { term, vote, .. } = self;
+        assert!(next.term >= term, "{range}: the term decreases from {term} to {}", next.term);
+        let may_vote = next.term > term || vote == ReplicaId(0);
+        assert!(may_vote || next.vote == vote, "{range}: the vote in {term} changes from {vote} to {}", next.vote);
+    }
+}
+
 /// A follower's durable commitment to the leader of `term`: it neither campaigns nor votes for another replica while
 /// its store supports the leader's store in `epoch` (docs/design/leases.md, 3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +95,48 @@ impl LogHead {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.trunc.index == self.last.index
+    }
+
+    // Both log stores change a head through these methods, so the simulator runs the same assertions as a node.
+
+    /// Returns the head after [`LogOp::Hard`].
+    pub(crate) fn after_hard(self, range: RangeId, hard: HardState) -> Self {
+        self.hard.assert_precedes(range, hard);
+        let (commit, last) = (hard.commit, self.last.index);
+        assert!(commit <= last, "{range}: commit index {commit} is after the end of the log at {last}");
+        Self { hard, hard_last: self.last, ..self }
+    }
+
+    /// Returns the head after [`LogOp::Append`].
+    ///
+    /// # Errors
+    /// The first entry would leave a gap, or is at or below the truncation point.
+    pub(crate) fn after_append(self, range: RangeId, entries: &[LogEntry]) -> Result<Self, String> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(self) };
+        let (first, trunc, end) = (first.pos.index, self.trunc.index, self.last.index);
+        if first <= trunc || first > end.next() {
+            return Err(format!("{range}: cannot append at {first} to a log that covers ({trunc}, {end}]"));
+        }
+        for pair in entries.windows(2) {
+            let (previous, index) = (pair[0].pos.index, pair[1].pos.index);
+            assert!(index == previous.next(), "{range}: appended entry {index} does not follow entry {previous}");
+        }
+        Ok(Self { last: last.pos, ..self })
+    }
+
+    /// Returns the head after [`LogOp::Truncate`].
+    pub(crate) fn after_truncate(self, range: RangeId, through: LogPos) -> Self {
+        let (index, trunc, last) = (through.index, self.trunc.index, self.last.index);
+        assert!((trunc..=last).contains(&index), "{range}: truncation at {index} is outside the log ({trunc}, {last}]");
+        Self { trunc: through, ..self }
+    }
+
+    /// Returns the head after [`LogOp::Reset`].
+    pub(crate) fn after_reset(self, range: RangeId, at: LogPos, hard: HardState) -> Self {
+        self.hard.assert_precedes(range, hard);
+        let (index, trunc) = (at.index, self.trunc.index);
+        assert!(index >= trunc, "{range}: a snapshot at {index} is below the truncation point {trunc}");
+        Self { hard, hard_last: at, trunc: at, last: at, ..self }
     }
 }
 

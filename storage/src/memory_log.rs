@@ -84,14 +84,14 @@ impl Inner {
             LogOp::Append { range, entries } => return self.range(*range)?.append(*range, entries),
             LogOp::Hard { range, hard } => {
                 let head = &mut self.range(*range)?.head;
-                (head.hard, head.hard_last) = (*hard, head.last);
+                *head = head.after_hard(*range, *hard);
             }
-            LogOp::Truncate { range, through } => self.range(*range)?.truncate(*through),
+            LogOp::Truncate { range, through } => self.range(*range)?.truncate(*range, *through),
             LogOp::LeadSupport { range, lead_support } => self.range(*range)?.head.lead_support = *lead_support,
             LogOp::Reset { range, at, hard } => {
                 let log = self.range(*range)?;
                 log.entries.clear();
-                log.head = LogHead { hard: *hard, hard_last: *at, trunc: *at, last: *at, ..log.head };
+                log.head = log.head.after_reset(*range, *at, *hard);
             }
             LogOp::ClearSplitOrigin { range } => self.range(*range)?.head.split_origin = None,
             LogOp::Remove { range } => {
@@ -107,24 +107,16 @@ impl Inner {
 
 impl RangeLog {
     fn append(&mut self, range: RangeId, entries: &[LogEntry]) -> Result<(), LogFatal> {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let (trunc, end) = (self.head.trunc.index, self.head.last.index);
-        if first.pos.index <= trunc || first.pos.index > end.next() {
-            return Err(LogFatal::Damaged(format!(
-                "{range}: cannot append at {} to a log that covers ({trunc}, {end}]",
-                first.pos.index
-            )));
-        }
+        let Some(first) = entries.first() else { return Ok(()) };
+        self.head = self.head.after_append(range, entries).map_err(LogFatal::Damaged)?;
         self.entries.split_off(&first.pos.index);
         self.entries.extend(entries.iter().map(|entry| (entry.pos.index, entry.clone())));
-        self.head.last = last.pos;
         Ok(())
     }
 
-    fn truncate(&mut self, through: LogPos) {
+    fn truncate(&mut self, range: RangeId, through: LogPos) {
         self.entries = self.entries.split_off(&through.index.next());
-        self.head.trunc = through;
-        self.head.last = self.head.last.max(through);
+        self.head = self.head.after_truncate(range, through);
     }
 }
 

@@ -128,7 +128,11 @@ pub fn newest_at(reader: &dyn Reader, key: &Key, at: Timestamp) -> Result<Option
     let seek = keys::version(key, at);
     let upper = keys::prefix_end(keys::filter_prefix(&seek));
     let Some((physical, value)) = reader.first_in_prefix(&seek, &upper)? else { return Ok(None) };
-    decode(&physical, &value, |payload| value.slice_ref(payload)).map(Some)
+    let version = decode(&physical, &value, |payload| value.slice_ref(payload))?;
+    if version.timestamp > at {
+        return Err(corrupt(&format!("a seek to {key} at {at} found the newer version at {}", version.timestamp)));
+    }
+    Ok(Some(version))
 }
 
 /// Reads `key` at the window's timestamp. Returns `None` if the key does not exist or is deleted at that timestamp.

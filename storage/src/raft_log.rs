@@ -451,12 +451,12 @@ impl Staged<'_> {
                 *self.overwrites = true;
                 self.out.add_command(range.0, Command::Clean);
                 let head = self.head(*range)?;
-                self.put(*range, LogHead { hard: *hard, hard_last: *at, trunc: *at, last: *at, ..head })
+                self.put(*range, head.after_reset(*range, *at, *hard))
             }
             LogOp::Append { range, entries } => self.append(*range, entries),
             LogOp::Hard { range, hard } => {
                 let head = self.head(*range)?;
-                self.put(*range, LogHead { hard: *hard, hard_last: head.last, ..head })
+                self.put(*range, head.after_hard(*range, *hard))
             }
             LogOp::Truncate { range, through } => {
                 let head = self.head(*range)?;
@@ -465,7 +465,7 @@ impl Staged<'_> {
                 cleaned.count += usize::from(empties);
                 let compact = Command::Compact { index: through.index.0 + 1 };
                 self.out.add_command(range.0, if empties { Command::Clean } else { compact });
-                self.put(*range, LogHead { trunc: *through, last: head.last.max(*through), ..head })
+                self.put(*range, head.after_truncate(*range, *through))
             }
             LogOp::LeadSupport { range, lead_support } => {
                 let head = self.head(*range)?;
@@ -490,15 +490,8 @@ impl Staged<'_> {
 
     fn append(&mut self, range: RangeId, entries: &[LogEntry]) -> Result<(), Error> {
         let head = self.head(range)?;
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let gap = first.pos.index <= head.trunc.index || first.pos.index > head.last.index.next();
-        if gap {
-            let message = format!(
-                "{range}: cannot append at {} to a log that covers ({}, {}]",
-                first.pos.index, head.trunc.index, head.last.index
-            );
-            return Err(Error::InvalidArgument(message));
-        }
+        let Some(first) = entries.first() else { return Ok(()) };
+        let appended = head.after_append(range, entries).map_err(Error::InvalidArgument)?;
         // Entries that raft-engine resurrected in an empty log (see `recover`) would conflict with the append.
         if head.is_empty() && self.log.engine.last_index(range.0).is_some() {
             *self.overwrites = true;
@@ -509,7 +502,7 @@ impl Staged<'_> {
         let entries: Vec<_> = entries.iter().map(entry_to_raft).collect();
         self.out.add_entries::<Entries>(range.0, &entries)?;
         // The stored head does not include the last position, so only the in-memory head changes.
-        self.heads.insert(range, Some(Box::new(LogHead { last: last.pos, ..head })));
+        self.heads.insert(range, Some(Box::new(appended)));
         Ok(())
     }
 

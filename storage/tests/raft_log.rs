@@ -2,6 +2,7 @@
 //! the in-memory log is in `src/raft_log/tests.rs`.
 
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
@@ -12,7 +13,7 @@ use flotilla_storage::log::{
 };
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_storage::raft_log::{EngineLog, Tail};
-use flotilla_storage::writer::{LogObserver, LogPriority, LogWriter, Submission};
+use flotilla_storage::writer::{LogObserver, LogPriority, LogWriter, Submission, panic_message};
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreUuid, Term};
 
 const STORE: StoreUuid = StoreUuid([7; 16]);
@@ -142,6 +143,29 @@ fn append_that_leaves_a_gap_is_rejected() {
         assert!(log.write(&gap).is_err());
         let unknown_range = batch(vec![LogOp::Hard { range: RangeId(2), hard: hard(5, 10) }]);
         assert!(log.write(&unknown_range).is_err());
+    }
+}
+
+#[test]
+fn both_logs_assert_the_invariants_of_raft() {
+    let range = RangeId(1);
+    let cases = [
+        (LogOp::Hard { range, hard: hard(4, 10) }, "the term decreases"),
+        (LogOp::Hard { range, hard: HardState { vote: ReplicaId(9), ..hard(5, 10) } }, "the vote in"),
+        (LogOp::Hard { range, hard: hard(5, 11) }, "after the end of the log"),
+        (LogOp::Append { range, entries: vec![entry(11, 5, b""), entry(13, 5, b"")] }, "does not follow"),
+        (LogOp::Truncate { range, through: pos(9, 5) }, "outside the log"),
+        (LogOp::Truncate { range, through: pos(11, 5) }, "outside the log"),
+        (LogOp::Reset { range, at: pos(9, 5), hard: hard(5, 9) }, "below the truncation point"),
+    ];
+    for (op, expected) in cases {
+        let (dir, batch) = (tempfile::tempdir().unwrap(), batch(vec![create(1), op]));
+        let logs: [Box<dyn LogStore>; 2] = [Box::new(open(dir.path())), Box::new(MemoryLog::new())];
+        for log in logs {
+            let panic = catch_unwind(AssertUnwindSafe(|| log.write(&batch))).unwrap_err();
+            let message = panic_message(&*panic);
+            assert!(message.contains(expected), "{message}");
+        }
     }
 }
 

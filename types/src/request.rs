@@ -48,8 +48,8 @@ pub enum Command {
         /// The write to perform.
         write: Write,
     },
-    /// An operation within a transaction. The range responds after the locks that it acquires
-    /// have been applied. A retry with the same sequence number is idempotent.
+    /// An operation within a transaction. The range responds after the locks that it acquires have been applied. A
+    /// retry with the same sequence number is idempotent.
     Txn {
         /// The transaction's identity, timestamps and options.
         header: Box<TxnHeader>,

@@ -36,6 +36,7 @@ struct Command {
     spans: Vec<(KeySpan, Access)>,
     /// The later commands that watch this one.
     waiters: Vec<Waiter>,
+    is_granted: bool,
 }
 
 /// The latches of one range.
@@ -71,7 +72,7 @@ impl Latches {
                 self.wide.push((id, span.clone(), *access));
             }
         }
-        self.commands.insert(id, Command { spans, waiters: Vec::new() });
+        self.commands.insert(id, Command { spans, waiters: Vec::new(), is_granted: conflict.is_none() });
         (id, !self.watch(conflict))
     }
 
@@ -120,6 +121,7 @@ impl Latches {
     /// Registers a waiter with the command that `next_conflict` returned. Returns whether there is one.
     fn watch(&mut self, conflict: Option<(LatchId, Waiter)>) -> bool {
         let Some((earlier, waiter)) = conflict else { return false };
+        assert!(earlier < waiter.0, "{:?} waits for the later {earlier:?}, which could deadlock", waiter.0);
         let Some(earlier) = self.commands.get_mut(&earlier) else { unreachable!("{earlier:?} was released") };
         earlier.waiters.push(waiter);
         true
@@ -139,12 +141,31 @@ impl Latches {
         let mut granted = Vec::new();
         for waiter in command.waiters {
             let Some(later) = self.commands.get(&waiter.0) else { continue };
-            if !self.watch(self.next_conflict(&later.spans, waiter, id)) {
+            assert!(!later.is_granted, "{:?} was granted while it waited for {id:?}", waiter.0);
+            if !self.watch(self.next_conflict(&later.spans, waiter, id))
+                && let Some(later) = self.commands.get_mut(&waiter.0)
+            {
+                later.is_granted = true;
                 granted.push(waiter.0);
             }
         }
+        let latches = self.point_reads.len() + self.point_writes.len() + self.wide.len();
+        assert!(latches == 0 || !self.is_empty(), "{latches} latches remain after the last command, {id:?}");
         granted.sort_unstable();
         granted
+    }
+
+    /// Returns whether the command holds its latches, as opposed to waiting for them or having released them.
+    pub(crate) fn is_granted(&self, id: LatchId) -> bool {
+        self.commands.get(&id).is_some_and(|command| command.is_granted)
+    }
+
+    /// Returns whether the command holds a write latch on `key`.
+    pub(crate) fn may_write(&self, id: LatchId, key: &Key) -> bool {
+        let Some(Command { spans, is_granted: true, .. }) = self.commands.get(&id) else { return false };
+        // The index keeps the check of all keys of a batch from taking quadratic time.
+        (spans.len() > 1 && self.point_writes.contains(&(key.clone(), id)))
+            || spans.iter().any(|(span, access)| *access == Access::Write && span.contains(key))
     }
 
     /// Returns whether no command holds a latch or waits for one.
@@ -175,6 +196,18 @@ mod tests {
         assert!(!held);
         assert!(latches.acquire(vec![(span(6, 9), Access::Write)]).1, "adjacent spans do not conflict");
         assert_eq!(latches.release(first), [writer]);
+    }
+
+    #[test]
+    fn only_a_granted_write_latch_permits_a_write() {
+        let (mut latches, key) = (Latches::default(), |n| keys::user(&[n]));
+        let point = |n, access| (KeySpan::point(key(n)), access);
+        let (first, _) = latches.acquire(vec![point(1, Access::Write), point(2, Access::Read)]);
+        let (second, _) = latches.acquire(vec![(span(1, 3), Access::Write)]);
+        let writable = |latches: &Latches| [first, second].map(|id| [1, 2, 3].map(|n| latches.may_write(id, &key(n))));
+        assert_eq!(writable(&latches), [[true, false, false], [false; 3]]);
+        latches.release(first);
+        assert_eq!(writable(&latches), [[false; 3], [true, true, false]]);
     }
 
     #[test]

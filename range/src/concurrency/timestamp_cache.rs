@@ -147,6 +147,11 @@ impl TimestampCache {
         *self = Self::new(self.low_water.max(newest), self.segments_max);
     }
 
+    /// Returns the timestamp at which all keys count as read.
+    pub(crate) const fn low_water(&self) -> Timestamp {
+        self.low_water
+    }
+
     /// Treats all keys as read at `to`.
     pub fn raise_low_water(&mut self, to: Timestamp) {
         self.low_water = self.low_water.max(to);

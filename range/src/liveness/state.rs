@@ -420,6 +420,15 @@ impl Liveness {
         let Some(given) = self.giving.get_mut(&peer) else { return };
         let Some(change) = given.change.take_if(|change| change.seq <= through) else { return };
         let before = given.record;
+        if change.record.active {
+            // A withdrawn epoch is never granted again (docs/design/leases.md, I1).
+            let epoch = change.record.epoch;
+            assert!(epoch >= before.epoch, "{peer} is granted epoch {epoch} after epoch {}", before.epoch);
+        } else {
+            // The peer relies on the support until its end, even if this store restarts (docs/design/leases.md, I2).
+            let (until, bound) = (given.until, self.bound);
+            assert!(until <= bound, "support for {peer} until {until} is withdrawn at the HLC upper bound {bound}");
+        }
         given.record = change.record;
         given.until = if before.epoch == change.record.epoch { given.until.max(change.until) } else { change.until };
         let (epoch, until) = (given.record.epoch, given.until);
@@ -598,6 +607,7 @@ impl Liveness {
     ) {
         let seq = self.write(MetaKey::Support(peer), encode_support(&record), effects);
         if let Some(given) = self.giving.get_mut(&peer) {
+            assert!(given.change.is_none(), "{record:?} for {peer} replaces the unsynced {:?}", given.change);
             given.change = Some(Change { seq, record, until });
         }
     }

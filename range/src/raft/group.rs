@@ -297,6 +297,9 @@ fn check_boot(boot: &GroupBoot<'_>) -> Result<(), QuarantineReason> {
     if boot.applied.index > head.last.index {
         return fail(format!("the applied position {:?} is after the end of the log at {:?}", boot.applied, head.last));
     }
+    if boot.lease.term > boot.applied.term {
+        return fail(format!("the lease of {} is newer than the applied position {:?}", boot.lease.term, boot.applied));
+    }
     let commit = head.hard.commit.max(boot.commit_at_least);
     if commit > head.last.index || head.last.index < head.hard_last.index {
         return fail(format!(

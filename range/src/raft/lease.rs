@@ -67,6 +67,12 @@ impl Group {
     /// Returns the epoch to report to `to` in a response of `term`, or 0. Only durable lead support for that leader and
     /// term is reported (docs/design/leases.md, 3.3 and I4).
     pub(super) fn lead_epoch_for(&self, to: ReplicaId, term: u64) -> u64 {
+        assert!(
+            !(self.lead_support_durable && self.lead_support_dirty),
+            "{}: {:?} counts as durable before it was submitted to the log",
+            self.range,
+            self.lead_support
+        );
         let durable =
             self.lead_support.filter(|p| self.lead_support_durable && p.leader_replica == to && p.term.0 == term);
         durable.map_or(0, |lead_support| lead_support.epoch)
@@ -226,6 +232,8 @@ impl Group {
     }
 
     fn on_became_leader(&mut self, ctx: &Ctx<'_>) {
+        // Replacing the state of an earlier term would skip the step-down that records its hold.
+        assert!(self.leader.is_none(), "elected in {} with the state of {:?}", self.term_now(), self.leader);
         let tick_at = ctx.mono + self.config.heartbeat_interval / 2;
         // A follower that receives two membership changes must learn with them that the first is committed. Otherwise
         // it could win an election with the votes of removed replicas.

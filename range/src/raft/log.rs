@@ -94,14 +94,14 @@ impl LogView {
             first > trunc && first <= last + 1,
             "append at {first} is not contiguous with the log ({trunc}, {last}]"
         );
+        let applied = self.applied.index.0;
+        assert!(first > applied, "append at {first} overwrites entries that are applied through {applied}");
         while self.cache.back().is_some_and(|entry| entry.index >= first) {
             self.cache_bytes -= self.cache.pop_back().map_or(0, |entry| cached_size(&entry));
         }
-        if self.cache.back().is_some_and(|entry| entry.index + 1 != first) {
-            self.cache.clear();
-            self.cache_bytes = 0;
-        }
         for entry in entries {
+            let expected = self.cache.back().map_or(first, |previous| previous.index + 1);
+            assert!(entry.index == expected, "the entry cache expects entry {expected}, but got {}", entry.index);
             self.cache_bytes += cached_size(&entry);
             self.last = position(&entry);
             self.cache.push_back(entry);
@@ -132,6 +132,7 @@ impl LogView {
 
     /// Empties the log and restarts it at the position of a snapshot.
     pub(crate) fn reset(&mut self, at: LogPos) {
+        assert!(at.index >= self.applied.index, "a snapshot at {at:?} precedes the applied entry {:?}", self.applied);
         self.cache.clear();
         self.cache_bytes = 0;
         self.trunc = at;

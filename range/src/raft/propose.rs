@@ -22,6 +22,10 @@ impl Group {
     /// Appends one entry and returns its position.
     fn append(&mut self, ctx: &Ctx<'_>, kind: EntryType, data: Bytes, context: Bytes) -> Result<LogPos, ProposeError> {
         let appended = self.guard(ctx, |group| {
+            // Nothing may follow `EndLease` in its term (docs/design/leases.md, 3.5).
+            let (term, leader) = (group.term_now(), &group.leader);
+            let is_open = leader.as_ref().is_some_and(|leader| leader.term == term && !leader.ending);
+            assert!(is_open, "a proposal in {term} is made by a leadership that has ended: {leader:?}");
             let before = group.node.raft.raft_log.last_index();
             let mut entry = Entry::default();
             entry.set_entry_type(kind);

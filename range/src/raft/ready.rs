@@ -50,7 +50,20 @@ impl Group {
         (!out.is_empty()).then_some(out)
     }
 
+    /// Asserts the order of the log's indexes. It does not hold while a snapshot is being restored.
+    fn assert_index_order(&self) {
+        let (truncated, applied, committed) = (self.truncated().index, self.applied().index, self.committed());
+        let last = LogIndex(self.node.raft.raft_log.last_index());
+        assert!(
+            [truncated, applied, committed, last].is_sorted(),
+            "log indexes are out of order: truncated {truncated}, applied {applied}, committed {committed}, last {last}"
+        );
+        let written = self.written.commit;
+        assert!(committed >= written, "the commit index decreases from {written} to {committed}");
+    }
+
     fn take_ready(&mut self) -> GroupReady {
+        self.assert_index_order();
         let mut ready = self.node.ready();
         let entries = ready.take_entries();
         let raft_hard = self.node.raft.hard_state();
@@ -59,11 +72,16 @@ impl Group {
             vote: ReplicaId(raft_hard.vote),
             commit: LogIndex(raft_hard.commit),
         };
+        // The log store asserts this too, but a failure here quarantines only this replica.
+        self.written.assert_precedes(self.range, hard);
         let changes_term_or_vote = hard.term != self.written.term || hard.vote != self.written.vote;
         let committed = ready.take_committed_entries().into_iter().map(to_log).collect();
         let mut out = GroupReady { reads: reads(&mut ready), committed, ..GroupReady::default() };
         let mut held = ready.take_persisted_messages();
         let immediate = ready.take_messages();
+        // Only a leader may send before the sync. Votes and acknowledgements must be durable first.
+        let (role, early) = (self.node.raft.state, immediate.first().map(Message::get_msg_type));
+        assert!(role == StateRole::Leader || early.is_none(), "a {role:?} sends {early:?} before its log is synced");
         if self.node.raft.state == StateRole::Leader
             && (changes_term_or_vote || self.pending.iter().any(|earlier| earlier.changes_term_or_vote))
         {
@@ -238,6 +256,8 @@ impl Group {
             if to.index <= group.applied().index {
                 return;
             }
+            let durable = group.persisted_index();
+            assert!(to.index <= durable, "{to:?} was applied, but the log is durable only through {durable}");
             group.node.mut_store().applied = to;
             group.node.advance_apply_to(to.index.0);
             group.evict();

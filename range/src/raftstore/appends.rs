@@ -67,6 +67,7 @@ impl LogAppends {
 
     /// Removes the oldest append if it is at or below `through`, and returns its readies.
     pub(super) fn pop_durable(&mut self, through: AppendSeq) -> Option<Vec<(RangeId, u64)>> {
+        assert!(through <= self.last, "{through:?} is reported durable, but the last append is {:?}", self.last);
         self.in_flight.first_entry().filter(|entry| *entry.key() <= through).map(|entry| entry.remove())
     }
 

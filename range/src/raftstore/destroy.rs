@@ -82,12 +82,16 @@ impl Destroyer {
         out.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
         out.post_flush.push(PostFlushAction::RemoveLog { range });
         out.effects.push(Effect::Flush);
+        // The flush of an earlier destruction would remove the log before this one is durable.
+        assert!(!self.is_destroying(range), "{range} is destroyed below {next} during an earlier destruction");
         self.destroying.insert(range, reclaim);
     }
 
     /// Removes the log and reclaims the disk space of a replica whose destruction is now durable.
-    pub(super) fn flushed(&mut self, range: RangeId, out: &mut IterationOutput) {
+    pub(super) fn flushed(&mut self, range: RangeId, replicas: &ReplicaTable, out: &mut IterationOutput) {
         if let Some(reclaim) = self.destroying.remove(&range) {
+            let owner = replicas.any_id(range);
+            assert!(owner.is_none(), "the log of {range} is removed while the store holds {owner:?}");
             out.log_ops.push(LogOp::Remove { range });
             out.effects.extend(reclaim.map(|span| Effect::Reclaim { span }));
         }

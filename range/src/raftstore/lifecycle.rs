@@ -314,9 +314,15 @@ impl RaftStore {
             }
         };
         let (descriptor, successors, lease) = (state.descriptor.clone(), state.successors.clone(), state.lease);
+        let applied = state.applied.pos;
         out.effects.extend(self.replicas.restore(range, state));
         if let Some(group) = self.schedule_group(range) {
             out.append(range, &mut group.restored(ctx, &descriptor, &successors, &lease));
+            let announced = group.applied();
+            if applied != announced || lease.term > applied.term {
+                let reason = format!("the snapshot at {announced:?} contains the state at {applied:?} with {lease:?}");
+                group.quarantine(ctx, QuarantineReason::Contradiction(reason));
+            }
         }
     }
 

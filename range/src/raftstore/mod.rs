@@ -390,7 +390,7 @@ impl RaftStore {
                     self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
                 }
                 PostFlushAction::AcknowledgeVerdict => self.verdicts.flushed(),
-                PostFlushAction::RemoveLog { range } => self.destroyer.flushed(range, out),
+                PostFlushAction::RemoveLog { range } => self.destroyer.flushed(range, &self.replicas, out),
                 PostFlushAction::ClearSplitOrigin { range } => {
                     if self.replicas.get(range).is_some() {
                         out.log_ops.push(LogOp::ClearSplitOrigin { range });

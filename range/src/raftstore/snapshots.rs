@@ -60,6 +60,7 @@ impl Snapshots {
             }
             // Without an envelope raft-rs no longer waits for this snapshot, and needs no report.
             let Some((at, envelope)) = replica.group().snapshot_envelope(to) else { continue };
+            assert_eq!(at, replica.state().applied.pos, "{range}: a snapshot must be taken at the applied position");
             let descriptor = replica.descriptor().clone();
             let Some(store) = descriptor.replica(to).map(|replica| replica.store) else { continue };
             let id = self.outgoing.begin(Transfer { range, to, at: at.index });
@@ -155,6 +156,11 @@ impl Snapshots {
 
     fn ingest(&mut self, range: RangeId, replicas: &ReplicaTable, out: &mut IterationOutput) {
         let Some(snapshot) = self.incoming.get_mut(range) else { return };
+        let SnapshotHeader { id, descriptor, .. } = &snapshot.header;
+        assert!(snapshot.stage != Stage::Ingesting, "{range} ingests {id:?} twice");
+        // Since `validate`, other replicas can only have shrunk or installed snapshots that do not overlap this one.
+        let other = replicas.overlapping(descriptor);
+        assert!(other.is_none(), "a snapshot of {range} in {} would overwrite {other:?}", descriptor.span);
         snapshot.stage = Stage::Ingesting;
         let old = replicas.get(range).map(|replica| replica.descriptor());
         let cleared = old.map(|old| cleared(range, old, &snapshot.header.descriptor)).unwrap_or_default();

@@ -270,8 +270,13 @@ impl ReplicaTable {
         self.unstartable.values()
     }
 
+    /// Returns the id of the range's replica, in any of the three forms.
+    pub(super) fn any_id(&self, range: RangeId) -> Option<ReplicaId> {
+        self.with_data(range).map(|(id, _)| id).or_else(|| self.uninit_id(range))
+    }
+
     fn assert_vacant(&self, range: RangeId, new: ReplicaId) {
-        let existing = self.with_data(range).map(|(id, _)| id).or_else(|| self.uninit_id(range));
+        let existing = self.any_id(range);
         assert!(existing.is_none(), "cannot add {new} of {range}: the store already holds {existing:?}");
     }
 }

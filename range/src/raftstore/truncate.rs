@@ -54,6 +54,8 @@ impl LogTruncator {
         };
         let Some(through) = replica.retention().truncation_point(limit, truncated, replica.is_asleep()) else { return };
         if let Some(LogOp::Truncate { range, through }) = replica.group_mut().truncate(through) {
+            let flushed = replica.retention().flushed;
+            assert!(through.index <= flushed, "{range} truncates {through:?}, but is flushed only through {flushed}");
             let last = replica.group().last().index;
             replica.retention_mut().truncated(truncated, through.index, last);
             out.log_ops.push(LogOp::Truncate { range, through });

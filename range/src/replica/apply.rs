@@ -103,14 +103,14 @@ impl RangeState {
     /// `keep_commands`, the result has a copy of the commands that took effect.
     ///
     /// # Errors
-    /// The entry cannot be decoded. The caller must quarantine the replica.
+    /// The entry cannot be decoded, or has an invalid descriptor. The caller must quarantine the replica.
     pub(crate) fn apply(
         &mut self,
         entry: &LogEntry,
         batch: &mut WriteBatch,
         keep_commands: bool,
     ) -> Result<AppliedEntry, String> {
-        let (lease, closed) = (self.lease, self.applied.closed);
+        let (lease, closed, thresholds) = (self.lease, self.applied.closed, self.thresholds);
         let mut outcome = AppliedEntry { commands: keep_commands.then(Vec::new), ..AppliedEntry::default() };
         // A nonzero kind is a membership change. An entry without data is the one that raft-rs appends after an
         // election.
@@ -120,12 +120,34 @@ impl RangeState {
             self.apply_payload(entry.pos, entry.data.clone(), batch, &mut outcome)?;
         }
         self.applied.pos = entry.pos;
+        self.assert_advanced_from(&lease, closed, thresholds);
         outcome.closed_advanced = self.applied.closed > closed;
         if self.lease != lease {
             outcome.lease_changed = true;
             batch.put(keys::range_record(self.descriptor.range, RangeRecord::Lease), self.lease.encode());
         }
         Ok(outcome)
+    }
+
+    /// Asserts that an entry has lowered none of the range's bounds, and that a new lease starts above them. This must
+    /// hold whatever the entry contains.
+    fn assert_advanced_from(&self, lease: &LeaseState, closed: Timestamp, thresholds: Thresholds) {
+        let range = self.descriptor.range;
+        let new = self.applied.closed;
+        assert!(new >= closed, "{range}: the closed timestamp decreases from {closed} to {new}");
+        let new = self.thresholds;
+        assert!(
+            new.gc >= thresholds.gc && new.dedup_floor_ms >= thresholds.dedup_floor_ms,
+            "{range}: a threshold decreases from {thresholds:?} to {new:?}"
+        );
+        let new = &self.lease;
+        assert!(new.read_floor >= lease.read_floor, "{range}: the read floor decreases from {lease:?} to {new:?}");
+        if new.seq != lease.seq {
+            // A term has one lease, which starts above the reads of earlier ones (docs/design/leases.md, I7 and I8).
+            assert!(new.term > lease.term, "{range}: {new:?} does not have a later term than {lease:?}");
+            let floor = lease.read_floor.max(closed).max(thresholds.gc).next();
+            assert!(new.start >= floor, "{range}: {new:?} starts below {floor}");
+        }
     }
 
     /// Adds the applied state to `batch`, clearing `via_snapshot`. That flag marks a snapshot whose Raft log reset may
@@ -217,6 +239,11 @@ impl RangeState {
         if !current || descriptor.generation != self.descriptor.generation.next() {
             return Ok(());
         }
+        // Only a split changes the span, and a replica id is never reused.
+        let old = &self.descriptor;
+        if descriptor.range != old.range || descriptor.span != old.span || descriptor.next_replica < old.next_replica {
+            return Err(format!("a membership change cannot replace {old:?} with {descriptor:?}"));
+        }
         batch.put(keys::range_record(self.descriptor.range, RangeRecord::Descriptor), descriptor.encode());
         self.descriptor = descriptor;
         self.applied.checksum = self.checksum_after(&entry.context);
@@ -299,6 +326,13 @@ impl RangeState {
                 }
             }
             Command::Split { left, right, floor } => {
+                let span = &self.descriptor.span;
+                assert!(
+                    left.span.start == span.start && left.span.end == right.span.start && right.span.end == span.end,
+                    "{} and {} do not partition {span}",
+                    left.span,
+                    right.span
+                );
                 batch.put(keys::range_record(left.range, RangeRecord::Descriptor), left.encode());
                 self.descriptor = left;
                 let applied = Applied { pos: INITIAL, closed: self.applied.closed, ..Applied::default() };
@@ -361,7 +395,7 @@ pub(super) fn check_above(threshold: Timestamp, timestamp: Timestamp) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, RangeId, keys::user};
+    use flotilla_types::{Generation, KeySpan, RangeId, ReplicaDescriptor, ReplicaKind, keys::user};
 
     use super::*;
     use crate::codec::command::Versions;
@@ -377,7 +411,7 @@ mod tests {
             span: KeySpan::new(user(b"a"), user(b"m")).unwrap(),
             generation: Generation(2),
             replicas: Default::default(),
-            next_replica: ReplicaId(2),
+            next_replica: ReplicaId(3),
         };
         RangeState {
             descriptor,
@@ -394,7 +428,10 @@ mod tests {
         let commands = vec![EntryCommand { request: RequestId([0; 16]), body: command.encode() }];
         let payload = Payload { term: TERM, commands }.encode(RANGE);
         let pos = LogPos { index: state.applied.pos.index.next(), term: TERM };
-        let entry = LogEntry { pos, kind: 0, data: payload, context: Bytes::new() };
+        let entry = match command {
+            Command::ChangeReplicas { .. } => LogEntry { pos, kind: 2, data: Bytes::new(), context: payload },
+            _ => LogEntry { pos, kind: 0, data: payload, context: Bytes::new() },
+        };
         Ok(state.apply(&entry, &mut WriteBatch::default(), false)?.accepted)
     }
 
@@ -432,5 +469,22 @@ mod tests {
         let before = checksum_of(&values);
         values.swap(0, 64);
         assert_ne!(checksum_of(&values), before);
+    }
+
+    #[test]
+    fn membership_change_cannot_move_the_range_or_reuse_replica_ids() {
+        let voter = ReplicaDescriptor { replica: ReplicaId(1), store: StoreId(1), kind: ReplicaKind::Voter };
+        let replicas = [voter].into_iter().collect();
+        let valid = RangeDescriptor { generation: Generation(3), replicas, ..state().descriptor };
+        let change = |descriptor| apply(&mut state(), &Command::ChangeReplicas { descriptor });
+        for invalid in [
+            RangeDescriptor { range: RANGE.next(), ..valid.clone() },
+            RangeDescriptor { span: KeySpan::ALL, ..valid.clone() },
+            RangeDescriptor { next_replica: ReplicaId(2), ..valid.clone() },
+        ] {
+            let error = change(invalid).unwrap_err();
+            assert!(error.contains("cannot replace"), "{error}");
+        }
+        assert_eq!(change(valid), Ok(true));
     }
 }

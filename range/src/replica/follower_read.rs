@@ -102,6 +102,7 @@ impl ClosedRead {
             RangeCommand::Read { read, .. } => eval::read(reader, read, ReadWindow::exactly(self.oldest)).map(Some),
             RangeCommand::Txn { header, op } => {
                 let read = if header.can_forward { resolved.minus(self.lag).max(self.oldest) } else { self.oldest };
+                assert!(read <= self.closed, "a follower reads at {read}, above its closed timestamp {}", self.closed);
                 // Below the resolved timestamp no lock matters, and a historical transaction holds none of its own.
                 let (pushed_txns, unreplicated, aborted) = Default::default();
                 let locks = LockView { reader, replicated: false, unreplicated: &unreplicated, aborted: &aborted };

@@ -475,7 +475,8 @@ impl Replica {
     /// entries applied and the right-hand side of the split, if there was one. Replies are queued behind the batch.
     ///
     /// # Errors
-    /// An entry cannot be decoded or contradicts the Raft configuration. The caller must quarantine the replica.
+    /// An entry cannot be decoded, is out of order, or contradicts the Raft configuration. The caller must quarantine
+    /// the replica.
     pub(crate) fn apply_committed(
         &mut self,
         ctx: &Ctx<'_>,
@@ -487,6 +488,10 @@ impl Replica {
         let mut batch = std::mem::take(&mut out.scratch_batch);
         let (mut count, mut child) = (0, None);
         for entry in entries {
+            let previous = self.core.state.applied.pos;
+            if entry.pos.index != previous.index.next() || entry.pos.term < previous.term {
+                return Err(format!("entry {:?} does not follow the applied entry {previous:?}", entry.pos));
+            }
             let is_watched = self.leader.as_ref().is_some_and(|leader| leader.changes.is_some());
             let applied = self.core.state.apply(entry, &mut batch, is_watched)?;
             count += 1;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_storage::log::{LogPos, LogStore as _};
 
-use flotilla_types::Timestamp;
+use flotilla_types::{Term, Timestamp};
 
 use super::*;
 use crate::liveness::SupportView;
@@ -13,7 +13,7 @@ use crate::raft::{GroupBoot, GroupConfig};
 use crate::raftstore::boot;
 use crate::raftstore::boot::tests::{NoLog, new_store};
 
-/// Reouts the replica of the first range of a new cluster.
+/// Returns the replica of the first range of a new cluster.
 fn replica() -> Replica {
     let (engine, log) = new_store();
     let (range, found) = boot::find(&engine, &NoLog, &log.heads()).unwrap().into_iter().next().unwrap();
@@ -48,6 +48,16 @@ fn corrupt_entry_discards_the_writes_of_earlier_entries() {
     let ctx = ctx(&support);
     assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut out).is_err());
     assert!(out.batch.is_empty());
+}
+
+#[test]
+fn entry_out_of_order_is_an_error() {
+    let support = SupportView::default();
+    let earlier_term = LogEntry { pos: LogPos { index: LogIndex(11), term: Term(1) }, ..entry(11, b"") };
+    for entry in [entry(10, b""), entry(12, b""), earlier_term] {
+        let error = replica().apply_committed(&ctx(&support), &[entry], &mut IterationOutput::default()).unwrap_err();
+        assert!(error.contains("does not follow"), "{error}");
+    }
 }
 
 #[test]

@@ -64,6 +64,8 @@ impl LogRetention {
     /// Records that the engine writes up to `mark` include the entries up to `applied`. Returns `true` if no earlier
     /// mark is outstanding, in which case the caller must wait for this one to be flushed.
     pub(crate) fn applied(&mut self, mark: FlushMark, applied: LogIndex) -> bool {
+        let latest = self.marks.back().map(|(latest, _)| *latest);
+        assert!(latest <= Some(mark), "entry {applied} is applied at {mark:?}, before {latest:?}");
         let first = self.marks.is_empty();
         if self.marks.len() == MAX_MARKS {
             let mut even = false;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
-use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, TxnMeta};
+use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Strength, Timestamp, TxnId, TxnMeta};
 
 /// Maximum number of unreplicated locks per range, a few megabytes. Further locks are replicated.
 const UNREPLICATED_MAX: usize = 16 << 10;
@@ -40,6 +40,11 @@ impl UnreplicatedLocks {
     pub(crate) fn insert(&mut self, key: &Key, lock: LockRecord) {
         let locks = self.by_key.entry(key.clone()).or_default();
         locks.retain(|other| other.txn.id != lock.txn.id);
+        // Several existing locks are all shared, so one comparison is enough.
+        if let Some(other) = locks.first() {
+            let are_shared = lock.strength == Strength::Shared && other.strength == Strength::Shared;
+            assert!(are_shared, "two transactions hold conflicting locks on {key}: {other:?} and {lock:?}");
+        }
         self.by_txn.insert((lock.txn.id, key.clone()));
         locks.push(lock);
     }
@@ -49,11 +54,10 @@ impl UnreplicatedLocks {
         if !self.by_txn.remove(&(txn, key.clone())) {
             return false;
         }
-        if let Some(locks) = self.by_key.get_mut(key) {
-            locks.retain(|lock| lock.txn.id != txn);
-            if locks.is_empty() {
-                self.by_key.remove(key);
-            }
+        let Some(locks) = self.by_key.get_mut(key) else { unreachable!("the lock of {txn} on {key} is not indexed") };
+        locks.retain(|lock| lock.txn.id != txn);
+        if locks.is_empty() {
+            self.by_key.remove(key);
         }
         true
     }

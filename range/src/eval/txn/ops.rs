@@ -203,6 +203,10 @@ impl Evaluation<'_> {
     }
 
     pub(super) fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
+        if strength == Strength::Intent {
+            let message = format!("a read of {key} cannot acquire an intent: request a shared or exclusive lock");
+            return Err(RangeError::Invalid { message }.into());
+        }
         let existing = self.locks_on(key, strength)?;
         if !existing.blockers.is_empty() {
             return Ok(Evaluated::Blocked(existing.blockers));
@@ -254,6 +258,9 @@ impl Evaluation<'_> {
             }
         }
         let (txn, acquired_at, seq) = (self.header.meta.clone(), self.now, self.header.seq);
+        // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
+        let floor = self.floor;
+        assert!(strength != Strength::Intent || ts >= floor, "an intent on {key} at {ts} is below the minimum {floor}");
         let lock = LockRecord { txn, ts, acquired_at, seq, strength, value, history };
         edits.push(Edit::put_lock(key, &lock));
         Ok((edits, ts))

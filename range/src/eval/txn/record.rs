@@ -152,6 +152,19 @@ impl RecordContext {
         Some((finished.outcome, finished.ignored.clone(), Vec::new()))
     }
 
+    /// Asserts that the transaction's state may change: an outcome is final, and a garbage-collected record is never
+    /// recreated.
+    fn assert_open(&self, meta: &TxnMeta, records: &Records) {
+        let (txn, outcome) = (meta.id, self.ended(meta, records).map(|(outcome, ..)| outcome));
+        assert!(outcome.is_none(), "the record of {txn} changes after its outcome {outcome:?}");
+        assert!(
+            records.open.is_some() || self.creatable(meta),
+            "{txn}, anchored at {}, creates a record at or below the dedup floor {}",
+            meta.anchored_at,
+            self.floor()
+        );
+    }
+
     /// Returns `AlreadyCommitted` if another transaction has committed the same logical request.
     fn committed_by_another(meta: &TxnMeta, records: &Records) -> Option<TxnRejection> {
         match &records.request {
@@ -178,6 +191,7 @@ impl RecordContext {
 
     /// Returns the edits that replace the transaction record, if there is one, with an aborted dedup record.
     fn abort(&self, meta: &TxnMeta, records: &Records, aborted_by: Option<AbortedBy>) -> Vec<Edit> {
+        self.assert_open(meta, records);
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
         let drop = records.open.is_some().then_some(drop);
         let (outcome, end) = (Outcome::Aborted, self.now);
@@ -227,7 +241,7 @@ impl RecordContext {
             EndKind::Stage(_) if staged.is_some() => self.respond(Reply::Staged),
             EndKind::Stage(staged) => {
                 let status = TxnStatus::Staging(staged.clone());
-                let record = self.record(meta, status, &end.ignored, &end.lock_spans);
+                let record = self.record(meta, &records, status, &end.ignored, &end.lock_spans);
                 self.propose(vec![record], Reply::Staged)
             }
             _ => self.commit(reader, end, &records, commit_at),
@@ -256,7 +270,21 @@ impl RecordContext {
         }
     }
 
-    fn record(&self, meta: &TxnMeta, status: TxnStatus, ignored: &[SeqRange], lock_spans: &[KeySpan]) -> Edit {
+    /// Returns the edit that replaces the transaction record in `records`, or creates it.
+    fn record(
+        &self,
+        meta: &TxnMeta,
+        records: &Records,
+        status: TxnStatus,
+        ignored: &[SeqRange],
+        lock_spans: &[KeySpan],
+    ) -> Edit {
+        self.assert_open(meta, records);
+        // A staged transaction may be implicitly committed, so it neither returns to PENDING nor stages again.
+        if let Some(TxnRecord { status: old @ TxnStatus::Staging(_), .. }) = &records.open {
+            let is_legal = status == *old || matches!(status, TxnStatus::Committed(_));
+            assert!(is_legal, "the record of {} changes from {old:?} to {status:?}", meta.id);
+        }
         let (ignored, lock_spans) = (ignored.to_vec(), lock_spans.to_vec());
         let record = TxnRecord { status, meta: meta.clone(), heartbeat: self.now, ignored, lock_spans };
         Edit::Record { anchor: meta.anchor.clone(), txn: meta.id, record: record.encode() }
@@ -272,6 +300,11 @@ impl RecordContext {
         at: Timestamp,
     ) -> Result<Decision, EvalError> {
         let (meta, outcome) = (&end.meta, Outcome::Committed { at });
+        self.assert_open(meta, records);
+        let (txn, minimum, other) = (meta.id, self.min_commit_ts.next(), Self::committed_by_another(meta, records));
+        assert!(other.is_none(), "{txn} commits a request for the second time: {other:?}");
+        let was_staged = records.open.as_ref().and_then(staged).is_some_and(|staged| staged.at == at);
+        assert!(was_staged || at >= minimum, "{txn} commits at {at}, but was pushed to {minimum}");
         let mut edits = resolve::keys(reader, meta.id, outcome, &end.ignored, &end.local)?;
         let all_local = !end.local.is_empty() || end.lock_spans.is_empty();
         if all_local {
@@ -280,7 +313,7 @@ impl RecordContext {
                 edits.push(Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id });
             }
         } else {
-            edits.push(self.record(meta, TxnStatus::Committed(at), &end.ignored, &end.lock_spans));
+            edits.push(self.record(meta, records, TxnStatus::Committed(at), &end.ignored, &end.lock_spans));
         }
         if all_local || meta.is_one_shot() {
             edits.push(self.dedup_edit(meta, meta.commit_id, outcome, &end.ignored, end.succeeded));
@@ -295,10 +328,12 @@ impl RecordContext {
         if records.open.is_none() && !self.creatable(meta) {
             return self.respond(Reply::Ended(Outcome::Aborted));
         }
-        let record = match records.open {
+        let record = match &records.open {
             // A heartbeat must not turn a STAGING record back into PENDING.
-            Some(open) if staged(&open).is_some() => self.record(meta, open.status, &open.ignored, &open.lock_spans),
-            _ => self.record(meta, TxnStatus::Pending, &[], lock_spans),
+            Some(open) if staged(open).is_some() => {
+                self.record(meta, &records, open.status.clone(), &open.ignored, &open.lock_spans)
+            }
+            _ => self.record(meta, &records, TxnStatus::Pending, &[], lock_spans),
         };
         self.propose(vec![record], Reply::Alive)
     }
@@ -383,7 +418,7 @@ impl RecordContext {
             return self.propose(self.abort(meta, &records, None), Reply::Ended(Outcome::Aborted));
         }
         let outcome = Outcome::Committed { at };
-        let mut edits = vec![self.record(meta, TxnStatus::Committed(at), &open.ignored, &open.lock_spans)];
+        let mut edits = vec![self.record(meta, &records, TxnStatus::Committed(at), &open.ignored, &open.lock_spans)];
         if meta.is_one_shot() {
             edits.push(self.dedup_edit(meta, meta.commit_id, outcome, &open.ignored, None));
         }
@@ -440,6 +475,11 @@ impl MinCommitTs {
         }
         let min_commit_ts = self.by_txn.entry(txn).or_default();
         *min_commit_ts = to.max(*min_commit_ts);
+    }
+
+    /// Returns the bound that applies to every transaction.
+    pub(crate) const fn low_water(&self) -> Timestamp {
+        self.low_water
     }
 
     /// Prevents all transactions from committing at or below `to`.

@@ -275,6 +275,7 @@ impl Evaluator<'_> {
         let engine = MeteredReader::new(self.engine);
         let evaluated = eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?;
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
+            assert!(versions.timestamp >= floor, "{id} writes at {}, below the minimum {floor}", versions.timestamp);
             if let Some(window) = self.record_reads_of(write, versions, proof) {
                 return Ok(Evaluated::NeedsReadIndex(window));
             }

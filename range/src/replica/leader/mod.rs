@@ -29,6 +29,7 @@ mod closed_timestamp;
 mod dedup_gc;
 mod evaluator;
 mod gc;
+mod invariants;
 mod lock_waits;
 mod metered_reader;
 mod offline;
@@ -250,6 +251,7 @@ impl Leader {
     ) {
         if core.group.usable() {
             assert_eq!(self.term, core.group.term(), "{} would serve with leader state of another term", core.range());
+            invariants::assert_covers_lease(&core.state, &self.caches);
             self.closed.advance(ctx.now);
         }
         self.caches.requests.clear_if_older(ctx.now.minus(RETRY_WINDOW));
@@ -428,6 +430,7 @@ impl Leader {
         (command, reply, pending): (Command, RangeReply, Box<PendingRequest>),
         effects: &mut Vec<Effect>,
     ) {
+        invariants::assert_may_propose(&core.state, self.closed.closed(), self.sequencer.latches(), latch, &command);
         let body = command.encode();
         // An entry that followers cannot receive would never commit, and would block all entries behind it.
         let limit = core.group.message_bytes_max().saturating_sub(MESSAGE_OVERHEAD_BYTES);

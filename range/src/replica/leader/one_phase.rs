@@ -35,6 +35,8 @@ impl Evaluator<'_> {
             return Ok(evaluated);
         };
         let Reply::Ended(Outcome::Committed { at }) = reply else { unreachable!("a commit was proposed as {reply:?}") };
+        let minimum = floor.max(self.caches.txns.min_commit_ts.get(txn).next());
+        assert!(*at >= minimum, "{txn} commits in one phase at {at}, below the minimum {minimum}");
         let (refreshed, window) = (if *at > header.read { commit.read_spans() } else { &[] }, ReadWindow::exactly(*at));
         // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
         // to a quorum, so any later lease starts above it.

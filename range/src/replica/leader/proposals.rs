@@ -98,12 +98,16 @@ impl Proposals {
     pub(super) fn insert(&mut self, pos: LogPos, mono: Duration, proposals: Vec<Proposal>) {
         self.commands += proposals.len();
         self.earliest_deadline = self.earliest_deadline.into_iter().chain(earliest_deadline(&proposals)).min();
-        let replaced = self.entries.insert(pos.index, ProposedEntry { term: pos.term, proposed_at: mono, proposals });
-        assert!(replaced.is_none(), "two entries were proposed at {pos:?}");
+        let latest = self.entries.last_key_value().map(|(index, _)| *index);
+        assert!(latest < Some(pos.index), "an entry is proposed at {pos:?}, which is not after {latest:?}");
+        self.entries.insert(pos.index, ProposedEntry { term: pos.term, proposed_at: mono, proposals });
     }
 
     /// Removes and returns the commands proposed at `index`.
     pub(super) fn remove(&mut self, index: LogIndex) -> Option<ProposedEntry> {
+        // A skipped proposal would keep its latches for the rest of the term.
+        let oldest = self.entries.first_key_value().map_or(index, |(oldest, _)| *oldest);
+        assert!(oldest >= index, "entry {index} is applied before the proposal at {oldest}");
         self.entries.remove(&index).inspect(|entry| self.commands -= entry.proposals.len())
     }
 

@@ -113,6 +113,7 @@ impl Sequencer {
         let slot = (latch, self.last_number);
         self.deadlines.insert((request.pending.deadline, slot));
         self.latched.insert(slot, request);
+        assert_eq!(self.latched.len(), self.deadlines.len(), "each latched request must have exactly one deadline");
     }
 
     fn first_of(&self, latch: LatchId) -> Option<(&Slot, &Latched)> {
@@ -134,7 +135,14 @@ impl Sequencer {
             self.deadlines.remove(&(pending.deadline, slot));
             requests.push(pending);
         }
-        (!requests.is_empty()).then_some((latch, requests))
+        let caller = requests.first()?.caller;
+        assert!(self.latches.is_granted(latch), "{caller:?} is evaluated without holding {latch:?}");
+        assert!(!self.deferred.contains(&latch), "{caller:?} is evaluated while a command of {latch:?} is unapplied");
+        Some((latch, requests))
+    }
+
+    pub(super) const fn latches(&self) -> &Latches {
+        &self.latches
     }
 
     /// Takes back requests that `pop_granted` returned. They keep their latch, and the next `release` grants it to them
