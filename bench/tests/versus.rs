@@ -16,7 +16,7 @@ fn bench(options: &[&str], json: &Path) -> (Output, Value) {
     // With the default election timeout of one second, a stall of the machine makes etcd lose its leader and fail
     // operations.
     benchmark.env("ETCD_ELECTION_TIMEOUT", "5000");
-    let output = benchmark.args(options).arg("--json").arg(json).output().unwrap();
+    let output = benchmark.args(options).args(["--allow-unoptimised", "--json"]).arg(json).output().unwrap();
     let report = std::fs::read(json).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap());
     (output, report)
 }
@@ -59,6 +59,9 @@ fn versus_compares_both_systems_and_cleans_up() {
     assert_eq!(text.lines().last(), lines.last().copied());
     assert_eq!(text.lines().filter(|line| line.starts_with("raised workload=")).count(), 2, "{text}");
 
+    assert_eq!(text.starts_with("warning: an unoptimised build of flotilla-bench"), cfg!(unoptimised), "{text}");
+    assert_eq!(report["unoptimised"][0] == "flotilla-bench", cfg!(unoptimised));
+
     let measurements = report["measurements"].as_array().unwrap();
     assert_eq!(measurements.len(), 9 + 5 + 2, "every operation on Flotilla, the unary ones on etcd, and raised puts");
     for measurement in measurements {
@@ -81,7 +84,7 @@ fn versus_compares_both_systems_and_cleans_up() {
 fn servers_exit_when_the_benchmark_is_killed() {
     for signal in ["KILL", "TERM"] {
         let dir = tempfile::tempdir().unwrap();
-        let options = ["versus", "etcd", "--stores", dir.path().to_str().unwrap()];
+        let options = ["versus", "etcd", "--allow-unoptimised", "--stores", dir.path().to_str().unwrap()];
         let mut benchmark = Command::new(env!("CARGO_BIN_EXE_flotilla-bench")).args(options).spawn().unwrap();
         // The command line of `flotilla-bench` itself also contains the directory.
         wait_until("three nodes run", || processes_in(dir.path()) == 1 + 3);
@@ -102,6 +105,25 @@ fn server_exit_is_reported_with_its_status() {
     let errors = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{errors}");
     assert!(errors.contains(" of etcd exited unexpectedly (exit status: 1)"), "{errors}");
+}
+
+#[test]
+fn scenarios_refuse_unoptimised_builds() {
+    let dir = tempfile::tempdir().unwrap();
+    // A child process writes the script. If this process did, a concurrent fork could inherit the open file, and
+    // executing the script would fail with ETXTBSY.
+    let write = r#"printf '#!/bin/sh\necho "flotilla 1.0.0 (unoptimised)"\n' > slow && chmod +x slow"#;
+    assert!(Command::new("sh").args(["-c", write]).current_dir(dir.path()).status().unwrap().success());
+    let programs = if cfg!(unoptimised) { "flotilla-bench and ./slow" } else { "./slow" };
+    for scenario in ["failover", "contention", "versus etcd"] {
+        let mut benchmark = Command::new(env!("CARGO_BIN_EXE_flotilla-bench"));
+        benchmark.args(scenario.split(' ')).args(["--flotilla", "./slow", "--stores", "."]).current_dir(dir.path());
+        let output = benchmark.output().unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{scenario}: {errors}");
+        assert!(errors.contains(&format!("an unoptimised build of {programs} gives")), "{scenario}: {errors}");
+        assert!(errors.contains("--allow-unoptimised"), "{scenario}: {errors}");
+    }
 }
 
 /// Runs a scenario and checks that it succeeds and leaves no processes behind. Returns its `result` lines, without the

@@ -58,10 +58,15 @@ static ALLOCATOR_SETTINGS: &[u8; 52] = b"lg_tcache_nslots_mul:3,tcache_nslots_sm
 const EVENT_INTERVAL: u32 = 400;
 /// Maximum time that the runtime waits for remaining tasks when the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+const UNOPTIMISED_NOTICE: &str =
+    "this is an unoptimised build, several times slower than the one from `make build`; do not measure or deploy it";
+/// The output of `--version`. flotilla-bench recognizes an unoptimised build by the suffix.
+const VERSION: &str =
+    if cfg!(unoptimised) { concat!(env!("CARGO_PKG_VERSION"), " (unoptimised)") } else { env!("CARGO_PKG_VERSION") };
 
 /// Flotilla: a sharded, replicated, transactional key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "flotilla", version)]
+#[command(name = "flotilla", version = VERSION)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -98,6 +103,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    // Nodes and gateways log the notice, but the demo shows no log.
+    if cfg!(unoptimised) && matches!(cli.command, Command::Demo(_)) {
+        let _ = writeln!(std::io::stderr(), "note: {UNOPTIMISED_NOTICE}");
+    }
     // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
     let use_batch = matches!(&cli.command, Command::Start(args) if args.sched_policy == SchedPolicy::Batch);
     let policy = if use_batch { scheduling::use_batch_policy() } else { Ok(()) };
@@ -242,6 +251,9 @@ fn exit_code(result: Result<(), NodeError>) -> ExitCode {
 /// Starts logging and metrics, and raises the limit on open files.
 fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<PrometheusHandle, String> {
     logs::start(process.log_format).map_err(|error| format!("cannot start logging: {error}"))?;
+    if cfg!(unoptimised) {
+        tracing::warn!("{UNOPTIMISED_NOTICE}");
+    }
     raise_open_file_limit();
     if process.until_stdin_closes {
         exit_when_stdin_closes().map_err(|error| format!("cannot watch standard input: {error}"))?;

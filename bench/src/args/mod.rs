@@ -25,6 +25,9 @@ pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
 };
 
+const VERSION: &str =
+    if cfg!(unoptimised) { concat!(env!("CARGO_PKG_VERSION"), " (unoptimised)") } else { env!("CARGO_PKG_VERSION") };
+
 /// Load generator and benchmark suite for Flotilla.
 ///
 /// Workloads (kv to consistency in the list below) run against an existing cluster, given by --host or --url.
@@ -33,7 +36,7 @@ pub(crate) use workload::{
 /// The exit status is 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an
 /// invalid command line.
 #[derive(Debug, Parser)]
-#[command(name = "flotilla-bench", version)]
+#[command(name = "flotilla-bench", version = VERSION)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

@@ -15,6 +15,9 @@ pub(crate) struct LocalArgs {
     /// Path of the `flotilla` binary. Default: the one in the same directory as this program.
     #[arg(long, value_name = "FILE")]
     pub(crate) flotilla: Option<PathBuf>,
+    /// Run even if `flotilla` or this program is an unoptimised build. The report then says so.
+    #[arg(long)]
+    pub(crate) allow_unoptimised: bool,
     /// Directory in which a temporary directory for the nodes' data is created. Use a real disk: /tmp is often a tmpfs.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     pub(crate) stores: PathBuf,

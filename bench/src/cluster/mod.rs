@@ -15,6 +15,7 @@ mod servers;
 pub(crate) mod sql;
 mod stall;
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,10 +26,13 @@ use flotilla_types::{Key, keys};
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::LocalArgs;
 use crate::error::{BenchError, ServerError};
+use crate::output;
+use crate::runner::machine::Environment;
 use crate::runner::scrape::{total_cpu_with_children, waits_for_disk};
 use crate::target::Target;
 use crate::workload::keys::{ValueGenerator, key};
@@ -53,6 +57,7 @@ const ADMIN_CONCURRENCY: usize = 24;
 /// Maximum number of attempts per split.
 const SPLIT_ATTEMPTS: u32 = 50;
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The nodes count as idle when together they use less than this fraction of one core.
 const IDLE_CORES: f64 = 0.15;
@@ -120,6 +125,26 @@ impl LocalArgs {
         let sibling = || std::env::current_exe().map(|own| own.with_file_name("flotilla"));
         let program = self.flotilla.clone().map_or_else(sibling, Ok);
         program.map_err(|error| ServerError::System("locate the flotilla binary (set --flotilla)".to_owned(), error))
+    }
+
+    /// Returns the environment for the report of a scenario with `options`. Every scenario calls this before it starts
+    /// a cluster. Fails if `flotilla` or this program is unoptimised, unless `--allow-unoptimised` is given.
+    pub(crate) async fn check_environment(&self, options: &impl Serialize) -> Result<Environment, BenchError> {
+        let (mut environment, program) = (Environment::capture(options, Some(&self.stores)).await?, self.program()?);
+        if Program::new(&program).output(["--version"], VERSION_TIMEOUT).await?.contains("(unoptimised)") {
+            environment.unoptimised.push(program.display().to_string());
+        }
+        if !environment.unoptimised.is_empty() {
+            let programs = environment.unoptimised.join(" and ");
+            let problem = format!("an unoptimised build of {programs} gives misleading results");
+            if !self.allow_unoptimised {
+                let advice = "run `make build` and use the programs in bin/, or pass --allow-unoptimised";
+                return Err(BenchError::Usage(format!("{problem}; {advice}")));
+            }
+            // This goes with the tables, so that a saved copy of them includes it.
+            writeln!(output::tables(self.json.as_deref()), "warning: {problem}")?;
+        }
+        Ok(environment)
     }
 
     /// Starts three nodes with the extra command-line `options` and waits until the placement driver has settled.

@@ -98,6 +98,11 @@ impl SavedReport {
 /// second report is better. Returns `false` if the reports have nothing in common.
 pub(crate) fn compare(args: &Compare) -> std::io::Result<bool> {
     let (before, after) = (SavedReport::read(&args.before)?, SavedReport::read(&args.after)?);
+    for (path, report) in [(&args.before, &before), (&args.after, &after)] {
+        if !report.environment.unoptimised.is_empty() {
+            note!("warning: {} was measured with an unoptimised build", path.display());
+        }
+    }
     for (option, old_value) in before.environment.options.as_object().into_iter().flatten() {
         if let Some(new_value) = after.environment.options.get(option).filter(|new_value| *new_value != old_value) {
             note!("warning: the reports used different options: {option} changed from {old_value} to {new_value}");

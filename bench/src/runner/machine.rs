@@ -27,6 +27,9 @@ pub(crate) struct Environment {
     /// `git describe` of the measured code, from `FLOTILLA_REVISION`, which the Makefile sets.
     #[serde(default)]
     revision: Option<String>,
+    /// The programs that are known to be unoptimised builds. The `flotilla` of an existing cluster is not examined.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unoptimised: Vec<String>,
     /// The command line of `flotilla-bench`.
     command: Vec<String>,
     /// The options that define the workload. Two reports are comparable only if these are equal.
@@ -70,6 +73,7 @@ impl Environment {
         Ok(Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: std::env::var("FLOTILLA_REVISION").ok().filter(|revision| !revision.is_empty()),
+            unoptimised: cfg!(unoptimised).then(|| "flotilla-bench".to_owned()).into_iter().collect(),
             command: std::env::args_os().map(|argument| redact(&argument.to_string_lossy())).collect(),
             options: serde_json::to_value(options)?,
             started_at: at.as_secs(),

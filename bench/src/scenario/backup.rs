@@ -74,7 +74,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
 }
 
 async fn measure_all(args: &Args, dir: &Path) -> Result<Report, BenchError> {
-    let environment = Environment::capture(args, Some(dir)).await?;
+    let environment = args.timed.local.check_environment(args).await?;
     let [export, backup] = ["rows.jsonl", "backup"].map(|name| dir.join(name).display().to_string());
     let values = Arc::new(ValueGenerator::with_distinct(VALUE_SIZE, DISTINCT_VALUES, &mut StdRng::seed_from_u64(1)));
     let mut source = args.timed.local.start("source", dir, &[]).await?;

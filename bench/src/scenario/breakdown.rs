@@ -76,7 +76,7 @@ struct Report {
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         let components = measure_storage(args, dir).await?;
         let mut series = measure_no_op(args, dir).await?;
         series.extend(measure_cluster(args, dir).await?);

@@ -24,7 +24,6 @@ use crate::output;
 use crate::report::Run;
 use crate::report::rounds::{Ratio, median};
 use crate::report::saved::{Report, Series, save};
-use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::runner::record::OpKind;
 use crate::table::{or_dash, table};
@@ -52,7 +51,7 @@ struct Case {
 
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
-    let environment = Environment::capture(args, Some(&args.timed.local.stores)).await?;
+    let environment = args.timed.local.check_environment(args).await?;
     let mut cases = Vec::new();
     for number in 1..=args.rounds {
         cluster::with_temp_dir(&args.timed.local, async |dir| {

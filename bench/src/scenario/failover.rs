@@ -84,7 +84,7 @@ struct Report {
 /// Runs the scenario. Fails if a range does not become writable again.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.local.check_environment(args).await?;
         let mut gaps = Vec::new();
         for settings in args.settings.iter().copied() {
             let mut test_cluster = TestCluster::start(args, dir, settings).await?;

@@ -22,7 +22,6 @@ use crate::cluster::{self, Link, Mesh, Servers};
 use crate::error::BenchError;
 use crate::report::Run;
 use crate::report::saved::{Report, Series, save};
-use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::runner::record::{OpKind, OpResult};
 use crate::runner::run::{OpContext, Workload, measure};
@@ -64,7 +63,7 @@ impl Cell {
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let (environment, cells) = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         Ok((environment, cells(args, dir).await?))
     })
     .await?;

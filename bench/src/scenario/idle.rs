@@ -80,7 +80,7 @@ struct Report {
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let mut states = Vec::new();
     let (environment, measured) = cluster::with_temp_dir(&args.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.local.check_environment(args).await?;
         Ok((environment, measure(args, dir, &mut states).await))
     })
     .await?;

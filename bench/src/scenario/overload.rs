@@ -13,7 +13,6 @@ use crate::cluster;
 use crate::error::BenchError;
 use crate::report::saved::{Report, Series, save};
 use crate::report::{self, Run};
-use crate::runner::machine::Environment;
 use crate::runner::run::measure;
 use crate::target::Target;
 use crate::workload::kv::SingleKeys;
@@ -30,7 +29,7 @@ const TRANSPORTS: [(&str, bool, u32); 2] = [("calls", true, 2_000), ("streams", 
 /// Runs the scenario. Returns `false` if an operation failed for a reason other than overload.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         Ok(Report { workload: "overload", environment, series: puts(args, dir).await? })
     })
     .await?;

@@ -74,7 +74,7 @@ struct Report {
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let (environment, cells) = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         Ok((environment, measure(args, dir).await?))
     })
     .await?;

@@ -76,7 +76,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
 }
 
 async fn measure(args: &Args, dir: &Path) -> Result<Report, BenchError> {
-    let environment = Environment::capture(args, Some(dir)).await?;
+    let environment = args.local.check_environment(args).await?;
     let mut servers = args.local.start("flotilla", dir, &OPTIONS).await?;
     Client::open(&servers.args()).await?.set_setting("gc.ttl", GC_TTL).await?;
     let client = Client::open(&servers.args()).await?;

@@ -12,7 +12,6 @@ use crate::error::BenchError;
 use crate::report::Run;
 use crate::report::rounds::{Ratio, median};
 use crate::report::saved::{Report, Series, save};
-use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::table::{or_dash, table};
 use crate::workload::kv::{SingleKeys, shared_client};
@@ -27,7 +26,7 @@ type Comparison = [Series; 2];
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let (environment, comparisons) = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        Ok((Environment::capture(args, Some(dir)).await?, measure(args, dir).await?))
+        Ok((args.timed.local.check_environment(args).await?, measure(args, dir).await?))
     })
     .await?;
     print(&comparisons, &mut crate::output::tables(args.timed.local.json.as_deref()))?;

@@ -13,7 +13,6 @@ use crate::cluster;
 use crate::error::BenchError;
 use crate::report::Run;
 use crate::report::saved::{Report, Series, save};
-use crate::runner::machine::Environment;
 use crate::table::{or_dash, table};
 use crate::target::Target;
 use crate::workload::txn;
@@ -46,7 +45,7 @@ const CASES: [Case; 4] = [
 /// Runs the scenario. Returns `false` if a run failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         Ok(Report { workload: "txn-cost", environment, series: measure(args, dir).await? })
     })
     .await?;

@@ -25,7 +25,6 @@ use self::workload::{Keyspace, RecordedMix};
 use crate::args::{Adversity as Args, ClusterArgs, RunArgs};
 use crate::error::BenchError;
 use crate::report::saved::save;
-use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::runner::run::measure_during;
 use crate::{cluster, output};
@@ -49,7 +48,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
 }
 
 async fn measure(args: &Args, dir: &Path) -> Result<Report, BenchError> {
-    let environment = Environment::capture(args, Some(dir)).await?;
+    let environment = args.local.check_environment(args).await?;
     let mut cluster = TestCluster::start(args, dir).await?;
     let options = Options::insecure();
     // The runner gets no server addresses, because restarts reset the metrics that it would collect.

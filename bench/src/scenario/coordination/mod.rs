@@ -30,7 +30,7 @@ struct Report {
 
 /// Runs the selected parts. Returns `false` if one of them failed.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
-    let environment = Environment::capture(args, Some(&args.local.stores)).await?;
+    let environment = args.local.check_environment(args).await?;
     let mut report = Report { workload: "coordination", environment, parts: Vec::new() };
     for part in &args.parts {
         let measured = cluster::with_temp_dir(&args.local, async |dir| match part {

@@ -32,7 +32,6 @@ use crate::cluster::{self, Servers};
 use crate::error::BenchError;
 use crate::report::Run;
 use crate::report::versus::{Measurement, Operation, Side};
-use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::target::{Etcd, Target};
 use crate::workload::keys::{KeyChooser, ValueGenerator};
@@ -52,7 +51,7 @@ pub(super) async fn run(args: &VersusEtcd) -> Result<bool, BenchError> {
     print_plan(args, &cells);
     let versions = [version(&args.etcd, "--etcd").await?, version(&args.timed.local.program()?, "--flotilla").await?];
     let (environment, measurements) = cluster::with_temp_dir(&args.timed.local, async |dir| {
-        let environment = Environment::capture(args, Some(dir)).await?;
+        let environment = args.timed.local.check_environment(args).await?;
         let mut clusters = Clusters::start(args, dir).await?;
         Ok((environment, clusters.rounds(args, &cells).await?))
     })

@@ -26,7 +26,6 @@ use crate::args::{SqlWorkload, VersusPostgres as Args};
 use crate::cluster::postgres::{self, Installation};
 use crate::cluster::{self, Servers, sql};
 use crate::error::{BenchError, ServerError};
-use crate::runner::machine::Environment;
 use crate::runner::scrape::total_cpu_with_children;
 use crate::target::Session;
 use pgbench::Pgbench;
@@ -72,7 +71,7 @@ pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
         flotilla: version(&args.local.program()?, "--flotilla").await?,
     };
     let (environment, rounds) = cluster::with_temp_dir(&args.local, async |dir| {
-        let (environment, mut rounds) = (Environment::capture(args, Some(dir)).await?, Vec::new());
+        let (environment, mut rounds) = (args.local.check_environment(args).await?, Vec::new());
         for round in 0..args.rounds {
             rounds.push(run_round(args, &installation, dir, round).await?);
         }
