@@ -3,7 +3,7 @@
 //! This file parses the command line and sets up the process (allocator, scheduling policy, tokio runtime, logging,
 //! signals). The node itself is [`flotilla_node::run::Node`], and the client commands are in [`flotilla_client::cli`].
 //!
-//! Exit codes of `flotilla start`, and of `flotilla gateway` where they apply:
+//! Exit codes of `flotilla start` and `start-single-node`, and of `flotilla gateway` where they apply:
 //!
 //! | code | meaning |
 //! |---|---|
@@ -27,13 +27,14 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use flotilla_node::config::{
-    GatewayArgs, GatewayConfig, LogFormat, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy, StartArgs,
+    ConfigError, GatewayArgs, GatewayConfig, LogFormat, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy,
+    SingleNodeArgs, StartArgs,
 };
 use flotilla_node::demo::{self, DemoArgs};
 use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
-use flotilla_node::run::{Gateway, Node, NodeError, Progress};
+use flotilla_node::run::{Gateway, Node, NodeError, Progress, single_node};
 use flotilla_node::shell::{self, SqlArgs};
 use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
@@ -76,6 +77,8 @@ struct Cli {
 enum Command {
     /// Start a node.
     Start(Box<StartArgs>),
+    /// Start a one-node database for development. Needs no options and no init.
+    StartSingleNode(Box<SingleNodeArgs>),
     /// Start a gateway, which serves clients like a node but stores no data.
     Gateway(Box<GatewayArgs>),
     /// Work on the store directory of a stopped node.
@@ -101,6 +104,17 @@ enum Command {
     Client(Box<flotilla_client::cli::Command>),
 }
 
+impl Command {
+    /// Returns the options of the node that the command starts, if any.
+    fn start_args(&self) -> Option<&StartArgs> {
+        match self {
+            Self::Start(args) => Some(args),
+            Self::StartSingleNode(args) => Some(&args.start),
+            _ => None,
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let cli = Cli::parse();
     // Nodes and gateways log the notice, but the demo shows no log.
@@ -108,14 +122,15 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "note: {UNOPTIMISED_NOTICE}");
     }
     // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
-    let use_batch = matches!(&cli.command, Command::Start(args) if args.sched_policy == SchedPolicy::Batch);
+    let use_batch = cli.command.start_args().is_some_and(|args| args.sched_policy == SchedPolicy::Batch);
     let policy = if use_batch { scheduling::use_batch_policy() } else { Ok(()) };
     let runtime = match runtime(&cli.command) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the async runtime: {error}"), 1),
     };
     let status = match cli.command {
-        Command::Start(args) => start(&runtime, *args, policy),
+        Command::Start(args) => start(&runtime, &args.process.clone(), (*args).try_into(), policy),
+        Command::StartSingleNode(args) => start(&runtime, &args.start.process.clone(), (*args).try_into(), policy),
         Command::Gateway(args) => gateway(&runtime, *args),
         Command::Store(command) => match command.run() {
             Ok(text) => print(format!("{text}\n").as_bytes()),
@@ -167,23 +182,26 @@ fn print(result: &[u8]) -> ExitCode {
 
 /// Runs a node until it fails or receives a shutdown signal. `policy` is the result of setting the scheduling policy,
 /// which happened before there was a logger.
-fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> ExitCode {
-    let process = args.process.clone();
-    let config = match NodeConfig::try_from(args) {
+fn start(
+    runtime: &Runtime,
+    process: &ProcessArgs,
+    config: Result<NodeConfig, ConfigError>,
+    policy: std::io::Result<()>,
+) -> ExitCode {
+    let config = match config {
         Ok(config) => config,
         Err(error) => return fail(&error.to_string(), 2),
     };
-    let metrics = match set_up_process(&process, &config.memory) {
+    let metrics = match set_up_process(process, &config.memory) {
         Ok(metrics) => metrics,
         Err(message) => return fail(&message, 1),
     };
     if let Err(error) = policy {
         tracing::warn!(%error, "cannot set SCHED_BATCH; keeping the inherited scheduling policy");
     }
-    let joins = !config.join.is_empty();
     let result = runtime.block_on(async {
         let is_secure = config.certs_dir.is_some();
-        let mut node = Node::start(config, Some(metrics)).await?;
+        let mut node = Node::start(config.clone(), Some(metrics)).await?;
         tracing::info!(
             clients = %node.client_address(),
             peers = %node.peer_address(),
@@ -193,14 +211,28 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
         );
-        log_progress(&node, process.log_format, joins);
+        log_progress(&node, process.log_format, &config);
+        let serve = async {
+            if config.single_node && single_node::wait_until_ready(&node).await {
+                print_instructions(&node, &config);
+            }
+            node.ended().await;
+        };
         tokio::select! {
             () = shutdown_signal() => tracing::info!("received a shutdown signal; transferring leaderships"),
-            () = node.ended() => {}
+            () = serve => {}
         }
         node.stop().await
     });
     if matches!(result, Err(NodeError::Restart)) { restart() } else { exit_code(result) }
+}
+
+/// Prints how to connect to a single node.
+fn print_instructions(node: &Node, config: &NodeConfig) {
+    let program = std::env::args_os().next().unwrap_or_else(|| "flotilla".into());
+    let text = single_node::instructions(node, config, program.as_ref());
+    // A blocked standard output must not stall the runtime.
+    tokio::task::spawn_blocking(move || print(text.as_bytes()));
 }
 
 /// Runs this program again with the same arguments. The process keeps its id, so this works under any supervisor and
@@ -252,7 +284,7 @@ fn exit_code(result: Result<(), NodeError>) -> ExitCode {
 fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<PrometheusHandle, String> {
     logs::start(process.log_format).map_err(|error| format!("cannot start logging: {error}"))?;
     if cfg!(unoptimised) {
-        tracing::warn!("{UNOPTIMISED_NOTICE}");
+        tracing::info!("{UNOPTIMISED_NOTICE}");
     }
     raise_open_file_limit();
     if process.until_stdin_closes {
@@ -277,9 +309,10 @@ fn raise_open_file_limit() {
 }
 
 /// Logs what the operator must do next if the node is not initialized, and logs again when it becomes a member.
-fn log_progress(node: &Node, format: LogFormat, joins: bool) {
+fn log_progress(node: &Node, format: LogFormat, config: &NodeConfig) {
     let mut progress = node.progress();
-    if !node.is_initialized() && format == LogFormat::Text {
+    if !node.is_initialized() && !config.single_node && format == LogFormat::Text {
+        let joins = !config.join.is_empty();
         if joins {
             tracing::info!(
                 "waiting to join a cluster through the --join addresses; for a new cluster, run `flotilla init` once \
@@ -329,9 +362,8 @@ fn exit_when_stdin_closes() -> std::io::Result<()> {
 fn runtime(command: &Command) -> std::io::Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let threads = match command {
-        Command::Start(args) => args.process.runtime_threads.map_or(cores / 2, NonZeroUsize::get),
         Command::Gateway(args) => args.process.runtime_threads.map_or(cores, NonZeroUsize::get),
-        _ => cores / 2,
+        _ => command.start_args().and_then(|args| args.process.runtime_threads).map_or(cores / 2, NonZeroUsize::get),
     };
     let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
     if threads > 1 {

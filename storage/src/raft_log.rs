@@ -150,6 +150,15 @@ impl EngineLog {
         Self::open_with(dir, store, SIZES)
     }
 
+    /// Like [`EngineLog::open`], but purges old files once the log exceeds `purge_bytes`, which is clamped to between
+    /// 256 MiB and the default of 2 GiB. raft-engine deletes no file below that size, even if all entries are obsolete.
+    ///
+    /// # Errors
+    /// See [`EngineLog::open`].
+    pub fn open_with_purge_threshold(dir: &Path, store: StoreUuid, purge_bytes: u64) -> Result<(Self, Tail), LogFatal> {
+        Self::open_with(dir, store, Sizes { purge: purge_bytes.clamp(4 * SIZES.file, SIZES.purge), ..SIZES })
+    }
+
     fn open_with(dir: &Path, store: StoreUuid, sizes: Sizes) -> Result<(Self, Tail), LogFatal> {
         let io = |error: std::io::Error| LogFatal::Io(error.to_string());
         std::fs::create_dir_all(dir).map_err(io)?;

@@ -79,14 +79,23 @@ impl InitHandler {
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if bootstrapping fails.
     pub async fn init(&self, settings: Vec<Assignment>, timeout: Duration) -> Result<ClusterId, InitRejected> {
-        let (reply, outcome) = oneshot::channel();
-        let sent = self.sender()?.try_send(InitRequest { settings, timeout: timeout.min(JOIN_TIMEOUT), reply });
-        sent.map_err(|_| InitRejected::Failed("another init is in progress".to_owned()))?;
-        outcome.await.unwrap_or_else(|_| {
+        self.submit(settings, timeout)?.await.unwrap_or_else(|_| {
             // The request was dropped, perhaps because the node has joined a cluster meanwhile. If so, report that.
             self.sender()?;
             Err(InitRejected::Failed("another init came first, or the node is shutting down".to_owned()))
         })
+    }
+
+    /// Queues a request like [`InitHandler::init`], and returns the receiver of its result.
+    pub(crate) fn submit(
+        &self,
+        settings: Vec<Assignment>,
+        timeout: Duration,
+    ) -> Result<oneshot::Receiver<Result<ClusterId, InitRejected>>, InitRejected> {
+        let (reply, outcome) = oneshot::channel();
+        let sent = self.sender()?.try_send(InitRequest { settings, timeout: timeout.min(JOIN_TIMEOUT), reply });
+        sent.map_err(|_| InitRejected::Failed("another init is in progress".to_owned()))?;
+        Ok(outcome)
     }
 
     /// Returns the channel for `init` requests, or the reason why they are no longer accepted.

@@ -136,6 +136,11 @@ impl MemoryArgs {
         self.with_overrides(MemoryBudget::for_gateway(self.total(GATEWAY_BUDGET_MIN, available())?))
     }
 
+    /// Limits the budget to `limit`, unless `--memory` was given.
+    pub(super) fn limit_default(&mut self, limit: ByteSize) {
+        self.memory.get_or_insert_with(|| limit.min(ByteSize(available() as u64)));
+    }
+
     fn node_budget_within(&self, cache: Option<ByteSize>, available: usize) -> Result<MemoryBudget, MemoryError> {
         let derived = MemoryBudget::for_node(self.total(NODE_BUDGET_MIN, available)?);
         let block_cache = cache.map_or(derived.block_cache, bytes);

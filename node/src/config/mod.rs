@@ -10,6 +10,7 @@ mod memory;
 mod process;
 mod requests;
 mod shutdown;
+mod single_node;
 mod summary;
 
 use std::net::SocketAddr;
@@ -34,6 +35,7 @@ use self::process::thread_count;
 pub use self::process::{LogFormat, ProcessArgs};
 pub use self::requests::RequestArgs;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
+pub use self::single_node::SingleNodeArgs;
 pub use self::summary::ConfigSummary;
 use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
@@ -224,6 +226,8 @@ pub struct NodeConfig {
     pub profiling: bool,
     /// Peer addresses through which this node finds its cluster.
     pub join: Vec<String>,
+    /// Whether the node creates its own cluster, and refuses the store of a cluster that has other nodes.
+    pub single_node: bool,
     /// Failure domains of this node, largest first.
     pub locality: Locality,
     /// The memory budget. Its share for requests takes effect through `admission`.
@@ -270,6 +274,20 @@ pub enum ConfigError {
     /// Both `--certs-dir` and `--insecure` were given.
     #[error("--certs-dir and --insecure exclude each other; also check FLOTILLA_CERTS_DIR and FLOTILLA_INSECURE")]
     InsecureWithCertificates,
+    /// A single node would be reachable from other machines, and neither `--certs-dir` nor `--insecure` was given.
+    #[error(
+        "--{option} {given} is not a loopback address: pass --certs-dir, or pass --insecure to let anyone who can \
+         reach the port read and write all data"
+    )]
+    NotLoopback {
+        /// Name of the option, without the leading dashes.
+        option: &'static str,
+        /// The rejected address.
+        given: String,
+    },
+    /// A single node was given `--join`.
+    #[error("a single node cannot join a cluster: remove --join (FLOTILLA_JOIN), or use `flotilla start`")]
+    SingleNodeJoin,
     /// The support duration is outside the allowed range.
     #[error(
         "--support-duration {0:?} is out of range: it must be between {min:?} and {max:?}",
@@ -378,6 +396,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             http_advertise: args.http_advertise,
             profiling: args.process.profiling,
             join: join_addresses(&args.join),
+            single_node: false,
             locality: args.locality,
             memory,
             drain_wait: args.shutdown.drain_wait,
@@ -429,6 +448,7 @@ impl NodeConfig {
             http_advertise: None,
             profiling: false,
             join: Vec::new(),
+            single_node: false,
             locality: Locality::default(),
             memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
             drain_wait: Duration::ZERO,

@@ -16,11 +16,13 @@ mod gateway;
 mod member;
 mod routing;
 mod servers;
+pub mod single_node;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,10 +75,15 @@ pub enum NodeError {
     #[error("cannot start the SQL threads: {0}")]
     SqlThreads(io::Error),
     /// A listen address could not be bound. Exit code 1.
-    #[error("cannot listen on {address} for {purpose}: {source}")]
+    #[error(
+        "cannot listen on {address} for {purpose}: {source}; {}choose another address with --{option}",
+        if source.kind() == io::ErrorKind::AddrInUse { "stop the program that uses the port, or " } else { "" }
+    )]
     Listen {
         /// The kind of traffic that the listener is for.
         purpose: &'static str,
+        /// Name of the option that sets the address, without the leading dashes.
+        option: &'static str,
         /// The address that could not be bound.
         address: String,
         /// The underlying I/O error.
@@ -85,6 +92,12 @@ pub enum NodeError {
     /// The data directory cannot be used. Exit code 3.
     #[error(transparent)]
     Dir(#[from] DirError),
+    /// A single node was started on this store, whose cluster has other nodes. Exit code 3.
+    #[error(
+        "{0} belongs to a cluster with other nodes; start it with `flotilla start` (docs/guides/getting-started.md, \
+         \"Grow into a cluster\"), or choose another directory with --store"
+    )]
+    NotSingle(PathBuf),
     /// The node stopped for a disk fault earlier. The exit code is that of the [`FaultError`].
     #[error(transparent)]
     Fault(#[from] FaultError),
@@ -124,7 +137,7 @@ impl NodeError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) | Self::OpenFiles(_) | Self::Sockets(SocketsError::Certificates(_)) => 2,
-            Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
+            Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) | Self::NotSingle(_) => 3,
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
             Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Task(_) => 1,
@@ -211,6 +224,9 @@ impl Node {
         let stop_lifecycle = CancellationToken::new();
         let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.memory);
         let (init_handler, init_requests) = InitHandler::new();
+        if config.single_node {
+            single_node::prepare(&config.store, &opened, &directory, &init_handler)?;
+        }
         let init_handler = Arc::new(init_handler);
         let context = NodeState::new(
             Arc::clone(&clock),

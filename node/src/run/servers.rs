@@ -22,13 +22,13 @@ use crate::rpc::{self, AdmissionConfig, NodeContext};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
-    let purpose = match port {
-        Port::Client => "clients",
-        Port::Peer => "peers",
-        Port::Http => "HTTP",
-        Port::Sql => "SQL",
+    let (purpose, option) = match port {
+        Port::Client => ("clients", "listen"),
+        Port::Peer => ("peers", "peer-listen"),
+        Port::Http => ("HTTP", "http"),
+        Port::Sql => ("SQL", "sql-listen"),
     };
-    let failed = |source| NodeError::Listen { purpose, address: address.to_owned(), source };
+    let failed = |source| NodeError::Listen { purpose, option, address: address.to_owned(), source };
     sockets.bind(port, address).await.map_err(failed)
 }
 

@@ -132,7 +132,10 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     let engine_error =
         |error| if error == EngineError::DiskFull { full() } else { or_open_files(error, StartError::Engine) };
     let identity = dir.identity();
-    let (log, tail) = EngineLog::open(&dir.path().join("log"), identity.uuid).map_err(log_error)?;
+    // A small reserve implies little free space, which obsolete log files must not use up.
+    let purge_bytes = disk.reserve_bytes.saturating_mul(8);
+    let (log, tail) =
+        EngineLog::open_with_purge_threshold(&dir.path().join("log"), identity.uuid, purge_bytes).map_err(log_error)?;
     if let Tail::Lost { found, synced } = tail {
         return Err(StartError::Fenced { store: identity.store, found, synced });
     }

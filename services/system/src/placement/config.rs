@@ -13,8 +13,14 @@ use crate::{SystemError, nodes, policies, settings};
 /// Reads the members, the policies and the settings. They are independent, so they need not come from one snapshot.
 pub(super) async fn read(host: &dyn Host, router: &Router, deadline: Duration) -> Result<Config, SystemError> {
     let members = members(host, router, deadline).await?;
-    let policies = policies::read(router, deadline).await?;
-    Ok(Config { members, policies, settings: settings::read(router, deadline).await?.placement() })
+    let mut policies = policies::read(router, deadline).await?;
+    let settings = settings::read(router, deadline).await?;
+    // The stored policy is unchanged, so it applies as soon as a second node joins. Removed members count, because a
+    // cluster that has lost its other nodes is under-replicated. The system ranges follow the default policy.
+    if settings.single_node && members.len() <= 1 {
+        policies.default.replicas = 1;
+    }
+    Ok(Config { members, policies, settings: settings.placement() })
 }
 
 /// Reads the members, ordered by store id.

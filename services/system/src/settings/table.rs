@@ -105,6 +105,10 @@ settings! {
     /// The maximum number of splits, replica changes and leader transfers that are started per second.
     "placement.operators_per_second" => operators_per_second: u32 = 100, Some(1..=10_000);
 
+    /// Whether one replica satisfies the default policy until a second node joins the cluster. It has no effect after
+    /// that. `flotilla start-single-node` sets it in a new cluster.
+    "placement.single_node" => single_node: bool = false, None;
+
     /// The maximum number of snapshots in flight from one datacenter to another.
     "placement.snapshots_per_link_max" => snapshots_per_link_max: u32 = 16, Some(1..=1024);
 
