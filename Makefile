@@ -32,7 +32,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      pg_messages|sql_text|sql_values|sql_keys|copy_data
   random-sql         Run random SQL statements, function calls and input.  SEEDS=1000  FIRST_SEED=0
   e2e                Test three real processes under faults. Default: load, bank and histories.
-                     SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
+                     SCENARIO=load|bank|histories|abandon|contend|power  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are

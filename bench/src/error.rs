@@ -61,6 +61,8 @@ pub(crate) enum TargetError {
     Address(String),
     #[error("a key that was written earlier was not found")]
     Missing,
+    #[error("a key that was never written was found")]
+    Unexpected,
 }
 
 impl From<tokio_postgres::Error> for TargetError {
@@ -95,7 +97,7 @@ impl TargetError {
             Self::Sql(SqlError::Statement(error)) => {
                 error.code().is_none_or(|state| CLASSES.iter().any(|class| state.code().starts_with(class)))
             }
-            _ => matches!(self, Self::Missing),
+            _ => matches!(self, Self::Missing | Self::Unexpected),
         }
     }
 
@@ -111,7 +113,9 @@ impl TargetError {
             Self::Etcd(etcd_client::Error::GRpcStatus(status)) => {
                 status.code() == Code::ResourceExhausted && status.message().contains("too many requests")
             }
-            Self::Etcd(_) | Self::Sql(_) | Self::RolledBack | Self::Address(_) | Self::Missing => false,
+            Self::Etcd(_) | Self::Sql(_) | Self::RolledBack | Self::Address(_) | Self::Missing | Self::Unexpected => {
+                false
+            }
         }
     }
 
@@ -126,6 +130,7 @@ impl TargetError {
             Self::Sql(error) => error.code().to_owned(),
             Self::RolledBack => "ROLLED_BACK".to_owned(),
             Self::Missing => "MISSING".to_owned(),
+            Self::Unexpected => "UNEXPECTED".to_owned(),
         }
     }
 }

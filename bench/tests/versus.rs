@@ -263,7 +263,9 @@ fn failover_recovers_from_each_fault() {
 #[ignore = "slow; run by `make test-scenarios`"]
 fn geo_latency_is_at_least_the_network_minimum() {
     let (lines, _) = run_scenario("geo", &["--duration", "1s", "--warm-up", "200ms"]);
-    assert_eq!(lines.len(), 3 * 3 * 2, "3 client regions, 3 leader regions, puts and gets: {lines:#?}");
+    let plain = lines.iter().filter(|line| line.contains("operation=put ") || line.contains("operation=get ")).count();
+    assert_eq!(plain, 3 * 3 * 2, "3 client regions, 3 leader regions, puts and gets: {lines:#?}");
+    assert_eq!(lines.len() - plain, 2 * 9, "2 client regions, 9 batches and transactions: {lines:#?}");
     assert!(lines.iter().all(|line| field(line, "p50_ms") >= field(line, "distance_ms")), "{lines:#?}");
 }
 

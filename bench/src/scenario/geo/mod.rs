@@ -8,6 +8,11 @@
 //!  get = client to local node + local node to leader
 //!  put = client to local node + local node to leader + leader to nearest follower
 //! ```
+//!
+//! The scenario then measures [`transactions`] on five ranges whose leaders are in the first region. Their bound is
+//! that of a put, so the difference shows how many further round trips a commit takes.
+
+mod transactions;
 
 use std::io::Write;
 use std::path::Path;
@@ -29,6 +34,8 @@ use crate::table::table;
 use crate::target::Target;
 use crate::workload::keys::{ValueGenerator, key};
 
+use transactions::{CASES, RANGES, Transactions};
+
 const REGIONS: [&str; 3] = ["new-york", "california", "london"];
 /// Round-trip times between regions, in milliseconds. California reaches London through New York.
 const ROUND_TRIPS: [((usize, usize), f64); 3] = [((0, 1), 45.0), ((0, 2), 70.0), ((1, 2), 115.0)];
@@ -36,6 +43,8 @@ const ROUND_TRIPS: [((usize, usize), f64); 3] = [((0, 1), 45.0), ((0, 2), 70.0),
 const LOCAL_ROUND_TRIP: f64 = 0.5;
 /// Number of keys whose leader is in each region.
 const KEYS: u64 = 1_000;
+/// The client regions of the transactions: the region of their leaders, and a remote one.
+const TRANSACTION_REGIONS: [usize; 2] = [0, 1];
 
 /// Returns the round-trip time between two regions in milliseconds, or 0 if they are the same.
 fn round_trip(a: usize, b: usize) -> f64 {
@@ -47,6 +56,8 @@ fn round_trip(a: usize, b: usize) -> f64 {
 struct Cell {
     client: usize,
     leader: usize,
+    /// The name of the transaction case, or `None` for gets and puts.
+    case: Option<&'static str>,
     run: Run,
 }
 
@@ -55,7 +66,7 @@ impl Cell {
     fn network_minimum(&self, kind: OpKind) -> f64 {
         let leader = self.leader;
         let others = (0..REGIONS.len()).filter(|other| *other != leader).map(|other| round_trip(leader, other));
-        let quorum = if kind == OpKind::Put { others.fold(f64::INFINITY, f64::min) } else { 0.0 };
+        let quorum = if kind == OpKind::Get { 0.0 } else { others.fold(f64::INFINITY, f64::min) };
         LOCAL_ROUND_TRIP + round_trip(self.client, leader) + quorum
     }
 }
@@ -70,8 +81,13 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     print(&cells, &mut crate::output::tables(args.timed.local.json.as_deref()))?;
     let passed = cells.iter().all(|cell| !cell.run.failed());
     if args.timed.local.json.is_some() {
-        let series = cells.into_iter().map(|Cell { client, leader, run }| Series {
-            name: format!("client in {}, leader in {}", REGIONS[client], REGIONS[leader]),
+        let series = cells.into_iter().map(|Cell { client, leader, case, run }| Series {
+            name: format!(
+                "{}, client in {}, leader in {}",
+                case.unwrap_or("gets and puts"),
+                REGIONS[client],
+                REGIONS[leader]
+            ),
             runs: vec![run],
         });
         let report = Report { workload: "geo", environment, series: series.collect() };
@@ -87,35 +103,48 @@ async fn cells(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
     cluster::fill(&mut servers, &values, KEYS * regions, regions).await?;
     // There is one range per region, and the node of that region leads it.
     cluster::pin_leaders(&mut servers, KEYS * regions, regions).await?;
-    let mut cells = Vec::new();
-    for (region, address) in servers.args().host.into_iter().enumerate() {
+    let mut clients = Vec::new();
+    for address in servers.args().host {
         let local_link = Link::new(Duration::from_secs_f64(LOCAL_ROUND_TRIP / 1e3));
         let address = proxies.start_proxy(address, move |_| Some(Arc::clone(&local_link))).await?;
-        cells.extend(from_region(args, &mut servers, &values, region, &address).await?);
+        clients.push(Client::open_one(&address, &servers.args()).await?);
+    }
+    let mut cells = Vec::new();
+    for (region, client) in clients.iter().enumerate() {
+        for (leader, leader_region) in REGIONS.iter().enumerate() {
+            note!("measuring clients in {}, leader in {leader_region}", REGIONS[region]);
+            let work = OneRange { first: leader as u64 * KEYS, values: Arc::clone(&values) };
+            let run = measure_settled(args, &mut servers, client, work, cells.len() as u64).await?;
+            cells.push(Cell { client: region, leader, case: None, run });
+        }
+    }
+    // The policy that pins the first region's range also covers the new ranges.
+    cluster::split_evenly(&clients[0], KEYS, 1, RANGES).await?;
+    for region in TRANSACTION_REGIONS {
+        for case in CASES {
+            note!("measuring {} with clients in {}", case.name, REGIONS[region]);
+            let work = Transactions { case, values: Arc::clone(&values) };
+            let run = measure_settled(args, &mut servers, &clients[region], work, cells.len() as u64).await?;
+            cells.push(Cell { client: region, leader: 0, case: Some(case.name), run });
+        }
     }
     Ok(cells)
 }
 
-async fn from_region(
+/// Measures `work` once every leader is in its region.
+async fn measure_settled(
     args: &Args,
     servers: &mut Servers,
-    values: &Arc<ValueGenerator>,
-    region: usize,
-    address: &str,
-) -> Result<Vec<Cell>, BenchError> {
-    let run = args.timed.once(servers.args(), region as u64);
-    let client = Client::open_one(address, &run.cluster).await?;
-    let mut cells = Vec::new();
-    for (leader, leader_region) in REGIONS.iter().enumerate() {
-        // A node that stalled during the previous measurement may have lost leadership.
-        cluster::wait_until_settled(servers).await?;
-        note!("measuring clients in {}, leader in {leader_region}", REGIONS[region]);
-        let work = OneRange { first: leader as u64 * KEYS, values: Arc::clone(values) };
-        let measured = measure(&client, work, &run, Load { clients: args.clients, rate: None }).await?.0;
-        servers.check_alive()?;
-        cells.push(Cell { client: region, leader, run: Run::new(&measured, None) });
-    }
-    Ok(cells)
+    client: &Client,
+    work: impl Workload,
+    seed: u64,
+) -> Result<Run, BenchError> {
+    // A node that stalled during the previous measurement may have lost leadership.
+    cluster::wait_until_settled(servers).await?;
+    let run = args.timed.once(servers.args(), seed);
+    let measured = measure(client, work, &run, Load { clients: args.clients, rate: None }).await?.0;
+    servers.check_alive()?;
+    Ok(Run::new(&measured, None))
 }
 
 /// An even mix of puts and gets on the keys of one range.
@@ -140,7 +169,8 @@ fn print(cells: &[Cell], out: &mut impl Write) -> std::io::Result<()> {
     let rows = cells.iter().flat_map(|cell| cell.run.kinds.iter().map(move |kind| (cell, kind)));
     let rows = rows.map(|(cell, latency)| {
         let values = [cell.network_minimum(latency.kind), latency.p50_us as f64 / 1e3, latency.p99_us as f64 / 1e3];
-        let names = [REGIONS[cell.client], REGIONS[cell.leader], latency.kind.name()].map(str::to_owned);
+        let operation = cell.case.unwrap_or_else(|| latency.kind.name());
+        let names = [REGIONS[cell.client], REGIONS[cell.leader], operation].map(str::to_owned);
         names.into_iter().chain(values.map(|value| format!("{value:.1}"))).collect()
     });
     let rows: Vec<Vec<String>> = rows.collect();
