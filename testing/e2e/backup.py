@@ -24,7 +24,7 @@ import psycopg
 
 import backup_storage
 import flotilla_grpc
-from cluster import BINARY, in_background, require, run_script
+from cluster import BINARY, create_certificates, in_background, require, run_script
 from sql_cluster import SqlCluster, check_index, load, rows, say, value
 
 STORAGES = {"directory": backup_storage.directory, "s3": backup_storage.s3}
@@ -308,13 +308,11 @@ def check_wrong_credentials(cluster):
 def check_login(cluster):
     """Restarts the restored cluster with TLS, because an insecure one checks no passwords."""
 
-    def flotilla(*arguments, password=PASSWORD, check=False):
+    def flotilla(*arguments, password=PASSWORD):
         options = {"env": dict(os.environ, FLOTILLA_PASSWORD=password), "cwd": cluster.stores, "timeout": 120}
-        return subprocess.run([BINARY, *arguments], capture_output=True, check=check, **options).returncode == 0
+        return subprocess.run([BINARY, *arguments], capture_output=True, **options).returncode == 0
 
-    flotilla("cert", "create-ca", "--ca-dir", "ca", check=True)
-    flotilla("cert", "create-node", "--ca-dir", "ca", "--certs-dir", "certs", "127.0.0.1", check=True)
-    restart_with(cluster, FLOTILLA_CERTS_DIR=str(cluster.stores / "certs"))
+    restart_with(cluster, FLOTILLA_CERTS_DIR=str(create_certificates(cluster.stores)))
     get = ("kv", "get", "--hex", "--certs-dir", "certs", "--user", "teller", "--host", cluster.addresses[0])
     cluster.wait("the restored user to log in and read", lambda: flotilla(*get, b"bank/000".hex()))
     require(not flotilla(*get, b"filler/0000".hex()), "the restored user can read without a grant")

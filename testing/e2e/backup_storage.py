@@ -8,7 +8,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
-from cluster import LOG_TAIL_BYTES, Failed, free_addresses, wait_for
+from cluster import LOG_TAIL_BYTES, Failed, reserve_address, wait_for
 
 BUCKET = "backups"
 
@@ -87,7 +87,7 @@ def directory(root):
 def s3(root):
     """Runs SeaweedFS on the loopback interface, with its files in `root`, and yields a bucket."""
     names = [f"{part}.{port}" for part in ("master", "volume", "filer", "s3") for port in ("port", "port.grpc")]
-    addresses = dict(zip(names, free_addresses(len(names))))
+    addresses = {name: reserve_address() for name in names}
     bucket = Bucket(addresses["s3.port"], addresses["filer.port"])
     key = dict(zip(("accessKey", "secretKey"), bucket.credentials.values()))
     identity = {"name": "flotilla", "credentials": [key], "actions": ["Read", "Write", "List"]}

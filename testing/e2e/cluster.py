@@ -1,12 +1,15 @@
-"""Runs a cluster as child processes on this machine. By default, it has the three nodes of deploy/three-nodes."""
+"""Runs nodes and gateways as child processes on this machine. No scenario starts a local node in another way.
+
+The binaries come from the directory $FLOTILLA_BIN_DIR, which is relative to the repository and defaults to `bin`.
+"""
 
 import concurrent.futures
 import json
 import os
 import pathlib
-import random
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -16,7 +19,11 @@ import urllib.error
 import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-BINARY = ROOT / "bin" / "flotilla"
+BIN_DIR = ROOT / (os.environ.get("FLOTILLA_BIN_DIR") or "bin")
+BINARY = BIN_DIR / "flotilla"
+BENCH = BIN_DIR / "flotilla-bench"
+THREE_DATACENTERS = [f"region=here,dc=dc-{number}" for number in (1, 2, 3)]
+START_TIMEOUT_SECONDS = 180
 LOG_TAIL_BYTES = 4000
 # The sockets that hold this process's port reservations.
 _reservations = []
@@ -79,71 +86,59 @@ def run_script(parser, run, name):
         return 1
 
 
-def settings(number):
-    """Returns the variables in deploy/three-nodes/nodeN.env."""
-    lines = (ROOT / "deploy" / "three-nodes" / f"node{number}.env").read_text().splitlines()
-    pairs = (line.split("=", 1) for line in lines if "=" in line and not line.lstrip().startswith("#"))
-    return {name.strip(): value.strip().strip('"') for name, value in pairs}
+def reserve_address():
+    """Returns a loopback address whose port stays reserved until this process exits.
 
-
-def _reserve(port):
-    """Reserves a free port until this process exits. Returns False if the port is in use or reserved.
-
-    A port is unbound until its node starts, and while the node is down, so a probe alone could give it out twice. The
-    reservation is a name in Linux's abstract socket namespace, which all runs on this machine share.
+    The reservation is a socket that is bound but never listens. Linux assigns its port neither to an outgoing
+    connection nor to a bind to port 0. A server that is given the address can still listen on it, because both sockets
+    have SO_REUSEADDR. While no server listens, connections are refused as usual.
     """
-    reservation = socket.socket(socket.AF_UNIX)
-    try:
-        reservation.bind(f"\0flotilla-e2e-port-{port}")
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", port))
-    except OSError:
-        reservation.close()
-        return False
+    reservation = socket.socket()
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
     _reservations.append(reservation)
-    return True
+    return f"127.0.0.1:{reservation.getsockname()[1]}"
 
 
-def free_addresses(count):
-    """Returns `count` local addresses that nothing listens on, and that no other call or concurrent run returns.
-
-    The ports are below Linux's ephemeral range, so that no outgoing connection takes one while its node is down.
-    """
-    found = []
-    for port in random.sample(range(10_000, 26_000), 1000):
-        if _reserve(port):
-            found.append(f"127.0.0.1:{port}")
-        if len(found) == count:
-            return found
-    raise Failed(f"found only {len(found)} of {count} free ports")
-
-
-def layout(localities):
-    """Returns the variables of one node per locality, on free ports. All nodes join through the first three."""
-    addresses = free_addresses(3 * len(localities))
-    clients, peers, https = addresses[0::3], addresses[1::3], addresses[2::3]
+def layout(localities, sql=False, cache="32MiB"):
+    """Returns the variables of one node per locality, with reserved ports. With `sql`, the nodes also serve SQL."""
+    listeners = ["LISTEN", "PEER_LISTEN", "HTTP", *(["SQL_LISTEN"] if sql else [])]
     return [
-        {
-            "FLOTILLA_LISTEN": client,
-            "FLOTILLA_PEER_LISTEN": peer,
-            "FLOTILLA_HTTP": http,
-            "FLOTILLA_JOIN": ",".join(peers[:3]),
-            "FLOTILLA_LOCALITY": locality,
-            "FLOTILLA_CACHE": "32MiB",
-        }
-        for locality, client, peer, http in zip(localities, clients, peers, https)
+        {"FLOTILLA_LOCALITY": locality, "FLOTILLA_CACHE": cache}
+        | {f"FLOTILLA_{listener}": reserve_address() for listener in listeners}
+        for locality in localities
     ]
 
 
-class Process:
-    """One node, run as a child process. Signals are only ever sent to this child."""
+def flotilla(*arguments, check=True):
+    """Runs a command of the binary and captures its output. With `check`, raises `Failed` if the command fails."""
+    done = subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=900)
+    require(done.returncode == 0 or not check, f"`flotilla {' '.join(map(str, arguments))}` failed: {done.stderr}")
+    return done
 
-    def __init__(self, number, variables, stores, extra=()):
-        self.number = number
+
+def create_certificates(directory, users=()):
+    """Creates a CA in `directory`, with certificates for local nodes and for `users`. Returns their directory."""
+    authority, certs = ["--ca-dir", directory / "ca"], directory / "certs"
+    flotilla("cert", "create-ca", *authority)
+    flotilla("cert", "create-node", *authority, "--certs-dir", certs, "localhost", "127.0.0.1")
+    for user in users:
+        flotilla("cert", "create-client", *authority, "--certs-dir", certs, user)
+    return certs
+
+
+class Process:
+    """One node or gateway, run as a child process. Signals are only ever sent to this child.
+
+    `kind` is "node" or "gateway". Changes to `settings`, the environment variables, apply from the next `start`.
+    """
+
+    def __init__(self, kind, number, variables, stores, arguments):
+        self.name, self.number = f"{kind} {number}", number
         self.settings = variables
-        self.store = pathlib.Path(stores) / f"node{number}"
-        self.log = pathlib.Path(stores) / f"node{number}.log"
-        self.extra = list(extra)
+        self.store = stores / f"{kind}{number}"
+        self.log = stores / f"{kind}{number}.log"
+        self.arguments = arguments
         self.child = None
 
     @property
@@ -155,6 +150,14 @@ class Process:
         return self.settings["FLOTILLA_HTTP"]
 
     @property
+    def sql(self):
+        return self.settings["FLOTILLA_SQL_LISTEN"]
+
+    @property
+    def certs(self):
+        return self.settings.get("FLOTILLA_CERTS_DIR")
+
+    @property
     def locality(self):
         return self.settings["FLOTILLA_LOCALITY"]
 
@@ -164,15 +167,7 @@ class Process:
         environment.setdefault("FLOTILLA_RUNTIME_THREADS", "3" if self.number % 2 else "1")
         with open(self.log, "ab") as log:
             # The stdin pipe closes however this script exits, so no node outlives it.
-            command = [
-                str(BINARY),
-                "start",
-                *([] if "FLOTILLA_CERTS_DIR" in self.settings else ["--insecure"]),
-                "--until-stdin-closes",
-                "--disk-reserve",
-                "256MiB",
-                *self.extra,
-            ]
+            command = [BINARY, *self.arguments, "--until-stdin-closes", *([] if self.certs else ["--insecure"])]
             self.child = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def kill(self):
@@ -194,23 +189,29 @@ class Process:
     def log_tail(self):
         """Returns the end of the log for an error message, because a temporary log is deleted when the run ends."""
         tail = self.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")
-        return f"The log of node {self.number} ({self.log}) ends with:\n{tail}"
+        return f"The log of {self.name} ({self.log}) ends with:\n{tail}"
 
     def is_serving(self):
         """Returns whether /readyz reports success. Raises `Failed` if the process has exited."""
         if self.has_exited():
-            raise Failed(f"node {self.number} exited with status {self.child.returncode}. {self.log_tail()}")
+            raise Failed(f"{self.name} exited with status {self.child.returncode}. {self.log_tail()}")
+        tls = ssl.create_default_context(cafile=f"{self.certs}/ca.crt") if self.certs else None
+        url = f"{'https' if tls else 'http'}://{self.http}/readyz"
         try:
-            with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=2) as response:
+            with urllib.request.urlopen(url, timeout=2, context=tls) as response:
                 return response.status == 200
         except (urllib.error.URLError, OSError):
             return False
 
+    def wait_until_serving(self):
+        """Waits for `is_serving` and returns the elapsed seconds."""
+        return wait_for_start([self], f"{self.name} to serve", self.is_serving)
 
-def wait_for_start(nodes, description, condition, **options):
+
+def wait_for_start(nodes, description, condition, seconds=START_TIMEOUT_SECONDS, **options):
     """Waits like `wait_for`. A timeout also reports the end of the log of each of `nodes`."""
     try:
-        wait_for(description, condition, **options)
+        return wait_for(description, condition, seconds, **options)
     except TimedOut as error:
         raise TimedOut("\n".join([str(error), *(node.log_tail() for node in nodes)])) from None
 
@@ -218,14 +219,28 @@ def wait_for_start(nodes, description, condition, **options):
 class Cluster:
     """A context manager that starts the nodes, initializes the cluster, and stops the nodes on exit.
 
-    `variables` has one entry per node, as `layout` returns them. `cluster_settings` are NAME=VALUE pairs for `init`.
+    `variables` has one entry per node, as `layout` returns them; the default is one node in each of three datacenters.
+    `extra` are options for `flotilla start`, and `cluster_settings` are NAME=VALUE pairs for `init`. With `tls_users`,
+    which must include root, the cluster uses TLS and the directory `certs` has a certificate for each of these users.
     """
 
-    def __init__(self, stores, extra=(), variables=None, cluster_settings=()):
-        pathlib.Path(stores).mkdir(parents=True, exist_ok=True)
-        self.stores, self.extra, self.cluster_settings = stores, extra, cluster_settings
-        variables = variables or [settings(number) for number in (1, 2, 3)]
-        self.nodes = [Process(number, own, stores, extra) for number, own in enumerate(variables, 1)]
+    def __init__(self, stores, extra=(), variables=None, cluster_settings=(), tls_users=()):
+        self.stores, self.extra, self.cluster_settings = pathlib.Path(stores).resolve(), extra, cluster_settings
+        self.stores.mkdir(parents=True, exist_ok=True)
+        self.certs = create_certificates(self.stores, tls_users) if tls_users else None
+        variables = variables or layout(THREE_DATACENTERS, cache="256MiB")
+        self._shared_variables = {"FLOTILLA_JOIN": ",".join(own["FLOTILLA_PEER_LISTEN"] for own in variables[:3])}
+        if self.certs:
+            self._shared_variables["FLOTILLA_CERTS_DIR"] = str(self.certs)
+        self.nodes, self.gateways = [], []
+        for own in variables:
+            self._new_node(own)
+
+    def _new_node(self, variables):
+        arguments = ["start", "--disk-reserve", "256MiB", *self.extra]
+        node = Process("node", len(self.nodes) + 1, self._shared_variables | variables, self.stores, arguments)
+        self.nodes.append(node)
+        return node
 
     def __enter__(self):
         try:
@@ -233,7 +248,7 @@ class Cluster:
                 node.start()
             wait_for_start(self.nodes, "cluster initialization", self._try_init, pause=0.5)
             for node in self.nodes:
-                wait_for_start([node], f"node {node.number} to serve", node.is_serving)
+                node.wait_until_serving()
         except BaseException:
             self.__exit__()
             raise
@@ -241,11 +256,19 @@ class Cluster:
 
     def add(self, variables):
         """Starts one more node, waits until it serves, and returns it."""
-        node = Process(len(self.nodes) + 1, variables, self.stores, self.extra)
-        self.nodes.append(node)
+        node = self._new_node(variables)
         node.start()
-        wait_for_start([node], f"node {node.number} to serve", node.is_serving, seconds=90)
+        node.wait_until_serving()
         return node
+
+    def add_gateway(self, locality):
+        """Starts a gateway that also serves SQL, waits until it serves, and returns it."""
+        variables = self._shared_variables | layout([locality], sql=True)[0]
+        gateway = Process("gateway", len(self.gateways) + 1, variables, self.stores, ["gateway"])
+        self.gateways.append(gateway)
+        gateway.start()
+        gateway.wait_until_serving()
+        return gateway
 
     def crash(self, node):
         """Crashes a node. Subclasses override this to inject other kinds of failure."""
@@ -260,24 +283,25 @@ class Cluster:
             # Raises if the node has exited. Otherwise `init` would keep waiting for that node.
             node.is_serving()
         options = [f"--set={setting}" for setting in self.cluster_settings]
-        done = self.cli("init", "--host", self.nodes[0].listen, *options, check=False)
+        done = self.cli("init", *options, check=False)
         # An error that names a setting would only repeat.
         if any(setting.split("=")[0] in done.stderr for setting in self.cluster_settings):
             raise Failed(f"cannot initialize the cluster: {done.stderr}")
         return done.returncode == 0
 
     def __exit__(self, *_):
-        for node in self.nodes:
-            node.stop()
+        for process in self.gateways + self.nodes:
+            process.stop()
 
     @property
     def addresses(self):
         return [node.listen for node in self.nodes]
 
-    @staticmethod
-    def cli(*arguments, check=True):
-        command = [str(BINARY), *arguments, "--insecure"]
-        return subprocess.run(command, capture_output=True, text=True, check=check, timeout=900)
+    def cli(self, *arguments, check=True):
+        """Runs a client command as root. It connects to the first node unless `arguments` contain --host."""
+        host = [] if "--host" in arguments else ["--host", self.nodes[0].listen]
+        security = ["--certs-dir", self.certs] if self.certs else ["--insecure"]
+        return flotilla(*arguments, *host, *security, check=check)
 
     def checksums(self, host=None):
         """Runs `flotilla debug checksum` and returns its rows. Raises `Failed` if replicas differ."""

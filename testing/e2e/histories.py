@@ -16,10 +16,9 @@ import threading
 
 import flotilla_grpc
 from bank import inject_transfers
-from cluster import ROOT, Cluster, Failed, run_script, wait_for
+from cluster import BENCH, Cluster, Failed, run_script, wait_for
 from load import attempt, is_replicated, kill_leader, processes_by_store, split
 
-BENCH = ROOT / "bin" / "flotilla-bench"
 # The workload's keys: two counters, six lists, six registers and two sets.
 OBJECTS = [b"consistency/%c%d" % (kind, n) for kind, count in zip(b"clrs", (2, 6, 6, 2)) for n in range(count)]
 # Initial split keys, chosen so that each kind of object has its own ranges.

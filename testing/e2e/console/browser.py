@@ -6,7 +6,7 @@ import shutil
 from playwright.sync_api import expect
 
 from cluster import require
-from secure_cluster import PASSWORD
+from console_cluster import PASSWORD
 
 PAGES = "overview charts ranges hot placement whatif transactions statements jobs events settings".split()
 DESKTOP = {"width": 1280, "height": 800}

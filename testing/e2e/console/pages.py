@@ -7,8 +7,8 @@ import sys
 from playwright.sync_api import expect, sync_playwright
 
 from browser import PAGES, PHONE, Tab, launch
-from cluster import in_background, require, run_script
-from secure_cluster import DATACENTERS, PASSWORD, TIMEOUT_SECONDS, SecureCluster
+from cluster import in_background, layout, require, run_script
+from console_cluster import DATACENTERS, PASSWORD, TIMEOUT_SECONDS, ConsoleCluster
 
 MARKUP = "'><img src=x onerror=alert(1)>"
 POSITIVE = r"[0.]*[1-9]"
@@ -132,7 +132,7 @@ def other_pages(cluster, new_tab):
 
 
 def markup_on_a_phone(cluster, new_tab):
-    cluster.add_node(f'region={MARKUP},dc="{MARKUP}')
+    cluster.add(*layout([f'region={MARKUP},dc="{MARKUP}'], sql=True))
     cluster.cli("range", "split", "--hex", (MARKUP.encode() + b"\x00\xff" + b"w" * 100).hex())
     with cluster.sql(cluster.nodes[0]) as sql:
         sql.execute(f'CREATE TABLE "{MARKUP}" (id int PRIMARY KEY, n int)')
@@ -204,7 +204,7 @@ def restart(cluster, new_tab):
     for node in cluster.nodes:
         if node.has_exited():
             node.start()
-    cluster.wait_until_ready(cluster.nodes[0])
+    cluster.nodes[0].wait_until_serving()
     with new_tab(cluster.nodes[2]) as survivor, new_tab(cluster.nodes[0]) as restarted:
         for tab in (survivor, restarted):
             tab.log_in("bob")
@@ -230,8 +230,8 @@ CHECKS = [
 
 def run(arguments, stores):
     expect.set_options(timeout=60_000)
-    with SecureCluster(stores) as cluster, sync_playwright() as playwright:
-        cluster.start()
+    with ConsoleCluster(stores) as cluster, sync_playwright() as playwright:
+        cluster.populate()
         create_data(cluster)
         cluster.start_load(arguments.rate)
         chromium = launch(playwright)

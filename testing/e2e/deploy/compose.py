@@ -16,8 +16,8 @@ import sys
 import time
 import urllib.request
 
-from cluster import Failed, run_script, wait_for
-from engine import Engine, add_binaries_option, check_sql, debian_root, require, run
+from cluster import BINARY, Failed, run_script, wait_for
+from engine import Engine, check_sql, debian_root, require, run
 from project import Project
 from workload import PREFIX, Workload
 
@@ -66,7 +66,7 @@ def check_published_sql(project, cli):
     require(project.rows("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the cli service cannot run SQL")
 
 
-def check_small_manifest(engine, manifest, binaries, directory):
+def check_small_manifest(engine, manifest, directory):
     """Checks that a manifest starts, serves each published port, and keeps its CAs and data when it is recreated."""
     print(f"{manifest} ...", flush=True)
     with Project(engine, manifest, directory, NODE_MEMORY="512m") as project:
@@ -79,9 +79,9 @@ def check_small_manifest(engine, manifest, binaries, directory):
         project.compose("down")
         project.up()
         for address in project.published():
-            done = run([binaries / "flotilla", "kv", "get", "greeting", "--certs-dir", certs, "--host", address])
+            done = run([BINARY, "kv", "get", "greeting", "--certs-dir", certs, "--host", address])
             require(done.stdout == "hello\n", f"{address} returned {done.stdout!r}")
-        check_published_sql(project, ["env", f"FLOTILLA_CERTS_DIR={certs}", binaries / "flotilla"])
+        check_published_sql(project, ["env", f"FLOTILLA_CERTS_DIR={certs}", BINARY])
 
 
 def served_certificate(address, name, ca_file):
@@ -102,8 +102,8 @@ class Scenario:
 
     def __init__(self, project, arguments, directory):
         self.project, self.directory, self.records = project, directory, arguments.records
-        self.flotilla, self.certs = arguments.binaries / "flotilla", directory / "app"
-        cli = ["env", f"FLOTILLA_CERTS_DIR={self.certs}", "FLOTILLA_USER=app", self.flotilla]
+        self.certs = directory / "app"
+        cli = ["env", f"FLOTILLA_CERTS_DIR={self.certs}", "FLOTILLA_USER=app", BINARY]
         self.workload = Workload(cli, project.published(), arguments.rate)
 
     def load(self):
@@ -186,7 +186,7 @@ class Scenario:
         # The old client trusts the new node CA, so only its own certificate can be the reason for a failure.
         shutil.copy(self.certs / "ca.crt", old_client)
         for address in self.workload.addresses:
-            get = [self.flotilla, "kv", "get", self.workload.keys[0].decode()]
+            get = [BINARY, "kv", "get", self.workload.keys[0].decode()]
             get += ["--user", "app", "--json", "--timeout", "5s", "--host", address, "--certs-dir"]
             run([*get, self.certs])
             require(run([*get, old_client], check=False).returncode > 1, f"{address} accepts the old client CA")
@@ -244,12 +244,12 @@ def run_all(arguments, directory):
     directory = pathlib.Path(directory).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     with Engine() as engine:
-        image_mb = round(engine.size(engine.build_flotilla(arguments.binaries)) / 1e6)
+        image_mb = round(engine.size(engine.build_flotilla()) / 1e6)
         print(f"the image has {image_mb} MB (target: under 100 MB)", flush=True)
         variables = {"PROMETHEUS_IMAGE": build_prometheus(engine), "NODE_MEMORY": "512m", **DATACENTERS}
         engine.join_network()
         for manifest in [] if arguments.skip_small else ["one-node", "three-nodes"]:
-            check_small_manifest(engine, manifest, arguments.binaries, directory)
+            check_small_manifest(engine, manifest, directory)
 
         print("three-datacenters ...", flush=True)
         with Project(engine, "three-datacenters", directory, **variables) as project:
@@ -274,7 +274,6 @@ def run_all(arguments, directory):
 def main():
     formatter = argparse.ArgumentDefaultsHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
-    add_binaries_option(parser)
     parser.add_argument("--records", type=int, default=2000, help="number of records to load before the faults")
     parser.add_argument("--rate", type=float, default=50, help="writes per second during the faults")
     parser.add_argument("--skip-small", action="store_true", help="skip the manifests with one and three nodes")

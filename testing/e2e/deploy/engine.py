@@ -19,7 +19,7 @@ import sys
 import tempfile
 import zlib
 
-from cluster import BINARY, ROOT, Failed, wait_for
+from cluster import BIN_DIR, ROOT, Failed, wait_for
 
 IMAGE = "flotilla:local"
 # The release of the Dockerfile's default base image.
@@ -156,9 +156,9 @@ class Engine:
         self.docker("import", debian_root("base", "--variant=apt", "--include=ca-certificates"), BASE)
         return BASE
 
-    def build_flotilla(self, binaries, image=IMAGE):
-        """Builds the image of `make image` from the directory `binaries`, and returns its name."""
-        run([ROOT / "deploy" / "docker" / "build", binaries, image, self.import_base()], 600, env=self.environment)
+    def build_flotilla(self, image=IMAGE):
+        """Builds the image of `make image`, and returns its name."""
+        run([ROOT / "deploy" / "docker" / "build", BIN_DIR, image, self.import_base()], 600, env=self.environment)
         return image
 
     def build(self, image, dockerfile, files=()):
@@ -175,24 +175,14 @@ class Engine:
         return int(self.docker("image", "inspect", "--format", "{{.Size}}", image).stdout)
 
 
-def add_binaries_option(parser):
-    parser.add_argument(
-        "--binaries",
-        type=lambda text: pathlib.Path(text).absolute(),
-        default=BINARY.parent,
-        help="directory that contains flotilla and flotilla-bench",
-    )
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    add_binaries_option(parser)
     parser.add_argument("command", nargs="*", default=["bash"], help="the command to run (default: bash)")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
         with Engine() as engine:
-            engine.build_flotilla(arguments.binaries)
+            engine.build_flotilla()
             return subprocess.call([*engine.enter, *arguments.command], env=engine.environment)
     except Failed as error:
         print(f"failed: {error}", file=sys.stderr)

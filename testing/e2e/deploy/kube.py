@@ -24,7 +24,7 @@ import sys
 import tempfile
 
 from cluster import Failed, wait_for
-from engine import Engine, add_binaries_option, run
+from engine import Engine, run
 
 # The zones of deploy/helm/values/three-zones.yaml. Each node is named after its zone.
 ZONES = ["eu-west-1a", "eu-west-1b", "eu-west-1c"]
@@ -118,14 +118,11 @@ def create_cgroup(path):
 
 
 class Kubernetes:
-    """A context manager that starts the cluster with the image built from `binaries`, and removes it on exit.
+    """A context manager that starts the cluster with the Flotilla image, and removes it on exit.
 
     `environment` points kubectl and helm at the cluster. They must run with the command prefix `enter`. With the prefix
     `client`, a program of the host runs on the node for clients, where it can resolve and reach Services and pods.
     """
-
-    def __init__(self, binaries):
-        self.binaries = binaries
 
     def __enter__(self):
         if os.geteuid() != 0:
@@ -161,7 +158,7 @@ class Kubernetes:
 
     def _build_images(self):
         with Engine() as engine:
-            self.image = engine.build_flotilla(self.binaries)
+            self.image = engine.build_flotilla()
             engine.build(PAUSE, PAUSE_DOCKERFILE, [shutil.which("catatonit")])
             engine.docker("save", "--output", self.directory / "images.tar", self.image, PAUSE)
 
@@ -291,12 +288,11 @@ class Kubernetes:
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    add_binaries_option(parser)
     parser.add_argument("command", nargs="*", default=["bash"], help="the command to run (default: bash)")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
-        with Kubernetes(arguments.binaries) as kubernetes:
+        with Kubernetes() as kubernetes:
             return subprocess.call([*kubernetes.enter, *arguments.command], env=kubernetes.environment)
     except Failed as error:
         print(f"failed: {error}", file=sys.stderr)

@@ -15,8 +15,8 @@ import sys
 import threading
 
 from chart import NAME, Release, check_values, create_namespace
-from cluster import Failed, run_script, wait_for
-from engine import add_binaries_option, check_sql, require, run
+from cluster import BENCH, BINARY, Failed, run_script, wait_for
+from engine import check_sql, require, run
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from workload import PREFIX, Workload
 
@@ -51,7 +51,7 @@ class Scenario:
         self.kubernetes, self.arguments, self.directory = kubernetes, arguments, directory
         self.release = Release(kubernetes, values())
         self.as_app = [*kubernetes.client, "env", f"FLOTILLA_CERTS_DIR={directory / 'app'}", "FLOTILLA_USER=app"]
-        self.workload = Workload([*self.as_app, arguments.binaries / "flotilla"], [GATEWAYS], arguments.rate)
+        self.workload = Workload([*self.as_app, BINARY], [GATEWAYS], arguments.rate)
 
     def install(self):
         print("helm install ...", flush=True)
@@ -108,7 +108,7 @@ class Scenario:
     @contextlib.contextmanager
     def bench(self, host, results):
         """Repeats a run of flotilla-bench during a `with` block, and appends the fields of each result to `results`."""
-        command = [*self.as_app, self.arguments.binaries / "flotilla-bench", "kv", f"--host={host}", "--keys=1000"]
+        command = [*self.as_app, BENCH, "kv", f"--host={host}", "--keys=1000"]
         command += [f"--rate={self.arguments.rate}", "--clients=1000", "--warm-up=0s", "--duration=20s"]
         command += ["--discovery=always"]
         stop = threading.Event()
@@ -208,7 +208,7 @@ def run_all(arguments, directory):
     directory = pathlib.Path(directory).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     print("starting Kubernetes ...", flush=True)
-    with Kubernetes(arguments.binaries) as kubernetes:
+    with Kubernetes() as kubernetes:
         create_namespace(kubernetes)
         print(f"{check_values(kubernetes)} sets of values pass helm lint and a server-side dry run", flush=True)
         scenario = Scenario(kubernetes, arguments, directory)
@@ -234,7 +234,6 @@ def run_all(arguments, directory):
 def main():
     formatter = argparse.ArgumentDefaultsHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
-    add_binaries_option(parser)
     parser.add_argument("--records", type=int, default=3000, help="number of records to load before the faults")
     parser.add_argument("--rate", type=int, default=100, help="requests per second of each source of load")
     return run_script(parser, run_all, "kubernetes-logs")

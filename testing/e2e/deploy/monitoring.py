@@ -9,8 +9,6 @@ import argparse
 import contextlib
 import json
 import math
-import os
-import pathlib
 import re
 import shutil
 import ssl
@@ -22,8 +20,8 @@ import urllib.parse
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import ROOT, Failed, free_addresses, layout, run_script, wait_for
-from engine import add_binaries_option, run
+from cluster import BENCH, ROOT, Cluster, Failed, reserve_address, run_script, wait_for
+from engine import run
 
 MONITORING = ROOT / "deploy" / "monitoring"
 SCRAPE_INTERVAL = 2
@@ -36,75 +34,48 @@ STALL_SOURCE = ROOT / "bench" / "src" / "cluster" / "stall.c"
 
 
 class Deployment(contextlib.ExitStack):
-    """The processes of the scenario, with their files in `directory`. All are killed on exit."""
+    """The cluster, Prometheus and the load generators, with their files in `directory`. All are stopped on exit."""
 
-    def __init__(self, directory, binaries):
+    def __init__(self, directory):
         super().__init__()
-        self.directory, self.binaries = pathlib.Path(directory).resolve(), binaries
-        self.directory.mkdir(parents=True, exist_ok=True)
-        self.certs = self.directory / "certs"
-        self.nodes = layout([f"dc=dc-{number}" for number in (1, 2, 3)])
-        self.gateway, self.gateway_sql, self.gateway_http, self.prometheus = free_addresses(4)
-        self.processes = {}
+        self.cluster = Cluster(directory, tls_users=["root", "metrics"])
+        self.directory, self.certs, self.nodes = self.cluster.stores, self.cluster.certs, self.cluster.nodes
+        self.gateway, self.prometheus = None, reserve_address()
 
-    def spawn(self, name, command, **variables):
+    def start_tool(self, name, command):
         with open(self.directory / f"{name}.log", "ab") as log:
-            environment = dict(os.environ, **variables)
-            child = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log)
-        self.callback(self.kill, name)
-        self.processes[name] = child
-
-    def kill(self, name):
-        self.processes[name].kill()
-        self.processes[name].wait()
-
-    def log(self, name):
-        return (self.directory / f"{name}.log").read_text()
-
-    def flotilla(self, *arguments):
-        return [str(self.binaries / "flotilla"), *arguments, "--certs-dir", str(self.certs)]
+            child = self.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+        self.callback(child.kill)
 
     def start_cluster(self):
-        authority = ["--ca-dir", str(self.directory / "ca")]
-        run([str(self.binaries / "flotilla"), "cert", "create-ca", *authority])
-        for arguments in (["create-node", "localhost"], ["create-client", "root"], ["create-client", "metrics"]):
-            run(self.flotilla("cert", *arguments, *authority))
         library = self.directory / "stall.so"
-        run(["cc", "-shared", "-fPIC", "-o", str(library), str(STALL_SOURCE)])
-        for number, variables in enumerate(self.nodes, 1):
-            store = ["--store", str(self.directory / f"node{number}"), "--disk-reserve", "64MiB"]
-            stall = {"LD_PRELOAD": str(library), "STALL_DIR": str(self.directory)} if number == 3 else {}
-            self.spawn(f"node{number}", self.flotilla("start", "--until-stdin-closes", *store), **variables, **stall)
-        addresses = ["--listen", self.gateway, "--http", self.gateway_http, "--join", self.nodes[0]["FLOTILLA_JOIN"]]
-        addresses += ["--sql-listen", self.gateway_sql]
-        self.spawn("gateway", self.flotilla("gateway", "--locality", "dc=dc-1", *addresses))
-        first = ["--host", self.nodes[0]["FLOTILLA_LISTEN"]]
-        run(self.flotilla("init", "--timeout", "2m", *first))
-        run(self.flotilla("ready", "--wait=2m", "--host", self.gateway))
-        run(self.flotilla("node", "can-stop", "1", "--wait=2m", *first))
+        run(["cc", "-shared", "-fPIC", "-o", library, STALL_SOURCE])
+        self.nodes[2].settings.update(LD_PRELOAD=str(library), STALL_DIR=str(self.directory))
+        self.enter_context(self.cluster)
+        self.gateway = self.cluster.add_gateway(self.nodes[0].locality)
+        self.cluster.cli("node", "can-stop", "1", "--wait=2m")
 
     def start_prometheus(self):
         """Starts Prometheus with the example configuration, in which only the targets and intervals are replaced."""
         config = (MONITORING / "prometheus.yml").read_text().replace("15s", f"{SCRAPE_INTERVAL}s")
         for number, node in enumerate(self.nodes, 1):
-            config = config.replace(f"node{number}.example.com:26280", node["FLOTILLA_HTTP"])
+            config = config.replace(f"node{number}.example.com:26280", node.http)
         path = self.directory / "prometheus.yml"
-        path.write_text(config.replace("gateway1.example.com:26280", self.gateway_http))
+        path.write_text(config.replace("gateway1.example.com:26280", self.gateway.http))
         shutil.copy(MONITORING / "alerts.yml", self.directory)
         run(["promtool", "check", "config", str(path)])
         options = [f"--config.file={path}", f"--storage.tsdb.path={self.directory / 'tsdb'}"]
-        self.spawn("prometheus", ["prometheus", *options, f"--web.listen-address={self.prometheus}"])
+        self.start_tool("prometheus", ["prometheus", *options, f"--web.listen-address={self.prometheus}"])
 
     def start_load(self):
         """Starts puts and gets, and transactions that contend for a few accounts."""
-        common = ["--host", self.gateway, "--certs-dir", str(self.certs), "--duration", "1h", "--clients", "8"]
-        bench = str(self.binaries / "flotilla-bench")
-        self.spawn("kv", [bench, "kv", "--keys", "1000", "--rate", "50", *common])
-        self.spawn("bank", [bench, "bank", "--accounts", "4", "--rate", "20", *common])
+        common = ["--host", self.gateway.listen, "--certs-dir", self.certs, "--duration", "1h", "--clients", "8"]
+        self.start_tool("kv", [BENCH, "kv", "--keys", "1000", "--rate", "50", *common])
+        self.start_tool("bank", [BENCH, "bank", "--accounts", "4", "--rate", "20", *common])
 
     def sql(self, *statements, check=True):
         options = [f"--execute={statement}" for statement in statements]
-        return run(self.flotilla("sql", "--host", self.gateway_sql, *options), check=check)
+        return self.cluster.cli("sql", "--host", self.gateway.sql, *options, check=check)
 
     def cause_lock_wait(self):
         """Locks one row in two sessions at once. The transactions of the load are too short to overlap reliably."""
@@ -162,28 +133,30 @@ def check_healthy(deployment):
     wait_for(growing, lambda: deployment.run_sql() or deployment.holds(growing), 120, pause=1)
     growing = "sum(rate(flotilla_txn_lock_wait_seconds_count[20s])) > 0"
     wait_for(growing, lambda: deployment.cause_lock_wait() or deployment.holds(growing), 120, pause=1)
-    for address in (*(node["FLOTILLA_HTTP"] for node in deployment.nodes), deployment.gateway_http):
-        run(["promtool", "check", "metrics"], input=deployment.scrape(address))
+    processes = [*deployment.nodes, deployment.gateway]
+    for process in processes:
+        run(["promtool", "check", "metrics"], input=deployment.scrape(process.http))
     rules = [rule for group in deployment.api("rules")["groups"] for rule in group["rules"]]
     names = {name for rule in rules for name in re.findall(r"\b(?:flotilla|process)_\w+", rule["query"])}
     if missing := sorted(name for name in names if not deployment.holds(name)):
         raise Failed(f"alerts name metrics that a healthy cluster does not export: {missing}")
     if active := deployment.alerts("pending", "firing") - LOAD_DEPENDENT:
         raise Failed(f"alerts are active on a healthy cluster: {sorted(active)}")
-    for name in ("node1", "node2", "node3", "gateway"):
-        if warnings := re.findall(r".* (?:WARN|ERROR) .*", deployment.log(name)):
-            raise Failed(f"{name} logged warnings during a normal start: {warnings}")
+    for process in processes:
+        if warnings := re.findall(r".* (?:WARN|ERROR) .*", process.log.read_text()):
+            raise Failed(f"{process.name} logged warnings during a normal start: {warnings}")
     return len(names)
 
 
 def check_stall(deployment):
     """Makes the syncs of node 3 hang until the alert fires, and checks that its log reports this once."""
-    stall_file = deployment.directory / f"stall-{deployment.processes['node3'].pid}"
+    node = deployment.nodes[2]
+    stall_file = deployment.directory / f"stall-{node.child.pid}"
     stall_file.touch()
     fired = deployment.expect_alerts("FlotillaRaftLogStalled", seconds=60)
     stall_file.unlink()
-    wait_for("the end of the stall", lambda: "INFO the Raft log is no longer stalled" in deployment.log("node3"))
-    if (count := deployment.log("node3").count("WARN the Raft log is stalled")) != 1:
+    wait_for("the end of the stall", lambda: "INFO the Raft log is no longer stalled" in node.log.read_text())
+    if (count := node.log.read_text().count("WARN the Raft log is stalled")) != 1:
         raise Failed(f"node 3 logged {count} warnings about one stall")
     return fired
 
@@ -204,10 +177,10 @@ def check_dashboard(deployment, since):
     return len(queries)
 
 
-def scenario(arguments, directory):
+def scenario(_arguments, directory):
     print("testing the rules with promtool ...", flush=True)
     run(["promtool", "test", "rules", str(MONITORING / "alerts_test.yml")])
-    with Deployment(directory, arguments.binaries) as deployment:
+    with Deployment(directory) as deployment:
         print("starting the cluster, Prometheus and the load ...", flush=True)
         started = time.time()
         deployment.start_cluster()
@@ -218,12 +191,12 @@ def scenario(arguments, directory):
         print("stalling the Raft log of node 3 ...", flush=True)
         fired = check_stall(deployment)
         print("killing node 3 ...", flush=True)
-        deployment.kill("node3")
+        deployment.nodes[2].kill()
         fired |= deployment.expect_alerts("FlotillaNodeDown", "FlotillaPeersUnreachable")
         if critical := deployment.alerts("firing") & {"FlotillaNoPlacementDriver", "FlotillaRangesUnavailable"}:
             raise Failed(f"{sorted(critical)} fired although two of three nodes are up")
         print("killing node 2 ...", flush=True)
-        deployment.kill("node2")
+        deployment.nodes[1].kill()
         fired |= deployment.expect_alerts("FlotillaNoPlacementDriver", "FlotillaReplicasLeaderless")
 
         queries = check_dashboard(deployment, started)
@@ -236,5 +209,4 @@ def scenario(arguments, directory):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    add_binaries_option(parser)
     sys.exit(run_script(parser, scenario, "monitoring"))

@@ -11,8 +11,8 @@ import os
 import pathlib
 import sys
 
-from cluster import ROOT, Failed, run_script, wait_for
-from engine import SUITE, Engine, add_binaries_option, check_sql, debian_root, require, run
+from cluster import BIN_DIR, BINARY, ROOT, Failed, run_script, wait_for
+from engine import SUITE, Engine, check_sql, debian_root, require, run
 from workload import PREFIX, Workload
 
 NODES = ["east1", "central1", "west1"]
@@ -70,16 +70,16 @@ class Machine:
 class Site:
     """The operator's workstation, with the package, the CAs and the client certificates."""
 
-    def __init__(self, engine, binaries, directory):
-        self.engine, self.flotilla, self.directory = engine, binaries / "flotilla", directory
-        self.package = run([ROOT / "deploy" / "debian" / "build", binaries, directory], timeout=900).stdout.strip()
+    def __init__(self, engine, directory):
+        self.engine, self.directory = engine, directory
+        self.package = run([ROOT / "deploy" / "debian" / "build", BIN_DIR, directory], timeout=900).stdout.strip()
         self.cert("create-ca")
         for user in ("root", "app"):
             self.cert("create-client", "--certs-dir", directory / "clients", user)
-        self.cli = ["env", f"FLOTILLA_CERTS_DIR={directory / 'clients'}", self.flotilla]
+        self.cli = ["env", f"FLOTILLA_CERTS_DIR={directory / 'clients'}", BINARY]
 
     def cert(self, *arguments):
-        run([self.flotilla, "cert", *arguments, "--ca-dir", self.directory / "ca"])
+        run([BINARY, "cert", *arguments, "--ca-dir", self.directory / "ca"])
 
     def admin(self, machine, *arguments):
         output = run([*self.cli, *arguments, "--json", "--host", f"{machine.ip}:26257"], timeout=600).stdout
@@ -107,7 +107,7 @@ def replace(site, old, gateway):
     require(old.show("ExecMainStatus") == "7", f"{old.name} exited with {old.show('ExecMainStatus')}")
 
 
-def run_all(arguments, directory):
+def run_all(_arguments, directory):
     directory = pathlib.Path(directory).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     # Current versions of systemd need cgroup v2.
@@ -117,7 +117,7 @@ def run_all(arguments, directory):
         engine.docker("import", root, "machine")
         engine.docker("network", "create", "site")
         engine.join_network()
-        site = Site(engine, arguments.binaries, directory)
+        site = Site(engine, directory)
         nodes, gateway = [Machine(site, name) for name in NODES], Machine(site, "east-gateway", "flotilla-gateway")
         for machine in [*nodes, gateway]:
             machine.start()
@@ -154,7 +154,6 @@ def run_all(arguments, directory):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    add_binaries_option(parser)
     return run_script(parser, run_all, "systemd")
 
 

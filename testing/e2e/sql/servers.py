@@ -14,7 +14,7 @@ import tempfile
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from cluster import Cluster, Failed, free_addresses, layout, wait_for, wait_for_start
+from cluster import THREE_DATACENTERS, Cluster, Failed, layout, wait_for, wait_for_start
 
 
 def accepts_connections(dsn):
@@ -31,14 +31,8 @@ def flotilla(dsn, stores):
     if dsn:
         yield [dsn]
         return
-    # The default nodes have fixed ports, with which two runs at the same time would collide.
-    nodes = layout([f"dc=dc-{number}" for number in (1, 2, 3)])
-    cluster = Cluster(stores, variables=[dict(node, FLOTILLA_CACHE="256MiB") for node in nodes])
-    addresses = free_addresses(len(cluster.nodes))
-    for node, address in zip(cluster.nodes, addresses):
-        node.extra += ["--sql-listen", address]
-    dsns = [f"postgresql://root@{address}/flotilla" for address in addresses]
-    with cluster:
+    with Cluster(stores, variables=layout(THREE_DATACENTERS, sql=True, cache="256MiB")) as cluster:
+        dsns = [f"postgresql://root@{node.sql}/flotilla" for node in cluster.nodes]
         for node, own in zip(cluster.nodes, dsns):
             wait_for_start([node], f"{own} to accept connections", lambda: accepts_connections(own), pause=0.2)
         yield dsns

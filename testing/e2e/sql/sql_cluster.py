@@ -4,7 +4,7 @@ import json
 
 import psycopg
 
-from cluster import Cluster, Failed, free_addresses, layout, require, wait_for
+from cluster import Cluster, Failed, layout, require, wait_for
 from servers import accepts_connections
 
 DATACENTERS = ["dc=east", "dc=central", "dc=west", "dc=north"]
@@ -52,9 +52,7 @@ class SqlCluster(Cluster):
     """Three nodes in three datacenters. `spare` has the variables of a fourth. Waits last at most `timeout` seconds."""
 
     def __init__(self, stores, timeout, **options):
-        *variables, self.spare = layout(DATACENTERS)
-        for own, address in zip((*variables, self.spare), free_addresses(len(DATACENTERS))):
-            own["FLOTILLA_SQL_LISTEN"] = address
+        *variables, self.spare = layout(DATACENTERS, sql=True)
         super().__init__(stores, variables=variables, **options)
         self.timeout = timeout
 
@@ -71,7 +69,7 @@ class SqlCluster(Cluster):
 
     @staticmethod
     def dsn(node):
-        return f"postgresql://root@{node.settings['FLOTILLA_SQL_LISTEN']}/flotilla"
+        return f"postgresql://root@{node.sql}/flotilla"
 
     def connect(self, node, **options):
         return psycopg.connect(self.dsn(node), autocommit=True, connect_timeout=30, **options)
