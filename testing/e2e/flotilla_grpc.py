@@ -11,8 +11,8 @@ OPTIONS = [
     ("grpc.max_receive_message_length", 17 << 20),
     ("grpc.max_send_message_length", 17 << 20),
     # Reconnect to a restarted node quickly. By default, gRPC backs off for up to two minutes.
+    # min_reconnect_backoff_ms keeps its default, because gRPC uses it as the timeout of a connection attempt.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
 ]
 

@@ -20,7 +20,7 @@ import time
 import grpc
 
 import flotilla_grpc
-from cluster import Cluster, Failed, run_script, wait_for
+from cluster import Cluster, Failed, run_script, wait_for, wait_for_start
 
 # Status codes for which a write is retried with the same request id: it was either rejected or its result is ambiguous.
 RETRYABLE = {
@@ -231,13 +231,11 @@ def processes_by_store(cluster, nodes):
 
 def kill_leader(cluster, nodes, processes, key, rng, stop):
     """Kills the leader for `key`, restarts it, waits until it serves, and returns a summary for the log."""
-    found = {}
-    wait_for(f"a leader for key {key}", lambda: found.update(store=leader_of(nodes, key)) or found["store"])
-    process = processes[found["store"]]
+    process = processes[wait_for_value(f"a leader for key {key}", lambda: leader_of(nodes, key))]
     cluster.crash(process)
     stop.wait(rng.uniform(0.2, 4.0))
     cluster.restart(process)
-    restart_seconds = wait_for(f"node {process.number} to serve again", process.is_serving, seconds=90)
+    restart_seconds = wait_for_start([process], f"{process.name} to serve again", process.is_serving, seconds=90)
     return f"node {process.number}, serving again after {restart_seconds:.1f} s"
 
 
@@ -256,7 +254,7 @@ def kill_leaders(cluster, nodes, keys, kills, pacer, progress, stop):
 
 def store_id(node):
     """Returns the id of a node's store, which equals the node id."""
-    return wait_for_value(f"the status of {node.address}", lambda: attempt(lambda: node.admin.Status()).node_id)
+    return wait_for_value(f"the status of {node.address}", lambda: attempt(lambda: node.admin.Status().node_id))
 
 
 def wait_for_value(description, poll):
@@ -267,8 +265,8 @@ def wait_for_value(description, poll):
 
 
 def read_all(node):
-    """Scans all rows through one node, resuming after retryable errors."""
-    rows, start = {}, b""
+    """Scans all rows through one node, resuming after retryable errors for up to ten minutes."""
+    rows, start, deadline = {}, b"", time.monotonic() + 600
     while True:
         try:
             for chunk in node.kv.Scan(timeout=120, start=start):
@@ -277,7 +275,7 @@ def read_all(node):
                     start = row.key + b"\0"
             return rows
         except grpc.RpcError as error:
-            if error.code() not in RETRYABLE:
+            if error.code() not in RETRYABLE or time.monotonic() > deadline:
                 raise
             print(f"resuming the scan through {node.address} after: {flotilla_grpc.reason(error)}", flush=True)
             time.sleep(0.5)
