@@ -1,16 +1,17 @@
 //! Tests of the workloads over SQL, against a real node. They need the `flotilla` binary next to `flotilla-bench`.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use flotilla_security::authority::{Authority, Existing, Validity};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 use tokio_postgres::{Client, NoTls};
 
+use crate::fake::reserve_port;
 use crate::harness::result;
 
 const BENCH: &str = env!("CARGO_BIN_EXE_flotilla-bench");
@@ -25,6 +26,7 @@ struct Node {
     /// `--insecure` or `--certs-dir`.
     security: String,
     _process: Child,
+    _ports: [TcpSocket; 4],
     dir: TempDir,
 }
 
@@ -32,8 +34,8 @@ impl Node {
     async fn start(tls: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let security = if tls { issue_certificates(dir.path()) } else { "--insecure".to_owned() };
-        let listeners = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [client, sql, peer, http] = listeners.map(|listener| listener.local_addr().unwrap().to_string());
+        let ports = [(); 4].map(|()| reserve_port());
+        let [client, sql, peer, http] = ports.each_ref().map(|port| port.local_addr().unwrap().to_string());
         let process = Command::new(flotilla())
             .args(["start", &security, "--store", "store", "--disk-reserve", "16MiB"])
             .args(["--listen", &client, "--sql-listen", &sql, "--peer-listen", &peer, "--http", &http])
@@ -43,7 +45,7 @@ impl Node {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let node = Self { client_address: client, sql_address: sql, security, _process: process, dir };
+        let node = Self { client_address: client, sql_address: sql, security, _process: process, _ports: ports, dir };
         wait_until("the cluster is initialised", async || node.admin("init").await.status.success()).await;
         let serves = async || stderr(&node.bench("tpcc check").await).contains("run `flotilla-bench tpcc load`");
         wait_until("the node serves SQL", serves).await;

@@ -1,14 +1,16 @@
 //! Manages the server processes of a local cluster.
 
 use std::fs::OpenOptions;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Discovery;
 use flotilla_client::cli::SecurityArgs;
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::TcpSocket;
 use tokio::process::Child;
 
 use super::program::{Program, tail};
@@ -34,26 +36,33 @@ pub(crate) struct Ports {
     pub(crate) http: String,
     /// `None` if the node does not serve SQL.
     pub(crate) sql: Option<String>,
+    /// Sockets that are bound to these addresses but do not listen. They keep the kernel from assigning the ports to
+    /// other sockets while the node is not running. The node can bind them too, because both set `SO_REUSEADDR`.
+    pub(super) _reservations: Arc<[TcpSocket]>,
 }
 
-/// Returns addresses for all nodes of a cluster on ports that are currently free. If another process takes a port
-/// first, the node exits and its log shows the reason.
+/// Returns unused addresses for all nodes of a cluster. They stay reserved until their [`Ports`] are dropped.
 pub(crate) fn free_ports() -> Result<Vec<Ports>, ServerError> {
     Ok(free_ports_with_sql()?.into_iter().map(|node| Ports { sql: None, ..node }).collect())
 }
 
 /// Returns addresses like [`free_ports`], including one for SQL.
 pub(super) fn free_ports_with_sql() -> Result<Vec<Ports>, ServerError> {
-    // The listeners stay open until all ports are chosen, so that no port is chosen twice.
-    let mut listeners = Vec::new();
+    let nodes = (0..NODES).map(|_| reserve_ports());
+    nodes.collect::<Result<_, _>>().map_err(|error| ServerError::System("find free ports".to_owned(), error))
+}
+
+fn reserve_ports() -> std::io::Result<Ports> {
+    let mut sockets = Vec::new();
     let mut next = || -> std::io::Result<String> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let address = listener.local_addr()?.to_string();
-        listeners.push(listener);
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let address = socket.local_addr()?.to_string();
+        sockets.push(socket);
         Ok(address)
     };
-    let nodes = (0..NODES).map(|_| Ok(Ports { client: next()?, peer: next()?, http: next()?, sql: Some(next()?) }));
-    nodes.collect::<Result<_, _>>().map_err(|error| ServerError::System("find free ports".to_owned(), error))
+    Ok(Ports { client: next()?, peer: next()?, http: next()?, sql: Some(next()?), _reservations: sockets.into() })
 }
 
 /// The processes of one cluster. Dropping the value kills them.

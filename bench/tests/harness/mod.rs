@@ -9,12 +9,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::fake::Cluster;
+use crate::fake::{Cluster, reserve_port};
 
 /// Starts a fake metrics endpoint and returns its address. Each scrape consumes one element of `counts`: `Some` scales
 /// the counters, and `None` closes the connection without a response. The endpoint stops after the last element.
 pub async fn metrics(counts: impl IntoIterator<Item = Option<u32>, IntoIter: Send + 'static>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let reserved = reserve_port();
+    let listener = TcpListener::bind(reserved.local_addr().unwrap()).await.unwrap();
+    // A scrape after the last element must fail, so no other test may get the port.
+    std::mem::forget(reserved);
     let (address, counts) = (listener.local_addr().unwrap().to_string(), counts.into_iter());
     tokio::spawn(async move {
         for count in counts {

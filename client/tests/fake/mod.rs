@@ -21,7 +21,7 @@ use flotilla_client::messages::locks_server::LocksServer;
 use flotilla_client::messages::sessions_server::SessionsServer;
 use flotilla_client::messages::watches_server::WatchesServer;
 use flotilla_client::{Client, Discovery, Options, Reason};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Response, Status};
@@ -137,6 +137,17 @@ pub struct Cluster {
     streams: bool,
     /// One runtime per node, so that killing a node also closes its connections.
     servers: Vec<Option<Runtime>>,
+    /// Clients keep dialling a killed node, and must not reach a node of another test.
+    reserved_ports: Vec<TcpSocket>,
+}
+
+/// Returns a socket that is bound but does not listen. While it is open, the kernel assigns its port to no other
+/// socket, but a server that names the port can listen on it.
+pub fn reserve_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
 }
 
 impl Cluster {
@@ -147,9 +158,12 @@ impl Cluster {
     /// Starts a cluster whose clients have `Options::streams` set to `streams`.
     pub async fn start_for(nodes: usize, streams: bool) -> Self {
         let world = Arc::new(Mutex::new(World::default()));
-        let mut cluster = Self { world, addresses: Vec::new(), streams, servers: Vec::new() };
+        let mut cluster =
+            Self { world, addresses: Vec::new(), streams, servers: Vec::new(), reserved_ports: Vec::new() };
         for number in 0..nodes {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let reserved = reserve_port();
+            let listener = std::net::TcpListener::bind(reserved.local_addr().unwrap()).unwrap();
+            cluster.reserved_ports.push(reserved);
             listener.set_nonblocking(true).unwrap();
             let address: SocketAddr = listener.local_addr().unwrap();
             let node = Node { number, world: Arc::clone(&cluster.world) };

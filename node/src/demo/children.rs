@@ -4,14 +4,14 @@
 //! demo, even if the demo is killed.
 
 use std::fs::OpenOptions;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::process::{Child, Command};
 
 use super::{DemoError, POLL_INTERVAL};
@@ -61,6 +61,9 @@ struct Ports {
     peer: String,
     http: String,
     sql: String,
+    /// Sockets that are bound to these addresses but do not listen. They keep the kernel from assigning the ports to
+    /// other sockets while the node is not running. The node can bind them too, because both set `SO_REUSEADDR`.
+    _reservations: Vec<TcpSocket>,
 }
 
 /// The node processes of the demo.
@@ -76,7 +79,8 @@ pub(super) struct Children {
 impl Children {
     /// Starts `count` nodes and waits until each accepts connections.
     pub(super) async fn start(dir: &Path, count: u16) -> Result<Self, DemoError> {
-        let ports = free_ports(usize::from(count)).map_err(system("find free ports"))?;
+        let ports: std::io::Result<Vec<_>> = (0..count).map(|_| reserve_ports()).collect();
+        let ports = ports.map_err(system("find free ports"))?;
         let clients = ports.iter().map(|ports| ports.client.clone()).collect();
         let mut nodes = Self { dir: dir.to_owned(), ports, clients, children: Vec::new() };
         for n in 0..usize::from(count) {
@@ -223,20 +227,18 @@ impl Children {
     }
 }
 
-/// Picks free ports for `count` nodes. Another process may take one before the node binds it; the node then exits with
-/// an error.
-fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
-    let listeners: Vec<TcpListener> =
-        (0..count * 4).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    let addresses: Vec<String> =
-        listeners.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect::<std::io::Result<_>>()?;
-    let node = |chunk: &[String]| Ports {
-        client: chunk[0].clone(),
-        peer: chunk[1].clone(),
-        http: chunk[2].clone(),
-        sql: chunk[3].clone(),
+/// Picks free ports for one node, which stay reserved until the result is dropped.
+fn reserve_ports() -> std::io::Result<Ports> {
+    let mut sockets = Vec::new();
+    let mut next = || -> std::io::Result<String> {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let address = socket.local_addr()?.to_string();
+        sockets.push(socket);
+        Ok(address)
     };
-    Ok(addresses.chunks_exact(4).map(node).collect())
+    Ok(Ports { client: next()?, peer: next()?, http: next()?, sql: next()?, _reservations: sockets })
 }
 
 /// Returns whether `/readyz` responds with status 200.
