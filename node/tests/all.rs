@@ -13,6 +13,7 @@ mod console;
 mod coordination;
 mod coordination_sdk;
 mod debug_zip;
+mod fixture;
 mod gateway;
 mod kv;
 mod lifecycle;

@@ -8,10 +8,8 @@ use flotilla_proto::v1::{self, backups_client::BackupsClient};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::gateway::ready_gateway;
-use crate::lifecycle::soon;
-use crate::sql::{connect, enable_sql};
-use crate::test_node::{cluster, eventually, single_node_client};
+use crate::sql::connect;
+use crate::test_node::{BINARY, cluster, enable_sql, eventually, ready_gateway, single_node_client, soon};
 
 /// Runs client commands against `host`, with `dir` in place of `DIR`.
 struct Cli<'a> {
@@ -23,7 +21,7 @@ impl Cli<'_> {
     /// Runs a command, checks its exit code and a part of its output, and returns the output. `~` stands for a space
     /// inside an argument.
     async fn check(&self, line: &str, code: i32, expected: &str) -> String {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+        let mut command = Command::new(BINARY);
         command.args(line.split(' ').map(|word| word.replace('~', " ").replace("DIR", self.dir.to_str().unwrap())));
         command.args(["--insecure", "--host", &self.host.to_string()]).kill_on_drop(true);
         let output = soon(line, command.output()).await.unwrap();

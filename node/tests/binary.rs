@@ -1,17 +1,17 @@
 //! Tests that run the `flotilla` binary and check its output and exit codes.
 
-use std::path::Path;
 use std::process::{Command, Output};
 
+use crate::test_node::process::ProcessBuilder;
+use crate::test_node::{BINARY, Process, ports};
+
 fn flotilla(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_flotilla")).args(arguments).env_remove("FLOTILLA_INSECURE").output().unwrap()
+    Command::new(BINARY).args(arguments).env_remove("FLOTILLA_INSECURE").output().unwrap()
 }
 
-fn start(store: &Path, more: &[&str]) -> Output {
-    let any = "127.0.0.1:0";
-    let store = store.to_str().unwrap();
-    let all = ["start", "--store", store, "--listen", any, "--peer-listen", any, "--http", any];
-    flotilla(&[&all[..], more].concat())
+async fn assert_start_fails(node: ProcessBuilder, status: i32, expected: &str) {
+    let log = node.spawn().expect_exit(status).await;
+    assert!(log.contains(expected), "'{expected}' is not in: {log}");
 }
 
 fn assert_fails(output: &Output, status: i32, expected: &str) {
@@ -20,48 +20,47 @@ fn assert_fails(output: &Output, status: i32, expected: &str) {
     assert!(text.contains(expected), "'{expected}' is not in: {text}");
 }
 
-#[test]
-fn start_requires_certificates_or_insecure_flag() {
+#[tokio::test]
+async fn start_requires_certificates_or_insecure_flag() {
     let dir = tempfile::tempdir().unwrap();
-    assert_fails(&start(dir.path(), &[]), 2, "--insecure");
-    assert_fails(&start(dir.path(), &["--certs-dir", "/nowhere"]), 2, "flotilla cert create-node");
+    let node = Process::node(dir.path()).without("insecure");
+    assert_start_fails(node.clone(), 2, "--insecure").await;
+    assert_start_fails(node.option("certs-dir", "/nowhere"), 2, "flotilla cert create-node").await;
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files were created");
 }
 
-#[test]
-fn invalid_options_are_rejected_before_touching_the_disk() {
+#[tokio::test]
+async fn invalid_options_are_rejected_before_touching_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |more: &[&str]| start(dir.path(), &[&["--insecure"], more].concat());
-    assert_fails(&start(&["--support-duration", "1s"]), 2, "heartbeat-interval");
-    assert_fails(&start(&["--locality", "here"]), 2, "region=eu");
-    assert_fails(&start(&["--join", "somewhere"]), 2, "host:port");
-    assert_fails(&start(&["--cache", "lots"]), 2, "--cache");
-    assert_fails(&flotilla(&["start", "--insecure"]), 2, "--store");
+    let node = Process::node(dir.path());
+    assert_start_fails(node.clone().option("support-duration", "1s"), 2, "heartbeat-interval").await;
+    assert_start_fails(node.clone().option("locality", "here"), 2, "region=eu").await;
+    assert_start_fails(node.clone().option("join", "somewhere"), 2, "host:port").await;
+    assert_start_fails(node.clone().option("cache", "lots"), 2, "--cache").await;
+    assert_start_fails(node.without("store"), 2, "--store").await;
     assert_fails(&flotilla(&["fly"]), 2, "fly");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files were created");
 }
 
-#[test]
-fn removed_option_in_the_environment_names_its_setting() {
+#[tokio::test]
+async fn removed_option_in_the_environment_names_its_setting() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(["start", "--insecure", "--store"]).arg(dir.path()).env("FLOTILLA_GC_TTL", "25h");
-    assert_fails(&command.output().unwrap(), 2, "`flotilla settings set gc.ttl 25h`");
+    let node = Process::node(dir.path()).env("FLOTILLA_GC_TTL", "25h");
+    assert_start_fails(node, 2, "`flotilla settings set gc.ttl 25h`").await;
 }
 
-#[test]
-fn directory_with_foreign_files_is_rejected() {
+#[tokio::test]
+async fn directory_with_foreign_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), "beach").unwrap();
-    assert_fails(&start(dir.path(), &["--insecure"]), 3, "holiday.jpg");
+    assert_start_fails(Process::node(dir.path()), 3, "holiday.jpg").await;
 }
 
-#[test]
-fn port_in_use_is_named_in_the_error() {
-    let (dir, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+#[tokio::test]
+async fn port_in_use_is_named_in_the_error() {
+    let (dir, taken) = (tempfile::tempdir().unwrap(), ports::listen().await);
     let address = taken.local_addr().unwrap().to_string();
-    let store = dir.path().to_str().unwrap();
-    assert_fails(&flotilla(&["start", "--insecure", "--store", store, "--listen", &address]), 1, &address);
+    assert_start_fails(Process::node(dir.path()).option("listen", &address), 1, &address).await;
 }
 
 #[test]
@@ -80,13 +79,7 @@ fn completion_scripts_cover_subcommands_and_flags() {
 /// The demo is the shortest end-to-end test: it starts six processes, kills a datacenter, and verifies all writes.
 #[test]
 fn demo_spreads_leaders_and_loses_no_writes() {
-    // Retry if another process takes one of the ports that the demo picked.
-    let run = |_| {
-        let output = flotilla(&["demo"]);
-        let taken = String::from_utf8_lossy(&output.stderr).contains("Address already in use");
-        (!taken).then_some(output)
-    };
-    let output = (0..3).find_map(run).expect("another process took one of the demo's ports in three attempts");
+    let output = flotilla(&["demo"]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     let last = text.lines().last().unwrap();

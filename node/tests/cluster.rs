@@ -17,26 +17,24 @@ use flotilla_storage::mvcc;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_storage::state::Verdict;
 use flotilla_types::{KeySpan, RangeId, keys};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::test_node::{TIMEOUT, eventually, single_node_client, wait_for_membership};
+use crate::test_node::{
+    Cluster, TIMEOUT, eventually, ports, single_node_client, start_node, stop_all, wait_for_membership,
+};
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
-    Node::start(config, None).await.unwrap()
+    start_node(config).await
 }
 
 /// Starts a three-node cluster. Returns the data directories and the nodes.
 async fn three_nodes() -> (Vec<tempfile::TempDir>, [Node; 3]) {
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let first = node(dirs[0].path(), &[]).await;
-    first.init().await.unwrap();
-    let second = node(dirs[1].path(), &[&first]).await;
-    let third = node(dirs[2].path(), &[&first, &second]).await;
-    wait_for_membership(&third).await;
-    (dirs, [first, second, third])
+    let mut cluster = Cluster::builder(3).start().await;
+    let nodes = [1, 2, 3].map(|id| cluster.running.remove(&id).unwrap());
+    (cluster.dirs, nodes)
 }
 
 async fn client(nodes: &[&Node]) -> Client {
@@ -55,11 +53,10 @@ async fn fully_replicated(all: &Client) -> Option<Vec<RangeDescriptor>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_node_in_the_join_list_does_not_delay_the_next() {
     let dir = tempfile::tempdir().unwrap();
-    let bind = || TcpListener::bind("127.0.0.1:0");
-    let (hung, next) = (bind().await.unwrap(), bind().await.unwrap());
+    let (hung, next) = (ports::listen().await, ports::listen().await);
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = [&hung, &next].map(|listener| listener.local_addr().unwrap().to_string()).into();
-    let joining = Node::start(config, None).await.unwrap();
+    let joining = start_node(config).await;
     let ((mut first, _), mut sink) = (hung.accept().await.unwrap(), tokio::io::sink());
     tokio::select! {
         _ = next.accept() => {}
@@ -96,9 +93,7 @@ async fn cluster_of_three_survives_losing_first_node() {
     let one = client(&[&again]).await;
     let read = || async { one.get(Bytes::from_static(b"k")).await.ok()?.map(|row| row.value) };
     assert_eq!(eventually("a read through the node that came back", read).await, Bytes::from_static(b"v"));
-    for node in [again, second, third] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![again, second, third]).await;
 }
 
 /// Runs every kind of request until `done` is set, and returns the number of rounds. No request may fail. All workers
@@ -147,9 +142,7 @@ async fn no_request_fails_while_leaders_and_replicas_move() {
     done.store(true, Ordering::Relaxed);
     let rounds: i64 = workers.join_all().await.into_iter().sum();
     assert_eq!(all.increment("counter", 0).await.unwrap(), rounds);
-    for node in nodes {
-        node.stop().await.unwrap();
-    }
+    stop_all(nodes.into()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -163,9 +156,7 @@ async fn init_is_rejected_on_a_node_that_would_create_a_second_cluster() {
     second.init().await.unwrap_err();
     wait_for_membership(&second).await;
     assert_eq!(second.init().await, Err(InitRejected::Member(cluster)));
-    for node in [second, first] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![second, first]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,9 +193,7 @@ async fn shutdown_rolls_back_open_transactions() {
         }
         first = node(dirs[0].path(), &[]).await;
     }
-    for node in [second, third] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![second, third]).await;
 }
 
 /// The fourth node has no replicas, so it cannot learn of its clock skew from peers that support it.
@@ -217,7 +206,7 @@ async fn node_with_slow_clock_detects_skew_without_stale_reads() {
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = vec![first.peer_address().to_string()];
     config.clock_skew_ms = -60_000;
-    let fourth = Node::start(config, None).await.unwrap();
+    let fourth = start_node(config).await;
     wait_for_membership(&fourth).await;
     let put = || async { healthy.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
     eventually("a write", put).await;
@@ -233,9 +222,7 @@ async fn node_with_slow_clock_detects_skew_without_stale_reads() {
         }
     };
     eventually("a node that does not trust its clock", distrusts_clock).await;
-    for node in [fourth, third, second, first] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![fourth, third, second, first]).await;
 }
 
 /// The node's own replica serves a follower read, although the range has no leader.
@@ -269,11 +256,11 @@ async fn change_replicas_works_while_another_node_hangs() {
     let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
     first.init().await.unwrap();
-    let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy_listener = ports::listen().await;
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
     config.join = vec![first.peer_address().to_string()];
     config.peer_advertise = Some(proxy_listener.local_addr().unwrap().to_string());
-    let second = Node::start(config, None).await.unwrap();
+    let second = start_node(config).await;
     let (behind, hangs) = (second.peer_address(), Arc::new(AtomicBool::new(false)));
     let hung = Arc::clone(&hangs);
     let proxy = tokio::spawn(async move {
@@ -298,9 +285,7 @@ async fn change_replicas_works_while_another_node_hangs() {
     let change = || async { alone.change_replicas(1, vec![1], Vec::new()).await.ok() };
     eventually("a range on the first node alone", change).await;
     hangs.store(false, Ordering::Relaxed);
-    for node in [second, first] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![second, first]).await;
     proxy.abort();
 }
 
@@ -359,9 +344,7 @@ async fn assert_detected_and_replaced(damage: impl FnOnce(&Path)) {
         let row = all.get(Bytes::from(format!("k{n:03}"))).await.unwrap();
         assert_eq!(row.unwrap().value, value);
     }
-    for node in [third, second, first] {
-        node.stop().await.unwrap();
-    }
+    stop_all(vec![third, second, first]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

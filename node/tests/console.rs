@@ -9,8 +9,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::lifecycle::{Cluster, eventually, soon};
 use crate::test_node::secure::Certs;
+use crate::test_node::{Cluster, eventually, soon};
 
 const SAME_ORIGIN: &str = "x-flotilla-console: 1\r\n";
 const PASSWORD: &str = "correct-horse-battery-staple";

@@ -11,8 +11,8 @@ use flotilla_node::run::Node;
 use serde_json::Value;
 use zip::ZipArchive;
 
-use crate::test_node::eventually;
 use crate::test_node::secure::Certs;
+use crate::test_node::{BINARY, enable_sql, eventually};
 
 /// Returns the files of an archive by name.
 pub(crate) fn unzip(path: &Path) -> BTreeMap<String, String> {
@@ -27,7 +27,7 @@ pub(crate) fn unzip(path: &Path) -> BTreeMap<String, String> {
 
 /// Runs a client command in the certificate directory, and checks its exit status.
 async fn cli(certs: &Certs, node: &Node, status: i32, arguments: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+    let mut command = Command::new(BINARY);
     let (name, rest) = arguments.split_once(' ').unwrap();
     command.args([name, "--certs-dir=.", "--timeout=2m", "--host", &node.client_address().to_string()]);
     command.args(rest.split(' ')).current_dir(&certs.dir).env_remove("FLOTILLA_INSECURE");
@@ -56,7 +56,7 @@ async fn plant_canaries(certs: &Certs, node: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn canaries_appear_only_without_redaction_and_secrets_never() {
     let certs = Certs::create();
-    let server = certs.cluster(|config| config.sql_listen = Some("127.0.0.1:0".to_owned())).await;
+    let server = certs.cluster(enable_sql).await;
     let (node, client) = (&server.node, certs.client(&server.node, "root").await);
     plant_canaries(&certs, node).await;
     let connect = || async { certs.sql(node.sql_address().unwrap(), "root", Some("root"), "").await.ok() };

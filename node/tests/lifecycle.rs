@@ -1,158 +1,32 @@
 //! Tests of drain, decommission, recommission and can-stop on real nodes in one process.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::{Client, Error, Options, Reason, TxnOptions};
-use flotilla_node::config::NodeConfig;
+use flotilla_client::{Client, Error, Reason, TxnOptions};
 use flotilla_node::run::{Node, NodeError};
-use flotilla_proto::v1::{self, JobControl, JobState, Membership, ReplicaKind};
-use flotilla_types::{KeySpan, keys};
-use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
-use tokio::process::Command;
+use flotilla_proto::v1::{self, JobControl, JobState, Membership};
+use flotilla_types::keys;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::test_node::{single_node_client, wait_for_membership};
-
-const TIMEOUT: Duration = Duration::from_secs(180);
-
-pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
-}
-
-pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    soon(what, async {
-        loop {
-            if let Some(found) = poll().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await
-}
+use crate::test_node::{
+    Cluster, eventually, flotilla, http_get, single_node_client, soon, start_node, try_start_node, wait_for_membership,
+};
 
 pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reason: Reason, text: &str) {
     let error = result.unwrap_err();
     assert!(error.reason() == Some(reason) && error.to_string().contains(text), "{error:?}");
 }
 
-/// Nodes by id. Replicas are not balanced, so they stay on the first three nodes until a test moves them.
-pub(crate) struct Cluster {
-    pub(crate) dirs: Vec<TempDir>,
-    pub(crate) running: BTreeMap<u64, Node>,
-    /// Sockets that keep the client ports of stopped nodes, and refuse connections. Clients still use these ports, so
-    /// the kernel must not assign them to the nodes of another test.
-    pub(crate) reserved_ports: Vec<TcpSocket>,
-}
-
-impl Cluster {
-    /// Starts three nodes, and waits until each has a voter of every range.
-    pub(crate) async fn of_three() -> Self {
-        Self::of_three_with(|_| {}).await
-    }
-
-    pub(crate) async fn of_three_with(change: impl Fn(&mut NodeConfig)) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let mut config = NodeConfig::local(dir.path().to_owned());
-        change(&mut config);
-        let first = Node::start(config, None).await.unwrap();
-        first.init_with(&[("placement.balance_replicas", "false")]).await.unwrap();
-        let mut cluster = Self { dirs: vec![dir], running: BTreeMap::from([(1, first)]), reserved_ports: Vec::new() };
-        for _ in 0..2 {
-            cluster.add(&change).await;
-        }
-        cluster.wait_for_voters(&[1, 2, 3]).await;
-        cluster
-    }
-
-    pub(crate) fn config(&self, id: u64) -> NodeConfig {
-        let mut config = NodeConfig::local(self.dirs[id as usize - 1].path().to_owned());
-        config.join = self.running.values().map(|node| node.peer_address().to_string()).collect();
-        config.http = Some("127.0.0.1:0".to_owned());
-        config
-    }
-
-    /// Adds a node with an empty directory, and waits until all running nodes reach it.
-    pub(crate) async fn add(&mut self, change: impl FnOnce(&mut NodeConfig)) {
-        self.dirs.push(tempfile::tempdir().unwrap());
-        let id = self.dirs.len() as u64;
-        let mut config = self.config(id);
-        change(&mut config);
-        self.start_with(id, config).await;
-    }
-
-    pub(crate) async fn restart(&mut self, id: u64) {
-        self.start_with(id, self.config(id)).await;
-    }
-
-    pub(crate) async fn start_with(&mut self, id: u64, config: NodeConfig) {
-        let node = Node::start(config, None).await.unwrap();
-        wait_for_membership(&node).await;
-        self.running.insert(id, node);
-        for node in self.running.values() {
-            let client = single_node_client(node).await;
-            let is_live = async || client.nodes().await.ok()?.into_iter().find(|node| node.node_id == id && node.live);
-            eventually("a live node", is_live).await;
-        }
-    }
-
-    pub(crate) async fn stop(&mut self, id: u64) {
-        let node = self.running.remove(&id).unwrap();
-        let (address, socket) = (node.client_address(), TcpSocket::new_v4().unwrap());
-        node.stop().await.unwrap();
-        socket.set_reuseaddr(true).unwrap();
-        if socket.bind(address).is_ok() {
-            self.reserved_ports.push(socket);
-        }
-    }
-
-    /// Stops the node as soon as it ends by itself, as the binary does. The task asserts that it ended by removal.
-    fn expect_removal(&mut self, id: u64) -> tokio::task::JoinHandle<()> {
-        tokio::spawn(assert_ends_as_removed(self.running.remove(&id).unwrap()))
-    }
-
-    pub(crate) async fn client(&self) -> Client {
-        let client =
-            Client::connect(self.running.values().map(|node| node.client_address().to_string()), Options::insecure())
-                .await;
-        client.unwrap().with_timeout(Duration::from_secs(60))
-    }
-
-    /// Waits until the replicas of every range are voters on exactly `stores`.
-    async fn wait_for_voters(&self, stores: &[u64]) {
-        let client = self.client().await;
-        let is_placed = |range: &v1::Range| {
-            let replicas = &range.descriptor.as_ref().unwrap().replicas;
-            let is_wanted = |replica: &v1::ReplicaDescriptor| stores.contains(&replica.store_id);
-            replicas.len() == stores.len() && replicas.iter().all(|r| is_wanted(r) && r.kind() == ReplicaKind::Voter)
-        };
-        let all_placed = async || client.ranges(&KeySpan::ALL, 0).await.ok()?.iter().all(is_placed).then_some(());
-        eventually(&format!("all voters on {stores:?}"), all_placed).await;
-    }
-
-    pub(crate) async fn shut_down(self) {
-        for node in self.running.into_values().rev() {
-            node.stop().await.unwrap();
-        }
-    }
+/// Stops the node as soon as it ends by itself, as the binary does. The task asserts that it ended by removal.
+fn expect_removal(cluster: &mut Cluster, id: u64) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(assert_ends_as_removed(cluster.running.remove(&id).unwrap()))
 }
 
 async fn assert_ends_as_removed(mut node: Node) {
     soon("the node to learn of its removal", node.ended()).await;
     let error = node.stop().await.unwrap_err();
     assert!(error.exit_code() == 7 && error.to_string().contains("empty directory"), "{error:?}");
-}
-
-/// Runs a client command against `host`. Returns the exit code, and standard error followed by standard output.
-pub(crate) async fn flotilla(host: std::net::SocketAddr, line: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(line.split(' ')).args(["--insecure", "--host", &host.to_string(), "--timeout=60s"]).kill_on_drop(true);
-    let output = soon(line, command.output()).await.unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
 async fn memberships(client: &Client) -> Vec<Membership> {
@@ -165,14 +39,6 @@ async fn final_state(client: &Client, job: u64) -> JobState {
 
 async fn start_decommission(client: &Client, node: u64, force: bool) -> u64 {
     client.decommission_nodes(&[node], force).await.unwrap()[0].job_id.unwrap()
-}
-
-async fn health(node: &Node) -> String {
-    let mut stream = TcpStream::connect(node.http_address().unwrap()).await.unwrap();
-    stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    response
 }
 
 /// Increments a counter and writes a key in a transaction until `stop` is cancelled. No request may fail, and each must
@@ -209,7 +75,7 @@ async fn decommission_under_traffic_fails_no_request() {
     }
     let id = client.placement_status().await.unwrap().driver_node_id;
     let (host, peer_address) = (cluster.running[&id].client_address(), cluster.running[&id].peer_address());
-    let removal = cluster.expect_removal(id);
+    let removal = expect_removal(&mut cluster, id);
     let (code, text) = flotilla(host, &format!("node decommission {id}")).await;
     assert!(code == 0 && text.contains("succeeded"), "{text}");
     removal.await.unwrap();
@@ -224,7 +90,7 @@ async fn decommission_under_traffic_fails_no_request() {
     assert_eq!(client.decommission_nodes(&[id], false).await.unwrap()[0].job_id, None, "a repetition succeeds");
     assert_refused(client.recommission_nodes(&[id]).await, Reason::WrongState, "was removed");
     assert_refused(client.drain_node(id, true).await, Reason::WrongState, "was removed");
-    assert!(matches!(Node::start(cluster.config(id), None).await, Err(NodeError::Removed(_))));
+    assert!(matches!(try_start_node(cluster.config(id), None).await, Err(NodeError::Removed(_))));
     // The address can be reused by a new node, which gets the id 5.
     cluster.add(|config| config.peer_listen = peer_address.to_string()).await;
     cluster.shut_down().await;
@@ -239,7 +105,7 @@ async fn decommission_that_lowers_fault_tolerance_must_be_forced() {
     assert_refused(client.decommission_nodes(&[1, 2, 3], true).await, Reason::WrongState, "no node would remain");
     assert_eq!(memberships(&client).await, [Membership::Active; 3]);
 
-    let removal = cluster.expect_removal(3);
+    let removal = expect_removal(&mut cluster, 3);
     assert_eq!(final_state(&client, start_decommission(&client, 3, true).await).await, JobState::Succeeded);
     removal.await.unwrap();
     client.put("key", "value").await.unwrap();
@@ -290,7 +156,7 @@ async fn unfinished_decommission_can_be_paused_cancelled_and_resumed_elsewhere()
     eventually("another node to adopt the job", async || owner(first_owner).await).await;
     cluster.restart(first_owner).await;
     cluster.restart(4).await;
-    let removal = cluster.expect_removal(3);
+    let removal = expect_removal(&mut cluster, 3);
     assert_eq!(final_state(&client, job).await, JobState::Succeeded);
     removal.await.unwrap();
     cluster.wait_for_voters(&[1, 2, 4]).await;
@@ -313,10 +179,10 @@ async fn dead_node_is_removed_and_its_store_cannot_return() {
     for id in [4, 2, 1] {
         cluster.stop(id).await;
     }
-    let fourth = Node::start(cluster.config(4), None).await.unwrap();
+    let fourth = start_node(cluster.config(4)).await;
     wait_for_membership(&fourth).await;
     cluster.running.insert(4, fourth);
-    let returned = Node::start(cluster.config(3), None).await.unwrap();
+    let returned = start_node(cluster.config(3)).await;
     assert!(returned.init().await.is_err());
     assert_ends_as_removed(returned).await;
     cluster.shut_down().await;
@@ -332,7 +198,8 @@ async fn drained_node_can_be_restarted_but_no_second_one() {
     assert!(code == 0 && text.contains("succeeded"), "{text}");
     let third = client.nodes().await.unwrap().remove(2);
     assert_eq!((third.membership(), third.leaders), (Membership::Draining, Some(0)));
-    let not_ready = async || Some(health(&cluster.running[&3]).await).filter(|response| response.contains(" 503 "));
+    let http = cluster.running[&3].http_address().unwrap();
+    let not_ready = async || Some(http_get(http, "/readyz").await).filter(|response| response.contains(" 503 "));
     assert!(eventually("node 3 to report that it is not ready", not_ready).await.contains("draining"));
     single_node_client(&cluster.running[&3]).await.put("served", "while draining").await.unwrap();
     client.drain_node(2, false).await.unwrap();

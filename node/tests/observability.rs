@@ -3,22 +3,26 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of a test may unwrap as the test may")]
 
+#[allow(dead_code, unused_imports, reason = "this program needs only a part of the fixture")]
+mod test_node;
+
 use std::future::Future;
+use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use flotilla_client::cli::{Command, Outcome, execute};
-use flotilla_client::{Client, Discovery, Options, TxnOptions};
-use flotilla_node::config::NodeConfig;
+use flotilla_client::{Client, TxnOptions};
 use flotilla_node::observability::http::install_metrics;
-use flotilla_node::run::{Node, Progress};
+use flotilla_node::run::Node;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::test_node::{
+    Cluster, TIMEOUT, enable_sql, http_get, single_node_client, stall_tolerant_config, try_start_node,
+    wait_for_membership,
+};
 
 static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| install_metrics().unwrap());
 
@@ -59,11 +63,7 @@ async fn open(node: &Node) -> Result<Vec<Value>, String> {
 /// Scrapes one sample from `node`. Both nodes share this process's counters, but each sets the gauges when it is
 /// scraped.
 async fn sample(node: &Node, name: &str) -> Result<f64, String> {
-    let mut stream = TcpStream::connect(node.http_address().unwrap()).await.map_err(|error| error.to_string())?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await.map_err(|error| error.to_string())?;
-    find_sample(&page, name)
+    find_sample(&http_get(node.http_address().unwrap(), "/metrics").await, name)
 }
 
 fn find_sample(page: &str, name: &str) -> Result<f64, String> {
@@ -72,28 +72,31 @@ fn find_sample(page: &str, name: &str) -> Result<f64, String> {
 }
 
 async fn at_least(node: &Node, name: &str, minimum: f64) {
+    wait_for_sample(node, name, minimum..=f64::MAX).await;
+}
+
+async fn exactly(node: &Node, name: &str, value: f64) {
+    wait_for_sample(node, name, value..=value).await;
+}
+
+async fn wait_for_sample(node: &Node, name: &str, expected: RangeInclusive<f64>) {
     let poll = || async {
         let value = sample(node, name).await?;
-        if value >= minimum { Ok(()) } else { Err(format!("{name} {value}")) }
+        if expected.contains(&value) { Ok(()) } else { Err(format!("{name} {value}")) }
     };
     eventually(name, poll).await;
 }
 
 async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle) -> Node {
-    let mut config = NodeConfig::local(dir.to_owned());
+    let mut config = stall_tolerant_config(dir.to_owned());
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
-    config.sql_listen = Some("127.0.0.1:0".to_owned());
-    // Transaction steps are not retried, so the clock must stay readable even if the Raft log stalls for several
-    // seconds.
-    config.liveness.support_duration = Duration::from_secs(10);
-    Node::start(config, Some(metrics)).await.unwrap()
+    enable_sql(&mut config);
+    try_start_node(config, Some(metrics)).await.unwrap()
 }
 
 /// Returns a client that talks only to `node`, which is therefore the gateway of its transactions.
 async fn client(node: &Node) -> Client {
-    let mut options = Options::insecure();
-    options.discovery = Discovery::Never;
-    Client::connect([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
+    single_node_client(node).await.with_timeout(TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,9 +106,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     let one = start(dirs[0].path(), &[], metrics.clone()).await;
     one.init().await.unwrap();
     let two = start(dirs[1].path(), &[&one], metrics).await;
-    let mut progress = two.progress();
-    let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
-    tokio::time::timeout(TIMEOUT, member).await.unwrap().unwrap();
+    wait_for_membership(&two).await;
     let (first, second) = (client(&one).await, client(&two).await);
     for client in [&first, &second] {
         let put = || async { client.put("warm", "up").await.map(drop).map_err(|error| error.to_string()) };
@@ -155,9 +156,9 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     })
     .await;
     assert_eq!(listed(&two, &["--node", "1", "--json"]).await.unwrap().lines().count(), 1);
-    assert_eq!(sample(&one, "flotilla_txn_open").await, Ok(1.0));
-    assert_eq!(sample(&one, "flotilla_txn_locks_held").await, Ok(2.0));
-    assert_eq!(sample(&two, "flotilla_txn_locks_held").await, Ok(1.0));
+    exactly(&one, "flotilla_txn_open", 1.0).await;
+    exactly(&one, "flotilla_txn_locks_held", 2.0).await;
+    exactly(&two, "flotilla_txn_locks_held", 1.0).await;
     // These gauges are set by the leader's periodic scan of its locks.
     at_least(&one, "flotilla_locks", 3.0).await;
     at_least(&one, "flotilla_lock_age_seconds", 0.001).await;
@@ -176,8 +177,8 @@ async fn transactions_are_visible_in_cli_and_metrics() {
         if open.is_empty() { Ok(()) } else { Err(format!("{open:?}")) }
     };
     eventually("an empty list", empty).await;
-    assert_eq!(sample(&two, "flotilla_txn_open").await, Ok(0.0));
-    assert_eq!(sample(&two, "flotilla_txn_locks_held").await, Ok(0.0));
+    exactly(&two, "flotilla_txn_open", 0.0).await;
+    exactly(&two, "flotilla_txn_locks_held", 0.0).await;
     at_least(&one, "flotilla_txn_lock_wait_seconds_count", 1.0).await;
     at_least(&one, "flotilla_txn_lock_wait_seconds_sum", 0.02).await;
 
@@ -243,18 +244,8 @@ async fn assert_the_memory_of_a_running_statement_is_visible(node: &Node) {
 async fn traffic_between_datacenters_is_measured() {
     // Rendered directly, because a scrape would overwrite the gauges that the other test reads.
     let metrics = METRICS.clone();
-    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let mut nodes: Vec<Node> = Vec::new();
-    for (dir, locality) in dirs.iter().zip(["dc=east,rack=1", "dc=west,rack=1", "dc=west,rack=2"]) {
-        let mut config = NodeConfig::local(dir.path().to_owned());
-        config.locality = locality.parse().unwrap();
-        config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
-        let node = Node::start(config, None).await.unwrap();
-        if nodes.is_empty() {
-            node.init().await.unwrap();
-        }
-        nodes.push(node);
-    }
+    let locality = |id: u64| ["dc=east,rack=1", "dc=west,rack=1", "dc=west,rack=2"][id as usize - 1].parse().unwrap();
+    let cluster = Cluster::builder(3).configure(|id, config| config.locality = locality(id)).start().await;
     // A new node reads the registry through the first one, which then replicates its ranges.
     for (name, from, to, class) in [
         ("requests_forwarded_total", "west", "east", None),
@@ -282,9 +273,7 @@ async fn traffic_between_datacenters_is_measured() {
         if value == expected { Ok(()) } else { Err(format!("it is {value}")) }
     };
     eventually(replicas, || reaches(10.0)).await;
-    for node in nodes {
-        node.stop().await.unwrap();
-    }
+    cluster.shut_down().await;
     eventually(replicas, || reaches(0.0)).await;
     assert!(
         metrics.render().lines().any(|line| line.starts_with("flotilla_operators_total{") && line.contains("done"))

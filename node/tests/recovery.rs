@@ -1,15 +1,14 @@
 //! Recovery from a lost quorum on real nodes in one process, with security on. `make e2e-recover` covers more cases.
 
 use flotilla_client::Reason;
-use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, NodeError};
-use flotilla_proto::v1::{Membership, ReplicaKind};
+use flotilla_proto::v1::Membership;
 use flotilla_range::recovery::Plan;
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::keys;
 
-use crate::lifecycle::{assert_refused, eventually, soon};
+use crate::lifecycle::assert_refused;
 use crate::test_node::secure::Certs;
-use crate::test_node::{TIMEOUT, wait_for_membership};
+use crate::test_node::{Cluster, TIMEOUT, eventually, soon, start_node, wait_for_membership};
 
 async fn reason_for_ending(mut node: Node) -> NodeError {
     soon("the node to end", node.ended()).await;
@@ -18,26 +17,14 @@ async fn reason_for_ending(mut node: Node) -> NodeError {
 
 #[tokio::test]
 async fn one_of_three_nodes_recovers_and_rejects_the_others() {
-    let (certs, dirs) = (Certs::create(), tempfile::tempdir().unwrap());
-    let start = async |name: &str, join: Option<&Node>| {
-        let mut config = NodeConfig::local(dirs.path().join(name));
-        config.certs_dir = Some(certs.dir.clone());
-        config.join.extend(join.map(|node| node.peer_address().to_string()));
-        Node::start(config, None).await.unwrap()
-    };
-    let survivor = start("a", None).await;
-    survivor.init().await.unwrap();
-    let lost = (start("b", Some(&survivor)).await, start("c", Some(&survivor)).await);
-    let client = certs.client(&survivor, "root").await.with_timeout(TIMEOUT);
+    let certs = Certs::create();
+    let mut cluster = Cluster::builder(3).certs(&certs).start().await;
+    let client = certs.client(&cluster.running[&1], "root").await.with_timeout(TIMEOUT);
     client.put("key", "value").await.unwrap();
-    let replicated = async || {
-        let ranges = client.ranges(&KeySpan::ALL, 0).await.ok()?;
-        let replicas = ranges.into_iter().flat_map(|range| range.descriptor.unwrap().replicas);
-        (replicas.filter(|replica| replica.kind() == ReplicaKind::Voter).count() == 15).then_some(())
-    };
-    eventually("three voters of all five ranges", replicated).await;
+    cluster.wait_for_voters(&[1, 2, 3]).await;
     assert_refused(client.plan_recovery(&[2, 3]).await, Reason::WrongState, "is running");
-    tokio::try_join!(lost.0.stop(), lost.1.stop()).unwrap();
+    let [survivor, second, third] = [1, 2, 3].map(|id| cluster.running.remove(&id).unwrap());
+    tokio::try_join!(second.stop(), third.stop()).unwrap();
 
     let plan = eventually("a plan", async || client.plan_recovery(&[2, 3]).await.ok()).await;
     assert_eq!(plan.ranges.len(), 5);
@@ -55,7 +42,7 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     drop(client);
     assert!(matches!(reason_for_ending(survivor).await, NodeError::Restart));
 
-    let survivor = start("a", None).await;
+    let survivor = start_node(cluster.config(1)).await;
     wait_for_membership(&survivor).await;
     let client = certs.client(&survivor, "root").await.with_timeout(TIMEOUT);
     eventually("all ranges", async || client.verify_recovery().await.ok().filter(|state| state.ranges == 5)).await;
@@ -65,6 +52,7 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     let memberships = client.all_nodes().await.unwrap().into_iter().map(|node| node.membership());
     assert!(memberships.eq([Membership::Active, Membership::Removed, Membership::Removed]));
     assert_refused(client.plan_recovery(&[]).await, Reason::WrongState, "still has a quorum");
-    assert!(matches!(reason_for_ending(start("b", Some(&survivor)).await).await, NodeError::Removed(_)));
-    survivor.stop().await.unwrap();
+    cluster.running.insert(1, survivor);
+    assert!(matches!(reason_for_ending(start_node(cluster.config(2)).await).await, NodeError::Removed(_)));
+    cluster.shut_down().await;
 }

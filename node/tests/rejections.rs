@@ -1,7 +1,7 @@
 //! Tests that a node rejects invalid peers and malformed traffic with a helpful message, and keeps serving.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, Options};
@@ -12,12 +12,12 @@ use flotilla_types::VersionRange;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Code, Status};
 
-use crate::test_node::{single_node_client, stall_tolerant_config, wait_for_membership};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::test_node::{
+    TIMEOUT, eventually, single_node_client, stall_tolerant_config, start_node, wait_for_membership,
+};
 
 async fn first(dir: &Path) -> (Node, Bytes) {
-    let node = Node::start(stall_tolerant_config(dir.to_owned()), None).await.unwrap();
+    let node = start_node(stall_tolerant_config(dir.to_owned())).await;
     let cluster = node.init().await.unwrap();
     (node, Bytes::copy_from_slice(&cluster.0))
 }
@@ -135,8 +135,9 @@ async fn invalid_peers_are_rejected_with_explanation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_any_port_does_not_affect_clients() {
-    let dir = tempfile::tempdir().unwrap();
-    let (node, _) = first(dir.path()).await;
+    let server =
+        crate::test_node::cluster(|config| config.connections.handshake_timeout = Duration::from_secs(3)).await;
+    let node = server.node;
     let client = assert_serves(&node).await;
     let ports = [node.client_address(), node.peer_address(), node.http_address().unwrap()];
     let mut silent = tokio::net::TcpStream::connect(node.client_address()).await.unwrap();
@@ -173,31 +174,27 @@ fn copy(from: &Path, to: &Path) {
 
 /// Waits until `node` reaches all known peers, which have then seen its current boot counter.
 async fn wait_for_all_live(node: &Node) {
-    let (client, start) = (single_node_client(node).await, Instant::now());
-    while !client.nodes().await.is_ok_and(|nodes| nodes.iter().all(|node| node.live)) {
-        assert!(start.elapsed() < TIMEOUT, "not all nodes are live");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let client = single_node_client(node).await;
+    eventually("all nodes to be live", async || client.nodes().await.ok()?.iter().all(|node| node.live).then_some(()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_node_restored_from_old_image_is_fenced() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    // Listen on 127.0.0.2. Outgoing connections use 127.0.0.1, so none can take the port while the node is down.
-    let mut config =
-        NodeConfig { peer_listen: "127.0.0.2:0".to_owned(), ..NodeConfig::local(dirs[0].path().to_owned()) };
-    let one = Node::start(config.clone(), None).await.unwrap();
+    let mut config = NodeConfig::local(dirs[0].path().to_owned());
+    let one = start_node(config.clone()).await;
     one.init().await.unwrap();
     config.peer_listen = one.peer_address().to_string();
     one.stop().await.unwrap();
     copy(dirs[0].path(), dirs[1].path());
-    let one = Node::start(config.clone(), None).await.unwrap();
+    let one = start_node(config.clone()).await;
     let join = vec![config.peer_listen.clone()];
-    let two = Node::start(NodeConfig { join, ..NodeConfig::local(dirs[2].path().to_owned()) }, None).await.unwrap();
+    let two = start_node(NodeConfig { join, ..NodeConfig::local(dirs[2].path().to_owned()) }).await;
     wait_for_membership(&two).await;
     wait_for_all_live(&one).await;
     one.stop().await.unwrap();
-    let mut image = Node::start(NodeConfig { store: dirs[1].path().to_owned(), ..config }, None).await.unwrap();
+    let mut image = start_node(NodeConfig { store: dirs[1].path().to_owned(), ..config }).await;
     tokio::time::timeout(TIMEOUT, image.ended()).await.expect("the restored node must stop itself");
     let error = image.stop().await.unwrap_err();
     assert!(matches!(error, NodeError::Fenced(_)), "{error}");
@@ -211,15 +208,15 @@ async fn second_node_with_same_identity_is_fenced() {
     assert_serves(&one).await;
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
     config.join = vec![one.peer_address().to_string()];
-    let two = Node::start(config.clone(), None).await.unwrap();
+    let two = start_node(config.clone()).await;
     wait_for_membership(&two).await;
     two.stop().await.unwrap();
     copy(dirs[1].path(), dirs[2].path());
-    let two = Node::start(config.clone(), None).await.unwrap();
+    let two = start_node(config.clone()).await;
     // Make sure that the first node sees the original before the copy.
     assert_serves(&one).await;
     wait_for_all_live(&one).await;
-    let mut duplicate = Node::start(NodeConfig { store: dirs[2].path().to_owned(), ..config }, None).await.unwrap();
+    let mut duplicate = start_node(NodeConfig { store: dirs[2].path().to_owned(), ..config }).await;
     tokio::time::timeout(TIMEOUT, duplicate.ended()).await.expect("the copy must stop itself");
     let error = duplicate.stop().await.unwrap_err();
     assert!(matches!(error, NodeError::Fenced(_)), "{error}");

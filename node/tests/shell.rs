@@ -4,9 +4,8 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::lifecycle::soon;
-use crate::sql::enable_sql;
 use crate::test_node::secure::Certs;
+use crate::test_node::{BINARY, enable_sql, soon};
 
 const PRELUDE: &str = r#"sql() { "$F" sql "$@"; }; "#;
 
@@ -69,7 +68,7 @@ async fn the_shell_runs_statements_scripts_and_commands() {
     for (script, expected) in SCRIPTS {
         let mut bash = Command::new("bash");
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);
-        bash.env("F", env!("CARGO_BIN_EXE_flotilla")).env_remove("FLOTILLA_INSECURE");
+        bash.env("F", BINARY).env_remove("FLOTILLA_INSECURE");
         bash.env("FLOTILLA_CERTS_DIR", &certs.dir);
         bash.env("FLOTILLA_SQL_HOST", server.node.sql_address().unwrap().to_string());
         let output = soon(script, bash.output()).await.unwrap();

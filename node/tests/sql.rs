@@ -3,7 +3,6 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use flotilla_node::config::NodeConfig;
 use futures::TryStreamExt;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,18 +12,13 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::lifecycle::soon;
-use crate::test_node::{TestNode, cluster};
+use crate::test_node::{TestNode, cluster, enable_sql, soon};
 
 const STARTUP: &[u8] = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0";
 
 fn push_message(input: &mut Vec<u8>, tag: u8, body: &[u8]) {
     input.push(tag);
     input.extend((u32::try_from(body.len()).unwrap() + 4).to_be_bytes().iter().chain(body));
-}
-
-pub(crate) fn enable_sql(config: &mut NodeConfig) {
-    config.sql_listen = Some("127.0.0.1:0".to_owned());
 }
 
 pub(crate) async fn connect(server: &TestNode) -> Client {

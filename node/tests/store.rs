@@ -303,14 +303,14 @@ async fn corrected_clock_is_trusted_again() {
 }
 
 fn open_error(dir: &Path) -> DirError {
-    match StoreDir::open(dir) {
+    match world::open_dir(dir) {
         Err(error) => error,
         Ok(opened) => panic!("opened: {opened:?}"),
     }
 }
 
 async fn start_error(dir: &Path) -> StartError {
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the directory layout should be valid") };
+    let Ok(Opened::Store(opened)) = world::open_dir(dir) else { panic!("the directory layout should be valid") };
     match world::try_start(opened, config()).await {
         Err(error) => error,
         Ok(_) => panic!("the store should not start"),
@@ -331,9 +331,9 @@ fn foreign_directory_is_rejected_and_not_modified() {
 fn locked_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let held = store_dir(dir.path(), CLUSTER, &[1], 1);
-    assert!(matches!(open_error(dir.path()), DirError::Locked { .. }));
+    assert!(matches!(StoreDir::open(dir.path()), Err(DirError::Locked { .. })));
     drop(held);
-    assert!(StoreDir::open(dir.path()).is_ok());
+    assert!(world::open_dir(dir.path()).is_ok());
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn unknown_format_is_rejected() {
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 9\n").unwrap();
     assert!(matches!(open_error(dir.path()), DirError::Format { .. }));
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 1\n").unwrap();
-    assert!(StoreDir::open(dir.path()).is_ok(), "the previous format is readable");
+    assert!(world::open_dir(dir.path()).is_ok(), "the previous format is readable");
 }
 
 #[test]
@@ -364,11 +364,11 @@ fn uuid_survives_a_crash_during_store_creation() {
         Opened::Fresh(fresh) => fresh.uuid(),
         Opened::Store(_) => panic!("the directory should hold no store"),
     };
-    let first = uuid(StoreDir::open(dir.path()).unwrap());
+    let first = uuid(world::open_dir(dir.path()).unwrap());
     // Simulate a crash while the store is being created.
     fs::create_dir(dir.path().join("kv")).unwrap();
     fs::write(dir.path().join("FORMAT"), "half").unwrap();
-    let Ok(Opened::Fresh(again)) = StoreDir::open(dir.path()) else { panic!("the directory should still be fresh") };
+    let Ok(Opened::Fresh(again)) = world::open_dir(dir.path()) else { panic!("the directory should still be fresh") };
     assert_eq!(again.uuid(), first);
     let made = again.join_cluster(CLUSTER, StoreId(4)).unwrap();
     assert_eq!((made.identity().uuid, made.identity().store), (first, StoreId(4)));
@@ -453,11 +453,11 @@ async fn full_disk_is_fatal_and_prevents_the_next_start() {
     assert_eq!((&reported, reported.exit_code()), (&Failure::DiskFull, 5));
     assert!(!dir.path().join("reserve").exists(), "the reserve was released first");
     world::close(store).await;
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
+    let Ok(Opened::Store(opened)) = world::open_dir(dir.path()) else { panic!("the directory should hold a store") };
     let Err(error) = world::try_start(opened, config.clone()).await else { panic!("the store should not start") };
     assert_eq!(error.exit_code(), 5, "{error}");
     disk.0.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
+    let Ok(Opened::Store(opened)) = world::open_dir(dir.path()) else { panic!("the directory should hold a store") };
     let (store, handle) = world::try_start(opened, config).await.unwrap();
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
     world::close(store).await;

@@ -7,8 +7,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::lifecycle::soon;
-use crate::test_node::cluster;
+use crate::test_node::{BINARY, cluster, soon};
 
 /// Runs before each script. `save` exports the row `a,1`. `limited` runs a command without the privileges of root.
 const PRELUDE: &str = r#"
@@ -75,7 +74,7 @@ async fn commands_follow_unix_conventions() {
     for (script, expected) in SCRIPTS {
         let (dir, mut bash) = (tempfile::tempdir().unwrap(), Command::new("bash"));
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);
-        bash.env("F", env!("CARGO_BIN_EXE_flotilla")).env("STORE", store.as_ref().unwrap());
+        bash.env("F", BINARY).env("STORE", store.as_ref().unwrap());
         bash.env("TOPOLOGY", concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml"));
         bash.env("FLOTILLA_INSECURE", "true").env("FLOTILLA_HOST", server.node.client_address().to_string());
         let output = soon(script, bash.output()).await.unwrap();

@@ -1,8 +1,6 @@
 //! The audit log of a real process, which logs at the highest level of detail.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::process::{Child, Command};
 
 use flotilla_client::{Client, NewUser, Options, Reason};
 use flotilla_proto::v1::{self, admin_client::AdminClient, auth_client::AuthClient};
@@ -10,17 +8,9 @@ use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{PASSWORD, assert_rejected, password};
+use crate::test_node::process::json_lines;
 use crate::test_node::secure::Certs;
-use crate::test_node::{TIMEOUT, eventually, reason};
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::test_node::{Process, TIMEOUT, eventually, reason};
 
 async fn assert_throttled_logins_are_counted(root: &Client, address: &str, auth: AuthClient<Channel>) {
     eventually("a login to be throttled", || async {
@@ -36,17 +26,8 @@ async fn assert_throttled_logins_are_counted(root: &Client, address: &str, auth:
 #[tokio::test]
 async fn logins_denials_and_actions_are_logged_without_secrets() {
     let (certs, dir) = (Certs::create(), tempfile::tempdir().unwrap());
-    let (log, any) = (dir.path().join("log"), "127.0.0.1:0");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(["start", "--listen", any, "--peer-listen", any, "--http", any, "--log-format=json"]);
-    command.arg("--store").arg(dir.path().join("store")).arg("--certs-dir").arg(&certs.dir);
-    command.env_remove("FLOTILLA_INSECURE").env("RUST_LOG", "trace,h2::codec=trace");
-    let _process = Process(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
-    let lines = || -> Vec<Value> {
-        std::fs::read_to_string(&log).unwrap().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    };
-    let listening = || async { lines().iter().find_map(|line| Some(line["fields"]["clients"].as_str()?.to_owned())) };
-    let address = eventually("the node to listen", listening).await;
+    let node = Process::node(dir.path()).certs(&certs).env("RUST_LOG", "trace,h2::codec=trace").start().await;
+    let address = node.client_address().to_string();
     let connect = |options| Client::connect([address.clone()], options);
 
     let root = connect(Options::secure(&certs.dir, "root")).await.unwrap();
@@ -69,16 +50,18 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
         AdminClient::new(channel.clone()).split(request).await.unwrap_err();
     }
 
-    // The node writes its log in the background, in order, and may respond first.
-    let last_line = || async { lines().into_iter().find(|line| line["fields"]["result"] == "token_invalid") };
-    eventually("the last request to be logged", last_line).await;
+    assert_throttled_logins_are_counted(&root, &address, AuthClient::new(channel)).await;
 
+    let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
+    assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));
+
+    let text = node.final_log().await;
     let summary = |line: Value| {
         let field = |name: &str| line["fields"][name].as_str().unwrap_or("-").to_owned();
         assert!(field("remote").starts_with("127.0.0.1:"), "{line}");
         ["user", "action", "result", "method", "details"].map(field).join(" ")
     };
-    let audited: Vec<_> = lines().into_iter().filter(|line| line["target"] == "audit").map(summary).collect();
+    let audited: Vec<_> = json_lines(&text).filter(|line| line["target"] == "audit").map(summary).collect();
     for expected in [
         "root login ok certificate",
         "root /flotilla.v1.Admin/Init ok",
@@ -97,16 +80,11 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
     // The SDK opens a new connection whenever the node is not serving yet, so the number of logins varies.
     let is_root_login = |line: &Value| line["fields"]["user"] == "root" && line["fields"]["action"] == "login";
     let logins: Vec<_> =
-        lines().into_iter().filter(is_root_login).map(|line| line["fields"]["remote"].to_string()).collect();
+        json_lines(&text).filter(is_root_login).map(|line| line["fields"]["remote"].to_string()).collect();
     let connections: BTreeSet<_> = logins.iter().collect();
     assert_eq!(logins.len(), connections.len(), "a login is logged per connection, not per request: {logins:?}");
 
-    assert_throttled_logins_are_counted(&root, &address, AuthClient::new(channel)).await;
-
-    let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
-    assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));
-
-    let (text, signature) = (std::fs::read_to_string(&log).unwrap(), token.rsplit('.').next().unwrap());
+    let signature = token.rsplit('.').next().unwrap();
     assert!(text.contains("\"DEBUG\""), "the log is not detailed");
     for secret in [
         PASSWORD,

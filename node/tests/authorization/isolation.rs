@@ -5,12 +5,12 @@ use flotilla_client::{Access, Outcome, Reason, Span, TxnHandle, TxnOptions};
 use flotilla_proto::v1;
 use flotilla_types::RequestId;
 
-use super::{Cluster, assert_rejected};
+use super::{SecureNode, assert_rejected};
 use crate::test_node::text;
 
 #[tokio::test]
 async fn request_ids_and_handles_belong_to_their_user() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let grants = [(Access::ReadWrite, Span::prefix("shared/"))];
     let (alice, mallory) = (cluster.user("alice", &grants).await, cluster.user("mallory", &grants).await);
 
@@ -51,7 +51,7 @@ fn with_checksum(mut handle: Vec<u8>) -> TxnHandle {
 
 #[tokio::test]
 async fn conflict_names_no_key_outside_the_grants() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let grants = [(Access::ReadWrite, Span::prefix("a/")), (Access::ReadWrite, Span::prefix("z/"))];
     let alice = cluster.user("alice", &grants).await;
     let txn = alice.begin(TxnOptions::default()).await.unwrap();
@@ -72,7 +72,7 @@ async fn conflict_names_no_key_outside_the_grants() {
 
 #[tokio::test]
 async fn forwarded_request_keeps_its_user_and_hints_stay_within_grants() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let first = cluster.server.node.peer_address().to_string();
     let second = cluster.certs.start(|config| config.join = vec![first]).await;
     crate::test_node::wait_for_membership(&second.node).await;

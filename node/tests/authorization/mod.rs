@@ -7,61 +7,16 @@ mod paths;
 mod revocation;
 mod sql;
 
-use flotilla_client::{Access, Client, Error, NewUser, Options, Password, Reason, Span};
-use flotilla_node::config::NodeConfig;
+use flotilla_client::{Error, Password, Reason, Span};
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::{self, stream_operation::Operation, stream_result::Reply};
-use flotilla_security::authority::Validity;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::test_node::secure::{Certs, LIFETIME};
-use crate::test_node::{TestNode, text};
-
-const PASSWORD: &str = "correct horse battery staple";
-
-/// A secure cluster of one node.
-struct Cluster {
-    certs: Certs,
-    server: TestNode,
-    root: Client,
-}
-
-impl Cluster {
-    async fn start(change: impl FnOnce(&mut NodeConfig)) -> Self {
-        let certs = Certs::create();
-        let server = certs.cluster(change).await;
-        let root = certs.client(&server.node, "root").await;
-        Self { certs, server, root }
-    }
-
-    /// Creates a user who has a certificate and `grants`.
-    async fn user(&self, name: &str, grants: &[(Access, Span)]) -> Client {
-        self.root.create_user(name, NewUser::default()).await.unwrap();
-        for (access, span) in grants {
-            self.root.grant(*access, span, name).await.unwrap();
-        }
-        self.certs.issue_client(name, Validity::from_now(LIFETIME));
-        self.certs.client(&self.server.node, name).await
-    }
-
-    /// Sets the password of a user, and returns a client that logs in with it.
-    async fn log_in(&self, name: &str) -> Client {
-        self.root.set_password(name, Some(&password(PASSWORD))).await.unwrap();
-        let options = Options::with_password(&self.certs.dir, name, password(PASSWORD));
-        Client::connect([self.server.node.client_address().to_string()], options).await.unwrap()
-    }
-
-    async fn channel(&self, user: Option<&str>) -> Channel {
-        self.certs.channel(&self.server.node, user).await
-    }
-
-    async fn kv(&self, user: &str) -> KvClient<Channel> {
-        KvClient::new(self.channel(Some(user)).await)
-    }
-}
+use crate::test_node::secure::{PASSWORD, SecureNode};
+use crate::test_node::text;
 
 fn password(text: &str) -> Password {
     Password::new(text).unwrap()

@@ -7,7 +7,7 @@ use flotilla_proto::v1::{self, batch_op, stream_operation::Operation, transact_o
 use futures::future::join_all;
 use tonic::transport::Channel;
 
-use super::{Cluster, OpenStream, assert_rejected, span};
+use super::{OpenStream, SecureNode, assert_rejected, span};
 use crate::test_node::{reason, text};
 
 /// A key that every user of these tests may read and write. It comes first in requests with several keys.
@@ -154,7 +154,7 @@ async fn everything(root: &Client) -> Vec<flotilla_client::Row> {
 
 #[tokio::test]
 async fn each_operation_needs_exactly_its_grants() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let on_keys = KEYS.map(|(key, inside)| (inside, requests_on_key(key)));
     let on_spans = SPANS.map(|(start, end, inside)| (inside, requests_on_span(start, end)));
     for (name, granted) in [("reader", Access::Read), ("writer", Access::Write), ("both", Access::ReadWrite)] {
@@ -187,7 +187,7 @@ async fn each_operation_needs_exactly_its_grants() {
 
 #[tokio::test]
 async fn ordinary_user_can_use_the_sdk() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let grants = [(Access::ReadWrite, Span::prefix("app/")), (Access::Read, Span::prefix("config/"))];
     cluster.user("app", &grants).await;
     let app = cluster.log_in("app").await;

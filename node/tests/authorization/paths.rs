@@ -22,7 +22,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Cluster, PASSWORD, assert_rejected};
+use super::{PASSWORD, SecureNode, assert_rejected};
 use crate::test_node::secure::{Certs, LIFETIME};
 use crate::test_node::{TIMEOUT, reason};
 
@@ -61,7 +61,7 @@ async fn call(
 }
 
 /// Returns the RPCs that get past their rule, given an empty message.
-async fn permitted(cluster: &Cluster, user: &str) -> BTreeSet<String> {
+async fn permitted(cluster: &SecureNode, user: &str) -> BTreeSet<String> {
     let channel = cluster.channel(Some(user)).await;
     let calls = rpcs().into_iter().map(async |rpc| {
         let status = call(channel.clone(), &rpc, None, stream::iter([Ok(Bytes::from_static(&[0; 5]))])).await;
@@ -73,7 +73,7 @@ async fn permitted(cluster: &Cluster, user: &str) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn every_rpc_is_rejected_before_its_message_arrives() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     cluster.user("nobody", &[]).await;
     cluster.certs.issue_client("stranger", Validity::from_now(LIFETIME));
     cluster.certs.issue_client("admin", Validity::from_now(LIFETIME));
@@ -106,7 +106,7 @@ async fn every_rpc_is_rejected_before_its_message_arrives() {
 
 #[tokio::test]
 async fn roles_permit_exactly_their_rpcs() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let app = cluster.user("app", &[(Access::ReadWrite, Span::all())]).await;
     let (watcher, _) = (cluster.user("watcher", &[]).await, cluster.user("boss", &[]).await);
     cluster.root.grant_role("monitor", "watcher").await.unwrap();
@@ -157,7 +157,7 @@ async fn only_built_in_users_are_known_before_init() {
 }
 
 /// Returns the status code of a request to the HTTP port.
-async fn https_get(cluster: &Cluster, user: Option<&str>, headers: &str, path: &str) -> u16 {
+async fn https_get(cluster: &SecureNode, user: Option<&str>, headers: &str, path: &str) -> u16 {
     let file = |name: String| cluster.certs.dir.join(name);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(file("ca.crt".to_owned())).unwrap()).unwrap();
@@ -184,7 +184,7 @@ async fn https_get(cluster: &Cluster, user: Option<&str>, headers: &str, path: &
 
 #[tokio::test]
 async fn http_paths_need_their_roles() {
-    let cluster = Cluster::start(|config| config.profiling = true).await;
+    let cluster = SecureNode::start(|config| config.profiling = true).await;
     cluster.user("app", &[(Access::ReadWrite, Span::all())]).await;
     // The handlers respond with 404, because this process records no metrics, and with 400 for the duration.
     let paths = ["/healthz", "/metrics", "/debug/pprof/profile?seconds=0"];

@@ -7,7 +7,7 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::{self, auth_client::AuthClient, kv_client::KvClient};
 use flotilla_security::authority::Validity;
 
-use super::{Cluster, OpenStream, PASSWORD, assert_rejected, password};
+use super::{OpenStream, PASSWORD, SecureNode, assert_rejected, password};
 use crate::test_node::secure::LIFETIME;
 use crate::test_node::{TIMEOUT, eventually, get, put, reason, text};
 
@@ -18,7 +18,7 @@ async fn assert_ends(mut stream: OpenStream) {
 
 #[tokio::test]
 async fn revoked_grant_reaches_streams_transactions_and_scans() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let (root, data) = (&cluster.root, Span::prefix("data/"));
     let alice = cluster.user("alice", &[(Access::ReadWrite, data.clone()), (Access::Read, Span::prefix("x"))]).await;
     let mut stream = OpenStream::open(cluster.kv("alice").await, None).await.unwrap();
@@ -59,7 +59,7 @@ async fn revoked_grant_reaches_streams_transactions_and_scans() {
 
 #[tokio::test]
 async fn ended_credential_ends_streams_and_transactions() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = SecureNode::start(|_| {}).await;
     let (root, all) = (&cluster.root, [(Access::ReadWrite, Span::all())]);
 
     // This certificate expires while the other cases run. Its client has a renewed one on disk.

@@ -6,15 +6,13 @@ use flotilla_proto::v1::auth_client::AuthClient;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
-use super::{Cluster, PASSWORD};
-use crate::lifecycle::soon;
-use crate::sql::enable_sql;
-use crate::test_node::reason;
+use super::{PASSWORD, SecureNode};
 use crate::test_node::secure::SqlConnection;
+use crate::test_node::{enable_sql, reason, soon};
 
 type Connected = Result<SqlConnection, Error>;
 
-async fn connect(cluster: &Cluster, user: &str, certificate: Option<&str>, password: &str) -> Connected {
+async fn connect(cluster: &SecureNode, user: &str, certificate: Option<&str>, password: &str) -> Connected {
     cluster.certs.sql(cluster.server.node.sql_address().unwrap(), user, certificate, password).await
 }
 
@@ -24,7 +22,7 @@ fn rejection(result: Connected) -> SqlState {
 
 #[tokio::test]
 async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
-    let cluster = Cluster::start(enable_sql).await;
+    let cluster = SecureNode::start(enable_sql).await;
     cluster.user("ann", &[]).await;
     cluster.log_in("ann").await;
 
@@ -53,7 +51,7 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
     failed_grpc_logins_throttle_sql_logins(&cluster).await;
 }
 
-async fn changes_of_a_user_reach_open_sessions(cluster: &Cluster, root: &Client) {
+async fn changes_of_a_user_reach_open_sessions(cluster: &SecureNode, root: &Client) {
     cluster.user("bob", &[]).await;
     root.batch_execute("GRANT admin TO bob").await.unwrap();
     let (bob, connection) = connect(cluster, "bob", Some("bob"), "").await.unwrap();
@@ -67,7 +65,7 @@ async fn changes_of_a_user_reach_open_sessions(cluster: &Cluster, root: &Client)
     assert_eq!(ended.unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
 }
 
-async fn failed_grpc_logins_throttle_sql_logins(cluster: &Cluster) {
+async fn failed_grpc_logins_throttle_sql_logins(cluster: &SecureNode) {
     let mut auth = AuthClient::new(cluster.channel(None).await);
     let login = LoginRequest { user: "eve".to_owned(), password: "wrong".to_owned() };
     // A delay may pass before the SQL login is checked. Four failures on the SQL port alone would cause no delay.

@@ -1,9 +1,8 @@
 //! The grants that each request needs, the sessions of other users, and revocation.
 
-use flotilla_client::{Access, Client, NewUser, Span};
+use flotilla_client::{Access, Span};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, txn_request::Step};
-use flotilla_security::authority::Validity;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use tonic::transport::Channel;
@@ -11,32 +10,14 @@ use tonic::transport::Channel;
 use super::locks::fenced_writes;
 use super::watch::events;
 use super::{LONG, acquire, final_reason, put_op, request_id, session, txn, txn_failures, wait_for_waiters};
-use crate::test_node::secure::{Certs, LIFETIME};
-use crate::test_node::{TestNode, reason, text};
+use crate::test_node::secure::SecureNode;
+use crate::test_node::{reason, text};
 
-/// A secure cluster of one node.
-struct Cluster {
-    certs: Certs,
-    server: TestNode,
-    root: Client,
-}
-
-impl Cluster {
-    async fn start() -> Self {
-        let certs = Certs::create();
-        let server = certs.cluster(|_| {}).await;
-        Self { root: certs.client(&server.node, "root").await, certs, server }
-    }
-
-    /// Creates a user with grants on prefixes, and connects as that user.
-    async fn user(&self, name: &str, grants: &[(Access, &'static str)]) -> Channel {
-        self.root.create_user(name, NewUser::default()).await.unwrap();
-        for (access, prefix) in grants {
-            self.root.grant(*access, &Span::prefix(*prefix), name).await.unwrap();
-        }
-        self.certs.issue_client(name, Validity::from_now(LIFETIME));
-        self.certs.channel(&self.server.node, Some(name)).await
-    }
+/// Creates a user with grants on prefixes, and connects as that user.
+async fn new_user(cluster: &SecureNode, name: &str, grants: &[(Access, &'static str)]) -> Channel {
+    let grants: Vec<_> = grants.iter().map(|(access, prefix)| (*access, Span::prefix(*prefix))).collect();
+    cluster.user(name, &grants).await;
+    cluster.channel(Some(name)).await
 }
 
 /// Sends every request that names an object, and checks that it is denied unless `granted` includes what it needs.
@@ -101,9 +82,9 @@ async fn check_requests(user: &Channel, name: &str, granted: &[Access]) {
 
 #[tokio::test]
 async fn each_request_needs_its_grants() {
-    let cluster = Cluster::start().await;
+    let cluster = SecureNode::start(|_| {}).await;
     let grants = [(Access::Read, "read/"), (Access::Write, "write/"), (Access::ReadWrite, "w/")];
-    let alice = cluster.user("alice", &grants).await;
+    let alice = new_user(&cluster, "alice", &grants).await;
     fails!(PermissionDenied, alice, Watches.watch, WatchRequest { start: text("read/") });
     check_requests(&alice, "read/x", &[Access::Read]).await;
     check_requests(&alice, "write/x", &[Access::Write]).await;
@@ -116,15 +97,15 @@ async fn each_request_needs_its_grants() {
     let handle = txn(&alice, vec![enqueue]).await.remove(0).handle.unwrap();
     let outcome = ok!(alice, Kv.outcome, OutcomeRequest { handle: handle.clone() }).outcome();
     assert_eq!(outcome, v1::outcome_response::Outcome::Committed);
-    fails!(PermissionDenied, cluster.user("bob", &grants).await, Kv.outcome, OutcomeRequest { handle });
+    fails!(PermissionDenied, new_user(&cluster, "bob", &grants).await, Kv.outcome, OutcomeRequest { handle });
     cluster.server.node.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn sessions_are_private_and_revocation_ends_streams_and_waits() {
-    let cluster = Cluster::start().await;
+    let cluster = SecureNode::start(|_| {}).await;
     let grants = [(Access::ReadWrite, "a"), (Access::ReadWrite, "b")];
-    let (alice, bob) = (cluster.user("alice", &grants).await, cluster.user("bob", &grants).await);
+    let (alice, bob) = (new_user(&cluster, "alice", &grants).await, new_user(&cluster, "bob", &grants).await);
     let own = session(&alice).await;
     acquire(&alice, "a", &own).await;
     fails!(SessionExpired, bob, Sessions.keep_alive, KeepAliveRequest { session: own.clone() });

@@ -54,8 +54,7 @@ use flotilla_types::{RequestId, milliseconds};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::lifecycle::soon;
-use crate::test_node::{TestNode, cluster, eventually, reason, text};
+use crate::test_node::{TestNode, cluster, eventually, reason, soon, text};
 
 /// A `wait_ms` that a test never waits out.
 const LONG: u64 = 60_000;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use flotilla_node::config::{GatewayConfig, NodeConfig};
-use flotilla_node::run::{Gateway, Node};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_range::gc::GcConfig;
@@ -12,8 +11,7 @@ use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::{acquire, connect, final_reason, next, put_op, session, start, value};
-use crate::lifecycle::{Cluster, soon};
-use crate::test_node::{eventually, reason, stall_tolerant_config, text};
+use crate::test_node::{Cluster, eventually, ready_gateway, reason, soon, stall_tolerant_config, start_node, text};
 
 fn after(timestamp: Option<v1::Timestamp>) -> Option<v1::WatchCursor> {
     Some(v1::WatchCursor { timestamp, key: None })
@@ -119,7 +117,7 @@ async fn cursor_below_the_gc_threshold_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let gc = GcConfig { interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
     let config = |clock_skew_ms| NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.path().to_owned()) };
-    let server = Node::start(config(0), None).await.unwrap();
+    let server = start_node(config(0)).await;
     server.init_with(&[("gc.ttl", "4m")]).await.unwrap();
     let (node, key) = (connect(server.client_address()), text("a key of a usual length"));
     let put = || async { rpc!(node, Kv.put, PutRequest { key: key.clone() }).await.ok() };
@@ -127,7 +125,7 @@ async fn cursor_below_the_gc_threshold_is_rejected() {
     put().await.unwrap();
     server.stop().await.unwrap();
 
-    let server = Node::start(config(3_600_000), None).await.unwrap();
+    let server = start_node(config(3_600_000)).await;
     let node = connect(server.client_address());
     let is_collected = || async {
         rpc!(node, Kv.put, PutRequest { key: key.clone() }).await.ok()?;
@@ -144,8 +142,7 @@ async fn cursor_below_the_gc_threshold_is_rejected() {
 async fn gateway_serves_watches_and_sessions_while_the_first_node_leaves() {
     let mut cluster = Cluster::of_three().await;
     let join = cluster.running.values().map(|node| node.peer_address().to_string()).collect();
-    let server = Gateway::start(GatewayConfig::local(join), None).await.unwrap();
-    eventually("the gateway to be ready", || async { server.not_ready().is_none().then_some(()) }).await;
+    let server = ready_gateway(GatewayConfig::local(join)).await;
     let (gateway, first) = (connect(server.client_address()), connect(cluster.running[&1].client_address()));
     let mut watch = ok!(gateway, Watches.watch, WatchRequest {});
     let fence = acquire(&gateway, "lock", &session(&first).await).await;

@@ -5,9 +5,7 @@ use std::process::Stdio;
 use futures::future::join_all;
 use tokio::process::Command;
 
-use crate::lifecycle::soon;
-use crate::sql::enable_sql;
-use crate::test_node::cluster;
+use crate::test_node::{BINARY, cluster, enable_sql, soon};
 
 /// Runs before each script. `quiet` prints only a command's exit status. `await` waits for a pattern in a file.
 const PRELUDE: &str = r#"
@@ -23,7 +21,7 @@ async fn commands_print_the_expected_output_and_status() {
     let run = async |(script, expected): &(&str, &str)| {
         let (dir, mut bash) = (tempfile::tempdir().unwrap(), Command::new("bash"));
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);
-        bash.env("F", env!("CARGO_BIN_EXE_flotilla")).env("FLOTILLA_INSECURE", "true");
+        bash.env("F", BINARY).env("FLOTILLA_INSECURE", "true");
         bash.env("FLOTILLA_HOST", server.node.client_address().to_string());
         bash.env("FLOTILLA_SQL_HOST", server.node.sql_address().unwrap().to_string());
         // This also waits for any process that the script has left behind, because that inherits the pipes.

@@ -12,10 +12,8 @@ use flotilla_proto::v1::sessions_client::SessionsClient;
 use tonic::transport::Channel;
 
 use super::{LONG_TTL, events, wait_for_waiters};
-use crate::gateway::ready_gateway;
-use crate::lifecycle::soon;
 use crate::test_node::slow_link::SlowLink;
-use crate::test_node::{cluster, single_node_client};
+use crate::test_node::{cluster, ready_gateway, single_node_client, soon};
 
 const TTL_MS: u64 = 4000;
 

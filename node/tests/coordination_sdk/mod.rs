@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, Error, Event, Reason, Watch};
 
-use crate::lifecycle::{eventually, soon};
+use crate::test_node::{eventually, soon};
 
 /// The TTL of sessions that must not expire. It is longer than any wait of a test.
 const LONG_TTL: Duration = Duration::from_secs(3600);

@@ -7,8 +7,7 @@ use flotilla_client::{
 };
 
 use super::{LONG_TTL, reason, wait_for_waiters};
-use crate::lifecycle::{eventually, soon};
-use crate::test_node::{TIMEOUT, cluster, single_node_client};
+use crate::test_node::{TIMEOUT, cluster, eventually, single_node_client, soon};
 
 /// The cases share a node, because starting one takes longer than most of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,8 +4,7 @@ use flotilla_client::{Batch, Client, Cursor, Event, Span, WatchOptions};
 use futures::future::try_join_all;
 
 use super::events;
-use crate::lifecycle::soon;
-use crate::test_node::{cluster, single_node_client};
+use crate::test_node::{cluster, single_node_client, soon};
 
 /// The cases share a node, because starting one takes longer than most of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

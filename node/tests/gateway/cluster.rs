@@ -12,9 +12,8 @@ use flotilla_proto::v1::{self, JobState};
 use flotilla_types::{KeySpan, keys};
 use tokio_util::sync::CancellationToken;
 
-use super::{ready_gateway, spawn};
-use crate::lifecycle::{Cluster, eventually, flotilla, soon, traffic};
-use crate::test_node::{TIMEOUT, get};
+use crate::lifecycle::traffic;
+use crate::test_node::{Cluster, Process, TIMEOUT, eventually, flotilla, get, ready_gateway, soon};
 
 async fn connect(gateway: &Gateway) -> Client {
     Client::connect([gateway.client_address().to_string()], Options::insecure()).await.unwrap().with_timeout(TIMEOUT)
@@ -40,9 +39,7 @@ async fn gateways_serve_all_requests_while_nodes_come_and_go() {
 
     // A node joins, receives the leader of the range with the traffic, and is killed.
     let dir = tempfile::tempdir().unwrap();
-    let (store, peer_listen) = (dir.path().to_str().unwrap(), "--peer-listen=127.0.0.1:0");
-    let arguments = ["start", "--insecure", "--store", store, "--join", &join, peer_listen, "--disk-reserve=64MiB"];
-    let (mut fourth, _) = spawn(&arguments).await;
+    let fourth = Process::node(dir.path()).option("join", &join).start().await;
     eventually("the gateway to reach the new node", async || is_live(4).await).await;
     eventually("the new node to lead", async || {
         client.change_replicas(right, vec![1, 2, 4], Vec::new()).await.ok()?;
@@ -50,7 +47,7 @@ async fn gateways_serve_all_requests_while_nodes_come_and_go() {
     })
     .await;
     client.put("y", "before the kill").await.unwrap();
-    fourth.kill().await.unwrap();
+    fourth.kill().await;
     assert_eq!(client.get("y").await.unwrap().unwrap().value, "before the kill");
 
     // It is removed.

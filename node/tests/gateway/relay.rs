@@ -1,20 +1,17 @@
 //! A gateway that reaches the leaseholder only through another node.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
 use flotilla_client::{Client, Discovery, Options, TxnOptions};
-use flotilla_node::config::{GatewayConfig, NodeConfig};
-use flotilla_node::run::Node;
+use flotilla_node::config::GatewayConfig;
 use flotilla_proto::internal::RaftFrame;
 use flotilla_types::{KeySpan, keys};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
-use super::ready_gateway;
-use crate::lifecycle::Cluster;
+use crate::test_node::{Cluster, ports, ready_gateway};
 
 /// Connects `from` to `target`, unless it is the Raft connection of a gateway, which carries all of its requests.
 async fn proxy_unless_gateway(mut from: TcpStream, target: SocketAddr) -> io::Result<()> {
@@ -38,18 +35,19 @@ async fn proxy_unless_gateway(mut from: TcpStream, target: SocketAddr) -> io::Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_reaches_the_leaseholder_through_another_node() {
-    let (dir, proxy) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let mut config = NodeConfig::local(dir.path().to_owned());
-    config.peer_advertise = Some(proxy.local_addr().unwrap().to_string());
-    let first = Node::start(config, None).await.unwrap();
-    let target = first.peer_address();
+    let proxy = ports::listen().await;
+    let advertised = proxy.local_addr().unwrap();
+    let mut cluster = Cluster::builder(1)
+        .settings(&[("placement.balance_replicas", "false"), ("placement.balance_leaders", "false")])
+        .configure(|_, config| config.peer_advertise = Some(advertised.to_string()))
+        .start()
+        .await;
+    let target = cluster.running[&1].peer_address();
     tokio::spawn(async move {
         while let Ok((from, _)) = proxy.accept().await {
             tokio::spawn(proxy_unless_gateway(from, target));
         }
     });
-    first.init_with(&[("placement.balance_replicas", "false"), ("placement.balance_leaders", "false")]).await.unwrap();
-    let mut cluster = Cluster { dirs: vec![dir], running: BTreeMap::from([(1, first)]), reserved_ports: Vec::new() };
     cluster.add(|_| {}).await;
 
     let gateway = ready_gateway(GatewayConfig::local(vec![cluster.running[&2].peer_address().to_string()])).await;

@@ -8,12 +8,10 @@ use std::time::Duration;
 use flotilla_client::{Access, Client, Error, NewUser, Options, Outcome, Password, Reason, Span, TxnOptions};
 use flotilla_node::config::GatewayConfig;
 use flotilla_node::run::Gateway;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
-use super::{ready_gateway, spawn, wait_until_ready};
-use crate::lifecycle::eventually;
-use crate::test_node::TIMEOUT;
 use crate::test_node::secure::Certs;
+use crate::test_node::{Process, TIMEOUT, eventually, ports, ready_gateway, start_gateway, wait_for_gateway};
 
 /// A TCP proxy that counts its connections.
 struct Proxy {
@@ -25,7 +23,7 @@ struct Proxy {
 
 impl Proxy {
     async fn start() -> Arc<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = ports::listen().await;
         let (address, target) = (listener.local_addr().unwrap(), OnceLock::new());
         let proxy = Arc::new(Self { address, target, accepted: AtomicUsize::new(0), open: AtomicUsize::new(0) });
         let shared = Arc::clone(&proxy);
@@ -72,12 +70,12 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
     let root = Options::secure(&certs.dir, "root");
 
     // The gateway starts before the cluster exists.
-    let gateway = Gateway::start(config.clone(), None).await.unwrap();
+    let gateway = start_gateway(config.clone()).await;
     let client = connect(&[gateway.client_address()], root.clone()).await;
     assert!(gateway.not_ready().unwrap().contains("has not found a cluster"));
     assert_eq!(client.init().await.unwrap_err().reason(), Some(Reason::WrongState));
     let cluster = node.node.init().await.unwrap();
-    wait_until_ready(&gateway).await;
+    wait_for_gateway(&gateway).await;
     assert_eq!(client.init().await.unwrap_err().reason(), Some(Reason::AlreadyInitialized));
     let status = client.status().await.unwrap();
     assert_eq!((&status.cluster_id[..], status.node_id, status.nodes), (&cluster.0[..], 0, 1));
@@ -91,7 +89,7 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
     eventually("the node to be ready", async || node.node.not_ready().is_none().then_some(())).await;
     wrong_clocks_are_rejected(&config, &root).await;
     assert_eq!(node.node.not_ready(), None, "the node still trusts its clock");
-    transaction_of_a_killed_gateway_is_aborted(&gateway, &config, &root).await;
+    transaction_of_a_killed_gateway_is_aborted(&gateway, &config.join[0], &certs, &root).await;
 
     // Both clients have had time for many rounds of discovery.
     for client in [&client, &balanced].repeat(3) {
@@ -139,7 +137,7 @@ async fn users_are_checked(admin: &Client, gateway: &Gateway, certs: &Certs) {
 async fn wrong_clocks_are_rejected(config: &GatewayConfig, root: &Options) {
     // The first two are within the maximum offset, but would not be within it of each other.
     let check = async |clock_skew_ms| {
-        let gateway = Gateway::start(GatewayConfig { clock_skew_ms, ..config.clone() }, None).await.unwrap();
+        let gateway = start_gateway(GatewayConfig { clock_skew_ms, ..config.clone() }).await;
         let has_noticed = async || gateway.not_ready().unwrap().contains("clock differs").then_some(());
         eventually("the gateway to notice its clock", has_noticed).await;
         let mut options = root.clone();
@@ -164,9 +162,9 @@ async fn wrong_clocks_are_rejected(config: &GatewayConfig, root: &Options) {
     }
 }
 
-async fn transaction_of_a_killed_gateway_is_aborted(survivor: &Gateway, config: &GatewayConfig, root: &Options) {
-    let certs_dir = config.certs_dir.as_ref().unwrap().to_str().unwrap();
-    let (mut process, address) = spawn(&["gateway", "--join", &config.join[0], "--certs-dir", certs_dir]).await;
+async fn transaction_of_a_killed_gateway_is_aborted(survivor: &Gateway, join: &str, certs: &Certs, root: &Options) {
+    let process = Process::gateway(join).certs(certs).start().await;
+    let address = process.client_address();
     let doomed = connect(&[address], root.clone()).await;
     let both = connect(&[address, survivor.client_address()], root.clone()).await;
     doomed.put("account", "old").await.unwrap();
@@ -174,7 +172,7 @@ async fn transaction_of_a_killed_gateway_is_aborted(survivor: &Gateway, config: 
     txn.get_for_update("account").await.unwrap();
     txn.put("account", "uncommitted").await.unwrap();
     let handle = txn.handle().await.unwrap();
-    process.kill().await.unwrap();
+    process.kill().await;
     let swap = both.run(TxnOptions::default(), |txn| async move {
         let old = txn.get_for_update("account").await?;
         txn.put("account", "new").await?;

@@ -11,12 +11,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, NoTls};
 
-use super::ready_gateway;
-use crate::lifecycle::{eventually, soon};
-use crate::sql::enable_sql;
-use crate::test_node::secure::Certs;
+use crate::test_node::secure::{Certs, PASSWORD};
+use crate::test_node::{enable_sql, eventually, ports, ready_gateway, soon};
 
-const PASSWORD: &str = "correct horse battery staple";
 const HOUR: Duration = Duration::from_secs(3600);
 const SLEEP: &str = "SELECT pg_sleep(3600)";
 
@@ -82,7 +79,7 @@ async fn sql_works_across_nodes_and_gateways() {
     let join = vec![first.node.peer_address().to_string()];
     let config = |sql_drain_timeout| GatewayConfig {
         certs_dir: Some(certs.dir.clone()),
-        sql_listen: Some("127.0.0.1:0".to_owned()),
+        sql_listen: Some(ports::ANY_PORT.to_owned()),
         sql_drain_timeout,
         ..GatewayConfig::local(join.clone())
     };
@@ -120,7 +117,7 @@ async fn sql_works_across_nodes_and_gateways() {
     root.run("SELECT FROM t WHERE id = 1 FOR UPDATE NOWAIT").await;
 
     only_open_transactions_continue(&certs, root.address, 2, async { gateway.stop().await.unwrap() }).await;
-    assert!(TcpStream::connect(root.address).await.is_err());
+    eventually("the SQL port to close", async || TcpStream::connect(root.address).await.err()).await;
     only_open_transactions_continue(&certs, node_address, 3, async { second.node.stop().await.unwrap() }).await;
     first.node.stop().await.unwrap();
 }

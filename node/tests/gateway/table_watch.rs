@@ -11,10 +11,8 @@ use tokio_postgres::error::SqlState;
 use tonic::transport::Endpoint;
 use tonic::{Status, Streaming};
 
-use super::ready_gateway;
-use crate::lifecycle::{eventually, soon};
 use crate::test_node::secure::{Certs, LIFETIME};
-use crate::test_node::{TIMEOUT, reason, text};
+use crate::test_node::{TIMEOUT, eventually, ports, ready_gateway, reason, soon, text};
 
 type Responses = Streaming<WatchTableResponse>;
 
@@ -53,7 +51,7 @@ async fn a_table_watch_needs_only_sql_privileges_and_a_fence_needs_a_grant() {
     let server = certs.cluster(|_| {}).await;
     let config = GatewayConfig {
         certs_dir: Some(certs.dir.clone()),
-        sql_listen: Some("127.0.0.1:0".to_owned()),
+        sql_listen: Some(ports::ANY_PORT.to_owned()),
         ..GatewayConfig::local(vec![server.node.peer_address().to_string()])
     };
     let gateway = ready_gateway(config).await;

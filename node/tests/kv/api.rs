@@ -8,13 +8,11 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::{self, batch_op};
 use flotilla_types::{RequestId, keys};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::Request;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-use crate::test_node::{TestNode, cluster, get, put, reason, start, text};
+use crate::test_node::{cluster, eventually, get, http_get, put, reason, start, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn basic_operations_work() {
@@ -169,33 +167,22 @@ async fn health_endpoints_report_whether_node_serves() {
     let server = cluster(|_| {}).await;
     let channel = Channel::from_shared(format!("http://{}", server.node.client_address())).unwrap().connect_lazy();
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
-    let mut serving = false;
-    for _ in 0..600 {
+    let is_serving = async || {
         let request = tonic_health::pb::HealthCheckRequest { service: "flotilla.v1.Kv".to_owned() };
-        serving = health.check(request).await.is_ok_and(|response| response.into_inner().status == 1);
-        if serving {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(serving);
-    let page = http_get(&server, "/readyz").await;
+        health.check(request).await.ok().filter(|response| response.get_ref().status == 1)
+    };
+    eventually("the health service to report that the node serves", is_serving).await;
+    let http = server.node.http_address().unwrap();
+    let page = http_get(http, "/readyz").await;
     assert!(page.starts_with("HTTP/1.0 200") || page.starts_with("HTTP/1.1 200"), "{page}");
-    assert!(http_get(&server, "/debug/pprof/profile").await.contains("404"), "profiling is off by default");
+    assert!(http_get(http, "/debug/pprof/profile").await.contains("404"), "profiling is off by default");
     server.node.stop().await.unwrap();
 
     let fresh = start(|config| config.profiling = true).await;
-    assert!(http_get(&fresh, "/debug/pprof/profile?seconds=0").await.contains("400"));
-    assert!(http_get(&fresh, "/healthz").await.contains(" 200 "), "the process is alive before init");
-    let page = http_get(&fresh, "/readyz").await;
+    let http = fresh.node.http_address().unwrap();
+    assert!(http_get(http, "/debug/pprof/profile?seconds=0").await.contains("400"));
+    assert!(http_get(http, "/healthz").await.contains(" 200 "), "the process is alive before init");
+    let page = http_get(http, "/readyz").await;
     assert!(page.contains("503") && page.contains("flotilla init"), "{page}");
     fresh.node.stop().await.unwrap();
-}
-
-async fn http_get(server: &TestNode, path: &str) -> String {
-    let mut stream = TcpStream::connect(server.node.http_address().unwrap()).await.unwrap();
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    response
 }

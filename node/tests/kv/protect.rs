@@ -16,8 +16,7 @@ use flotilla_types::keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::lifecycle::flotilla;
-use crate::test_node::{cluster, single_node_client, stall_tolerant_config};
+use crate::test_node::{TIMEOUT, cluster, flotilla, single_node_client, stall_tolerant_config, start_node};
 
 struct TestNode {
     node: Node,
@@ -30,7 +29,7 @@ impl TestNode {
         let gc = GcConfig { interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
         let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
         let config = NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.join("store")) };
-        let node = Node::start(config, None).await.unwrap();
+        let node = start_node(config).await;
         let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
         Self { node, kv: KvClient::new(channel.clone()), admin: AdminClient::new(channel) }
     }
@@ -41,7 +40,7 @@ impl TestNode {
             let put = v1::PutRequest { key: name(key), value: Bytes::from(value.to_owned()), ..Default::default() };
             match self.kv.put(put).await {
                 Ok(done) => return done.into_inner().timestamp.unwrap(),
-                Err(error) if started.elapsed() > Duration::from_secs(30) => panic!("{error}"),
+                Err(error) if started.elapsed() > TIMEOUT => panic!("{error}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
@@ -57,7 +56,7 @@ impl TestNode {
     async fn wait_for_gc(&mut self, key: &str, at: v1::Timestamp) {
         let started = Instant::now();
         while !matches!(self.get_at(key, at).await, Err(error) if error.code() == Code::OutOfRange) {
-            assert!(started.elapsed() < Duration::from_secs(60), "old versions of {key} were not garbage-collected");
+            assert!(started.elapsed() < TIMEOUT, "old versions of {key} were not garbage-collected");
             self.put(&format!("{key}, busy"), "x").await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -5,12 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_client::{Batch, Client, Discovery, Options, ScanOptions, Span, TxnOptions};
 use flotilla_node::config::GatewayConfig;
-use flotilla_node::run::Gateway;
 use flotilla_proto::v1::{self, kv_client::KvClient};
 use tokio::time::timeout;
 
 use crate::test_node::slow_link::{SLOW_BYTES, SlowLink};
-use crate::test_node::{TIMEOUT, TestNode, cluster, eventually, single_node_client, text};
+use crate::test_node::{TIMEOUT, TestNode, cluster, ready_gateway, single_node_client, text};
 
 const ROWS: usize = 100;
 
@@ -107,8 +106,7 @@ async fn completes_through_gateway(options: Options, transfer: impl AsyncFnOnce(
     let server = cluster(|config| config.peer_advertise = Some(link.address.to_string())).await;
     link.set_target(server.node.peer_address());
     load(&server).await;
-    let gateway = Gateway::start(GatewayConfig::local(vec![link.address.to_string()]), None).await.unwrap();
-    eventually("the gateway", || async { gateway.not_ready().is_none().then_some(()) }).await;
+    let gateway = ready_gateway(GatewayConfig::local(vec![link.address.to_string()])).await;
     let client = Client::connect([gateway.client_address().to_string()], options).await.unwrap();
     client.put("small", "1").await.unwrap();
     let connections = link.raft_connections();

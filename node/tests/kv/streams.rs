@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_node::config::NodeConfig;
-use flotilla_node::run::Node;
 use flotilla_proto::codec::SmallBuffers;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::stream_operation::Operation;
@@ -15,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{TestNode, cluster, get, put, reason, text, wait_for_membership};
+use crate::test_node::{TestNode, cluster, get, put, reason, start_node, text, wait_for_membership};
 
 /// Both halves of a `Kv.Stream`.
 struct TestStream {
@@ -250,7 +249,7 @@ async fn non_leader_returns_leader_hint() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = vec![server.node.peer_address().to_string()];
-    let other = Node::start(config, None).await.unwrap();
+    let other = start_node(config).await;
     wait_for_membership(&other).await;
     let first = server.node.client_address().to_string();
     let address = format!("http://{}", other.client_address());

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{self, TestNode, reason, text};
+use crate::test_node::{self, TIMEOUT, TestNode, eventually, reason, text};
 
 /// Starts a single-node cluster with splits at `c`, `e` and `g`.
 async fn cluster() -> TestNode {
@@ -172,11 +172,7 @@ async fn expired_transaction_is_aborted_despite_live_client() {
     assert_eq!(failed(&reply), "TXN_TOO_OLD");
     assert_eq!(server.value("a").await.as_deref(), Some("2"));
     let mut reader = server.txn(unbuffered()).await;
-    let started = Instant::now();
-    while reader.get_or_failure("a").await.is_ok() {
-        assert!(started.elapsed() < Duration::from_secs(20), "the transaction never expired");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the transaction to expire", async || reader.get_or_failure("a").await.err()).await;
     assert_eq!(reader.get_or_failure("a").await, Err("TXN_FAILED".to_owned()));
     server.node.stop().await.unwrap();
 }
@@ -574,7 +570,7 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
             waiting.push(txn);
         }
         match server.kv.put(other.clone()).await {
-            Ok(_) => assert!(started.elapsed() < Duration::from_secs(30), "the blocked write did not reserve memory"),
+            Ok(_) => assert!(started.elapsed() < TIMEOUT, "the blocked write did not reserve memory"),
             Err(error) => break error,
         }
     };

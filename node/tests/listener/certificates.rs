@@ -24,7 +24,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::{HTTP2_HANDSHAKE, connect, health_client, read_until_closed, tls_config};
 use crate::test_node::secure::{Certs, LIFETIME};
-use crate::test_node::{self, TIMEOUT, TestNode, eventually, text, wait_for_membership};
+use crate::test_node::{self, TIMEOUT, TestNode, eventually, text, try_start_node, wait_for_membership};
 
 /// Returns `Ok` if the protocol behind TLS responds, if only with an error, and otherwise the node's TLS alert,
 /// if it sent one.
@@ -98,7 +98,7 @@ async fn each_port_accepts_only_valid_certificates_of_its_ca() {
 
     let store = tempfile::tempdir().unwrap();
     let config = NodeConfig { certs_dir: own("expired"), ..NodeConfig::local(store.path().to_owned()) };
-    let error = Node::start(config, None).await.err().unwrap();
+    let error = try_start_node(config, None).await.err().unwrap();
     assert!(error.exit_code() == 2 && error.to_string().contains("expired"), "{error}");
     server.node.stop().await.unwrap();
 }

@@ -1,36 +1,27 @@
 //! `flotilla init` as an orchestrator runs it: before the nodes are up, concurrently, and again later.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use flotilla_node::config::NodeConfig;
-use flotilla_node::run::Node;
-use tokio::process::Command;
 
-use crate::lifecycle::flotilla;
-use crate::test_node::wait_for_membership;
-
-/// Returns an unused address. No other test binds to this IP address, so the port stays free.
-fn free_address(host: u8) -> SocketAddr {
-    TcpListener::bind(format!("127.0.43.{host}:0")).unwrap().local_addr().unwrap()
-}
+use crate::test_node::process::client_command;
+use crate::test_node::{flotilla, ports, start_node, wait_for_membership};
 
 /// Runs an `init` that must time out, and returns its error.
 async fn failed_init(host: SocketAddr) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    let output = command.args(["init", "--insecure", "--timeout=2s", "--host", &host.to_string()]).output().await;
-    let output = output.unwrap();
+    let output = client_command(host, "init --timeout=2s").await;
     assert_eq!(output.status.code(), Some(2));
     String::from_utf8(output.stderr).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_waits_for_the_nodes_and_creates_one_cluster() {
-    let (clients, peers) = ([1, 2].map(free_address), [3, 4].map(free_address));
+    let [clients, peers] = [(); 2].map(|()| [ports::reserve(), ports::reserve()]);
     let start = async |n: usize, dir: &Path| {
         let (listen, peer_listen) = (clients[n].to_string(), peers[n].to_string());
         let join = peers.iter().map(ToString::to_string).collect();
-        Node::start(NodeConfig { listen, peer_listen, join, ..NodeConfig::local(dir.to_owned()) }, None).await.unwrap()
+        start_node(NodeConfig { listen, peer_listen, join, ..NodeConfig::local(dir.to_owned()) }).await
     };
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let first = start(0, dirs[0].path()).await;

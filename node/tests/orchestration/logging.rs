@@ -1,100 +1,28 @@
 //! Tests what real processes log and export during a start, a graceful restart and an outage.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
 
 use flotilla_node::observability::reference::{Metric, MetricType};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::debug_zip::{assert_absent, unzip};
-use crate::test_node::eventually;
+use crate::test_node::process::{json_lines, message};
+use crate::test_node::{Process, eventually, flotilla};
 
-/// One run of `flotilla start`, with a JSON log of its own.
-struct Process {
-    child: Child,
-    /// The node exits when this is closed, which `Child::wait` would do.
-    _stdin: Option<ChildStdin>,
-    log: PathBuf,
-    /// The fields of the line that reports the bound addresses.
-    addresses: Value,
+/// Returns the sorted messages of all warnings and errors, each up to its first semicolon. Omits those about how the
+/// test has built and started the binary.
+fn warnings(log: &str) -> Vec<String> {
+    let severe = json_lines(log).filter(|line| line["level"] == "WARN" || line["level"] == "ERROR");
+    let mut messages: Vec<_> = severe.map(|line| message(&line).split(';').next().unwrap().to_owned()).collect();
+    messages.retain(|message| !message.starts_with("running with --insecure") && !message.contains("unoptimised"));
+    messages.sort();
+    messages
 }
 
-impl Process {
-    async fn start(store: &Path, log: PathBuf, join: Option<&Self>, filter: &str) -> Self {
-        let any = "127.0.0.1:0";
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-        command.args(["start", "--insecure", "--until-stdin-closes", "--log-format=json", "--disk-reserve=16MiB"]);
-        command.args(["--listen", any, "--peer-listen", any, "--http", any, "--store"]).arg(store);
-        command.args(join.map(|other| format!("--join={}", other.address("peers"))));
-        command.env("RUST_LOG", filter).stdin(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut child = command.spawn().unwrap();
-        let mut process = Self { _stdin: child.stdin.take(), child, log, addresses: Value::Null };
-        process.addresses = process.wait_for("node is listening").await["fields"].take();
-        process
-    }
-
-    fn address(&self, port: &str) -> &str {
-        self.addresses[port].as_str().unwrap()
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-
-    fn text(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap()
-    }
-
-    fn lines(&self) -> Vec<Value> {
-        self.text().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-
-    /// Waits for the first line whose message starts with `start`.
-    async fn wait_for(&self, start: &str) -> Value {
-        eventually(start, || async { self.lines().into_iter().find(|line| message(line).starts_with(start)) }).await
-    }
-
-    /// Returns the sorted messages of all warnings and errors except the one about `--insecure`, each up to its first
-    /// semicolon.
-    fn warnings(&self) -> Vec<String> {
-        let lines = self.lines();
-        let severe = lines.iter().filter(|line| line["level"] == "WARN" || line["level"] == "ERROR");
-        let mut messages: Vec<_> = severe.map(|line| message(line).split(';').next().unwrap().to_owned()).collect();
-        messages.retain(|message| !message.starts_with("running with --insecure"));
-        messages.sort();
-        messages
-    }
-
-    /// Runs a client command against this node, and returns whether it succeeded.
-    fn cli(&self, command: &str) -> bool {
-        let mut cli = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-        cli.args(command.split(' ')).args(["--insecure", "--host", self.address("clients")]);
-        cli.stdout(Stdio::null()).status().unwrap().success()
-    }
-
-    fn metrics(&self) -> String {
-        let (mut stream, mut response) = (TcpStream::connect(self.address("http")).unwrap(), String::new());
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").unwrap();
-        stream.read_to_string(&mut response).unwrap();
-        response.split_once("\r\n\r\n").unwrap().1.to_owned()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // A stopped process would not notice that its standard input is closed.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn message(line: &Value) -> &str {
-    line["fields"]["message"].as_str().unwrap_or_default()
+/// Runs a client command against `node`, and returns whether it succeeded.
+async fn succeeds(node: &Process, line: &str) -> bool {
+    flotilla(node.client_address(), line).await.0 == 0
 }
 
 /// Checks that every sample has help text, and the type and the labels that the reference gives.
@@ -118,11 +46,12 @@ async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2])
     let files = eventually("the diagnostics of node 1", || async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("debug.zip");
-        assert!(!one.cli(&format!("debug zip {} --timeout 1s", path.display())));
+        assert!(!succeeds(one, &format!("debug zip {} --timeout 1s", path.display())).await);
         path.exists().then(|| unzip(&path)).filter(|files| files.contains_key("nodes/1/replicas.jsonl"))
     })
     .await;
-    for failed in [absent[0].address("clients"), absent[1].address("clients"), "cluster/events.jsonl"] {
+    let absent = absent.map(|node| node.client_address().to_string());
+    for failed in [absent[0].as_str(), absent[1].as_str(), "cluster/events.jsonl"] {
         assert!(files["summary.json"].contains(failed), "{failed} is not in {}", files["summary.json"]);
     }
     assert!(files["nodes/1/log.txt"].contains(r#"WARN  peers are unreachable: <redacted> peers="[s2]""#));
@@ -134,48 +63,52 @@ async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2])
 #[tokio::test]
 async fn only_faults_are_logged_as_warnings() {
     let dir = tempfile::tempdir().unwrap();
-    let start = async |store: &str, log: &str, join: Option<&Process>, filter: &str| {
-        Process::start(&dir.path().join(store), dir.path().join(log), join, filter).await
+    let one = Process::node(&dir.path().join("1")).env("RUST_LOG", "info").start().await;
+    let join = async |store: &str, filter: &str| {
+        Process::node(&dir.path().join(store)).option("join", one.peer_address()).env("RUST_LOG", filter).start().await
     };
-    let one = start("1", "1.log", None, "info").await;
-    assert!(one.cli("init --set log.slow_request_threshold=500ms"));
-    let two = start("2", "2.log", Some(&one), "info,request=debug").await;
-    two.wait_for("node is a member").await;
-    let mut three = start("3", "3.log", Some(&one), "info").await;
-    eventually("three replicas of every range", || async { one.cli("node can-stop 1").then_some(()) }).await;
+    assert!(succeeds(&one, "init --set log.slow_request_threshold=500ms").await);
+    let two = join("2", "info,request=debug").await;
+    two.wait_for_message("node is a member").await;
+    let three = join("3", "info").await;
+    eventually("three replicas of every range", || async { succeeds(&one, "node can-stop 1").await.then_some(()) })
+        .await;
 
-    assert!(two.cli("kv put private-key private-value"));
-    let span = &two.wait_for("request finished").await["span"];
-    assert!(span["operation"] == "put" && span["user"] == "root" && span["request_id"].is_string(), "{span}");
-    assert!(two.lines().iter().any(|line| message(line) == "attempt finished" && line["span"] == *span));
+    assert!(succeeds(&two, "kv put private-key private-value").await);
+    let is_put = |line: &Value| message(line).starts_with("request finished") && line["span"]["operation"] == "put";
+    let span = &two.wait_for_line("the put", is_put).await["span"];
+    assert!(span["user"] == "root" && span["request_id"].is_string(), "{span}");
+    two.wait_for_line("its attempt", |line| message(line) == "attempt finished" && line["span"] == *span).await;
 
-    three.signal(Signal::TERM);
-    assert!(three.child.wait().unwrap().success());
+    three.stop().await;
     for process in [&one, &two, &three] {
-        let text = process.text();
-        assert!(process.warnings().is_empty() && !text.contains("stalled") && !text.contains("private-"), "{text}");
+        let text = process.log_so_far();
+        assert!(warnings(&text).is_empty() && !text.contains("stalled") && !text.contains("private-"), "{text}");
     }
 
     // To the first node, a stopped process looks like a partition. No range has a quorum now.
     two.signal(Signal::STOP);
-    assert!(!one.cli("kv put private-key private-value --timeout 3s"));
-    let slow = &one.wait_for("slow request").await["fields"];
+    assert!(!succeeds(&one, "kv put private-key private-value --timeout 3s").await);
+    // On a busy machine, earlier requests may have been slow too.
+    let has_failed = |line: &Value| message(line).starts_with("slow request") && line["fields"]["failed"] == true;
+    let slow = &one.wait_for_line("the slow request", has_failed).await["fields"];
     assert!(slow["operation"] == "put" && slow["request_id"].is_string() && slow["range"] == "r5", "{slow}");
-    assert!(slow["failed"] == true && slow["last_failure"].is_string(), "{slow}");
-    let unreachable = one.wait_for("peers are unreachable").await;
+    assert!(slow["last_failure"].is_string(), "{slow}");
+    let unreachable = one.wait_for_message("peers are unreachable").await;
     assert_eq!(unreachable["fields"]["peers"], "[s2]", "node 3 has been away for longer, but on purpose");
-    one.wait_for("replicas have no leader").await;
-    let page = one.metrics();
-    assert!(page.contains("\nflotilla_peers_unreachable 2\n") && !page.contains("\nflotilla_replicas_leaderless 0\n"));
+    one.wait_for_message("replicas have no leader").await;
+    one.wait_for_metric("flotilla_peers_unreachable", |peers| peers == 2).await;
+    one.wait_for_metric("flotilla_replicas_leaderless", |replicas| replicas > 0).await;
     assert_diagnostics_without_quorum(&one, [&two, &three]).await;
 
     two.signal(Signal::CONT);
-    let three = start("3", "3-again.log", Some(&one), "info").await;
-    one.wait_for("peers are no longer unreachable").await;
-    one.wait_for("all replicas have a leader again").await;
-    eventually("node 3 to catch up", || async { one.cli("node can-stop 2").then_some(()) }).await;
-    assert_eq!(one.warnings(), ["peers are unreachable", "replicas have no leader"]);
-    assert!(!one.text().contains("private-"));
-    assert!(three.warnings().is_empty() && !three.text().contains("stalled"), "{}", three.text());
-    assert_matches_reference(&one.metrics());
+    let three = join("3", "info").await;
+    one.wait_for_message("peers are no longer unreachable").await;
+    one.wait_for_message("all replicas have a leader again").await;
+    eventually("node 3 to catch up", || async { succeeds(&one, "node can-stop 2").await.then_some(()) }).await;
+    assert_matches_reference(&one.metrics().await);
+    let (one, three) = tokio::join!(one.final_log(), three.final_log());
+    assert_eq!(warnings(&one), ["peers are unreachable", "replicas have no leader"]);
+    assert!(!one.contains("private-"));
+    assert!(warnings(&three).is_empty() && !three.contains("stalled"), "{three}");
 }

@@ -10,19 +10,19 @@ use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_types::keys;
 use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::lifecycle::{Cluster, eventually, flotilla, traffic};
-use crate::test_node::single_node_client;
+use crate::lifecycle::traffic;
+use crate::test_node::{Cluster, eventually, flotilla, ports, single_node_client, start_node};
 
 /// Starts a TCP proxy. `route` receives the first byte of a connection and returns its target, or `None` to close it.
 async fn proxy<F>(tasks: &mut JoinSet<()>, route: impl Fn(u8) -> F + Clone + Send + 'static) -> String
 where
     F: Future<Output = Option<SocketAddr>> + Send,
 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = ports::listen().await;
     let address = listener.local_addr().unwrap().to_string();
     tasks.spawn(async move {
         while let Ok((mut from, _)) = listener.accept().await {
@@ -90,7 +90,7 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
         std::future::ready(current_target.lock().unwrap().filter(|_| passes))
     });
     let config = NodeConfig { peer_advertise: Some(filter.await), ..cluster.config(3) };
-    let node = Node::start(config, None).await.unwrap();
+    let node = start_node(config).await;
     *target.lock().unwrap() = Some(node.peer_address());
     let waits_for_replicas = async || {
         let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
@@ -119,6 +119,8 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     admin.drain_node(3, true).await.unwrap();
     assert!(!is_ready(third).await, "a node is not ready from the moment that its drain is acknowledged");
     admin.recommission_nodes(&[3]).await.unwrap();
+    // The announcement of the change can time out, and the node's own poll needs a quorum.
+    wait_until_ready(&cluster, 3).await;
     cluster.stop(1).await;
     cluster.stop(2).await;
     assert!(is_ready(third).await, "readiness does not depend on other nodes once the node has caught up");
@@ -132,7 +134,7 @@ fn stopping_node_is_not_ready_but_serves_during_the_drain_wait() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let config = NodeConfig { drain_wait: Duration::from_secs(3600), ..NodeConfig::local(dir.path().to_owned()) };
-        let node = Node::start(config, None).await.unwrap();
+        let node = start_node(config).await;
         node.init().await.unwrap();
         let (address, client) = (node.client_address(), single_node_client(&node).await);
         eventually("the node to be ready", async || is_ready(address).await.then_some(())).await;

@@ -6,8 +6,8 @@ use flotilla_node::run::Node;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_types::{ClusterVersion, VersionRange};
 
-use crate::lifecycle::{Cluster, assert_refused};
-use crate::test_node::{eventually, single_node_client};
+use crate::lifecycle::assert_refused;
+use crate::test_node::{Cluster, eventually, single_node_client, try_start_node};
 
 const OLD: VersionRange = VersionRange { min: ClusterVersion::INITIAL, max: ClusterVersion::INITIAL };
 const NEW: VersionRange = VersionRange::BINARY;
@@ -96,7 +96,7 @@ async fn nodes_of_two_versions_run_together_roll_back_and_finalize() {
 
     // The old binary can neither open a store nor join, and a new node starts at the cluster's version.
     upgrade.cluster.stop(3).await;
-    let error = Node::start(NodeConfig { versions: OLD, ..upgrade.cluster.config(3) }, None).await.err().unwrap();
+    let error = try_start_node(NodeConfig { versions: OLD, ..upgrade.cluster.config(3) }, None).await.err().unwrap();
     assert!(error.exit_code() == 3 && error.to_string().contains("cannot be rolled back"), "{error}");
     let rejection = join_as_old_binary(&upgrade.cluster.running[&1]).await;
     assert!(rejection.message().contains("install a newer one"), "{rejection}");

@@ -6,14 +6,13 @@ use std::collections::BTreeSet;
 
 use clap::Parser;
 use flotilla_client::cli::{Command, Failure, Outcome, execute};
-use flotilla_client::{Client, Reason, messages as v1};
-use flotilla_node::config::NodeConfig;
+use flotilla_client::{Reason, messages as v1};
 use flotilla_node::run::Node;
 use flotilla_types::keys;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::test_node::{eventually, single_node_client, wait_for_membership};
+use crate::test_node::{Cluster, eventually, single_node_client};
 
 #[derive(Parser)]
 struct Cli {
@@ -30,35 +29,23 @@ async fn flotilla(node: &Node, line: &str) -> Result<(Outcome, String), Failure>
     Ok((outcome, String::from_utf8(output).unwrap()))
 }
 
-/// Nodes 1, 2, … in the datacenters `dc=1`, `dc=2`, …
-struct Cluster {
-    nodes: Vec<Node>,
-    _dir: tempfile::TempDir,
+/// Starts the nodes 1, 2, … in the datacenters `dc=1`, `dc=2`, …, and waits until placement has settled.
+async fn settled_cluster(count: u64, settings: &[(&str, &str)]) -> Cluster {
+    let builder = Cluster::builder(count).settings(settings);
+    let cluster = builder.configure(|id, config| config.locality = format!("dc={id}").parse().unwrap()).start().await;
+    let is_complete = |status: &Value| column(&status["nodes"], "state") == vec![json!("up"); count as usize];
+    cluster.status_when("all nodes to be up", |status| is_complete(status) && status["settled"] == true).await;
+    cluster
 }
 
 impl Cluster {
-    async fn start(count: usize, settings: &[(&str, &str)]) -> Self {
-        let (dir, mut nodes) = (tempfile::tempdir().unwrap(), Vec::<Node>::new());
-        for id in 1..=count {
-            let mut config = NodeConfig::local(dir.path().join(id.to_string()));
-            config.locality = format!("dc={id}").parse().unwrap();
-            config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
-            let node = Node::start(config, None).await.unwrap();
-            if id == 1 {
-                node.init_with(settings).await.unwrap();
-            }
-            wait_for_membership(&node).await;
-            nodes.push(node);
-        }
-        let cluster = Self { nodes, _dir: dir };
-        let is_complete = |status: &Value| column(&status["nodes"], "state") == vec![json!("up"); count];
-        cluster.status_when("all nodes to be up", |status| is_complete(status) && status["settled"] == true).await;
-        cluster
+    fn last_node(&self) -> &Node {
+        self.running.values().next_back().unwrap()
     }
 
     /// Runs a command with `--json` through the last node.
     async fn run(&self, command: &str) -> Result<(Outcome, Vec<Value>), Failure> {
-        let (outcome, text) = flotilla(self.nodes.last().unwrap(), &format!("{command} --json")).await?;
+        let (outcome, text) = flotilla(self.last_node(), &format!("{command} --json")).await?;
         Ok((outcome, text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()))
     }
 
@@ -72,14 +59,6 @@ impl Cluster {
         let poll = || async { self.run("placement status").await.ok()?.1.pop().filter(&condition) };
         eventually(what, poll).await
     }
-
-    async fn client(&self) -> Client {
-        single_node_client(self.nodes.last().unwrap()).await
-    }
-
-    async fn stop(self) {
-        join_all(self.nodes.into_iter().map(Node::stop)).await.into_iter().for_each(Result::unwrap);
-    }
 }
 
 /// Returns one field of each object in an array.
@@ -89,8 +68,8 @@ fn column(rows: &Value, field: &str) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_splits_and_leaders_spread_before_and_after_a_driver_failover() {
-    let mut cluster = Cluster::start(3, &[("range.max_size", "64KiB")]).await;
-    let client = cluster.client().await;
+    let mut cluster = settled_cluster(3, &[("range.max_size", "64KiB")]).await;
+    let client = single_node_client(cluster.last_node()).await;
     for n in 0..256 {
         let value: Vec<u8> = (0..4096).map(|_| rand::random()).collect();
         client.put(format!("k{n:03}"), value).await.unwrap();
@@ -103,16 +82,16 @@ async fn data_splits_and_leaders_spread_before_and_after_a_driver_failover() {
     cluster.status_when("1 MiB to split and its leaders to spread", is_spread).await;
     let status = cluster.rows("placement status --wait").await.remove(0);
     assert_eq!(status["ranges"]["under_replicated"], 0, "{status}");
-    assert!(!cluster.rows("events --kind range.split").await.is_empty());
+    eventually("the event of a split", async || cluster.rows("events --kind range.split").await.pop()).await;
 
     // Two of the three nodes must forward the request.
-    for node in &cluster.nodes {
+    for node in cluster.running.values() {
         let (_, text) = flotilla(node, "placement status").await.unwrap();
         assert!(text.starts_with("driver  node ") && text.contains("dc=3"), "{text}");
     }
 
     let driver = status["driver"].as_u64().unwrap();
-    cluster.nodes.remove(usize::try_from(driver).unwrap() - 1).stop().await.unwrap();
+    cluster.stop(driver).await;
     let sees_the_loss = |status: &Value| {
         let ranges = &status["ranges"];
         status["ready"] == true && ranges["under_replicated"] == ranges["total"]
@@ -121,12 +100,12 @@ async fn data_splits_and_leaders_spread_before_and_after_a_driver_failover() {
     assert_ne!(status["driver"], driver);
     assert_eq!(status["ranges"]["unavailable"], 0);
     assert_eq!(cluster.rows("kv scan --limit 0").await.len(), 256);
-    cluster.stop().await;
+    cluster.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_are_checked_obeyed_and_reported() {
-    let mut cluster = Cluster::start(4, &[("placement.dead_after", "5s")]).await;
+    let mut cluster = settled_cluster(4, &[("placement.dead_after", "5s")]).await;
     for impossible in ["--replicas 5", "--allow dc=1", "--voters-in dc=9:1"] {
         let rejected = cluster.run(&format!("policy set --prefix eu/ {impossible}")).await;
         let is_rejected = matches!(&rejected, Err(Failure::Cluster(e)) if e.reason() == Some(Reason::PolicyRejected));
@@ -135,7 +114,8 @@ async fn policies_are_checked_obeyed_and_reported() {
     assert_eq!(cluster.rows("policy ls").await.len(), 1, "only the default policy exists");
 
     let span = flotilla_types::KeySpan::point(keys::user(b"even"));
-    let (client, even) = (cluster.client().await, v1::Policy { replicas: 4, ..v1::Policy::default() });
+    let (client, even) =
+        (single_node_client(cluster.last_node()).await, v1::Policy { replicas: 4, ..v1::Policy::default() });
     let warnings = client.set_policy(Some(&span), even, &["replicas"]).await.unwrap().warnings;
     assert!(warnings.iter().any(|warning| warning.contains("odd number")), "{warnings:?}");
     assert!(client.delete_policy(&span).await.unwrap());
@@ -156,21 +136,21 @@ async fn policies_are_checked_obeyed_and_reported() {
     .await;
 
     cluster.rows("placement status --wait").await;
-    cluster.nodes.remove(0).stop().await.unwrap();
+    cluster.stop(1).await;
     let unsatisfiable =
         || async { cluster.run("policy get eu/x").await.ok()?.1[0]["unsatisfiable"].as_str().map(drop) };
     eventually("the policy to be reported as unsatisfiable", unsatisfiable).await;
     cluster.rows("policy rm --prefix eu/").await;
     assert_eq!(cluster.run("policy rm --prefix eu/").await.unwrap().0, Outcome::Negative);
     assert_eq!(cluster.rows("placement status").await[0]["unsatisfiable"], json!([]));
-    cluster.stop().await;
+    cluster.shut_down().await;
 }
 
 /// Balancing is off, so only the scatter can move anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scatter_spreads_new_ranges_before_it_returns() {
     let cluster =
-        Cluster::start(4, &[("placement.balance_leaders", "off"), ("placement.balance_replicas", "off")]).await;
+        settled_cluster(4, &[("placement.balance_leaders", "off"), ("placement.balance_replicas", "off")]).await;
     assert!(matches!(cluster.run("range scatter").await, Err(Failure::Usage(_))), "a forgotten span selects nothing");
     let ranges = Value::from(cluster.rows("range split --prefix t/ --count 16 --alphabet hex --scatter").await);
     assert_eq!(column(&ranges, "start")[..3], [json!("/user/t/"), json!("/user/t/1"), json!("/user/t/2")]);
@@ -182,7 +162,7 @@ async fn scatter_spreads_new_ranges_before_it_returns() {
         assert!(replicas.iter().any(|set| set.as_array().unwrap().contains(&json!(store))), "{store} in {ranges}");
     }
 
-    let client = cluster.client().await;
+    let client = single_node_client(cluster.last_node()).await;
     let hottest = || async {
         // The command itself reads the system range.
         join_all((0..20).map(|_| client.get("t/5"))).await;
@@ -190,12 +170,12 @@ async fn scatter_spreads_new_ranges_before_it_returns() {
         (first["start"] == "/user/t/5").then_some(())
     };
     eventually("the range that is read to be the hottest", hottest).await;
-    cluster.stop().await;
+    cluster.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_commands_apply_the_key_size_limit() {
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = settled_cluster(1, &[]).await;
     let (longest, too_long) = ("k".repeat(16_384), "k".repeat(16_385));
     let ranges = cluster.rows("range ls").await.len();
     for command in [
@@ -214,24 +194,24 @@ async fn admin_commands_apply_the_key_size_limit() {
     let removed = cluster.run(&format!("policy rm --prefix {too_long}")).await.unwrap();
     assert_eq!(removed.0, Outcome::Negative, "the limit must not prevent the removal of a policy");
     cluster.rows(&format!("range split {longest} --scatter")).await;
-    cluster.stop().await;
+    cluster.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scatter_reports_the_ranges_without_a_quorum() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = settled_cluster(3, &[]).await;
     cluster.rows("policy set --prefix one/ --replicas 1 --allow dc=2").await;
     let is_alone = |range: &Value| {
         range["start"] == "/user/one/" && range["end"] == "/user/one0" && range["replicas"] == json!(["2"])
     };
     eventually("a single replica", || async { cluster.run("range ls").await.ok()?.1.into_iter().find(is_alone) }).await;
     cluster.rows("placement status --wait").await;
-    cluster.nodes.remove(1).stop().await.unwrap();
+    cluster.stop(2).await;
     let sees_the_loss = |status: &Value| status["ready"] == true && status["ranges"]["unavailable"] == 1;
     cluster.status_when("the range to be unavailable", sees_the_loss).await;
 
     let (outcome, rows) = cluster.run("range scatter --prefix one/").await.unwrap();
     assert_eq!((outcome, &rows[0]["ranges"], &rows[0]["skipped"]), (Outcome::Negative, &json!(1), &json!(1)));
     assert_eq!(cluster.rows("range scatter --prefix two/").await[0]["skipped"], 0);
-    cluster.stop().await;
+    cluster.shut_down().await;
 }

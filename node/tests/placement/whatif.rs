@@ -3,12 +3,10 @@
 use std::process::{Command, Output};
 
 use flotilla_client::Reason;
-use flotilla_node::config::NodeConfig;
-use flotilla_node::run::Node;
 use flotilla_proto::v1;
 use serde_json::Value;
 
-use crate::test_node::{eventually, single_node_client, wait_for_membership};
+use crate::test_node::{BINARY, Cluster, eventually, single_node_client};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml");
 
@@ -17,26 +15,15 @@ fn lose(losses: &[&str]) -> v1::WhatIfRequest {
 }
 
 fn plan(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_flotilla")).args(["placement", "plan"]).args(arguments).output().unwrap()
+    Command::new(BINARY).args(["placement", "plan"]).args(arguments).output().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_predicts_the_loss_of_datacenters() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut nodes: Vec<Node> = Vec::new();
-    for datacenter in ["a", "b", "c"] {
-        let mut config = NodeConfig::local(dir.path().join(datacenter));
-        config.locality = format!("dc={datacenter}").parse().unwrap();
-        config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
-        let node = Node::start(config, None).await.unwrap();
-        if nodes.is_empty() {
-            node.init().await.unwrap();
-        }
-        wait_for_membership(&node).await;
-        nodes.push(node);
-    }
+    let locality = |id: u64| ["dc=a", "dc=b", "dc=c"][id as usize - 1].parse().unwrap();
+    let cluster = Cluster::builder(3).configure(|id, config| config.locality = locality(id)).start().await;
     // At least two of the nodes must forward the request to the driver.
-    for node in &nodes {
+    for node in cluster.running.values() {
         let client = single_node_client(node).await;
         let (ranges, after) = eventually("three replicas of every range, and measured round trips", || async {
             let prediction = client.what_if(lose(&["dc=a"])).await.ok()?;
@@ -57,9 +44,7 @@ async fn every_node_predicts_the_loss_of_datacenters() {
         let negative = v1::WhatIfRequest { link_capacity_bytes_per_second: Some(-1.0), ..lose(&[]) };
         assert_eq!(client.what_if(negative).await.unwrap_err().reason(), Some(Reason::Invalid));
     }
-    for node in nodes {
-        node.stop().await.unwrap();
-    }
+    cluster.shut_down().await;
 }
 
 #[test]

@@ -3,7 +3,7 @@ use flotilla_system::events::Event;
 use flotilla_system::{SystemError, records};
 use flotilla_types::RangeId;
 
-use super::{deadline, eventually, flotilla, stop, system_of, two_nodes};
+use super::{deadline, flotilla, stop, system_of, two_nodes, wait_until};
 use crate::test_node::single_node_client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,7 +17,7 @@ async fn events_are_ordered_filtered_and_trimmed() {
     let all = EventsRequest { events_max: 5000, ..EventsRequest::default() };
     let about_second = EventsRequest { node_id: Some(2), ..all.clone() };
     for kind in ["node.joined", "node.started"] {
-        eventually(kind, async || list(kind, about_second.clone()).await.len() == 1).await;
+        wait_until(kind, async || list(kind, about_second.clone()).await.len() == 1).await;
     }
 
     let rolled_back = records::transact(&system.router, deadline(system), |txn| async move {
@@ -30,18 +30,18 @@ async fn events_are_ordered_filtered_and_trimmed() {
     for (message, range) in messages.iter().zip(1000..) {
         system.events.record(Event::new("replica.quarantined", message).with_range(RangeId(range)));
     }
-    eventually("all events", async || list("replica", all.clone()).await.len() >= 300).await;
+    wait_until("all events", async || list("replica", all.clone()).await.len() >= 300).await;
     assert!(list("replica", all.clone()).await == messages);
     assert!(list("replica", EventsRequest { events_max: 2, ..all.clone() }).await == messages[298..]);
     assert!(list("replica", EventsRequest { range_id: Some(1007), ..all.clone() }).await == messages[7..8]);
     assert!(list("replica", EventsRequest { since_ms: Some(3_600_000), ..all.clone() }).await == messages);
-    eventually("no new event", async || {
+    wait_until("no new event", async || {
         list("replica", EventsRequest { since_ms: Some(1), ..all.clone() }).await.is_empty()
     })
     .await;
 
     client.set_setting("events.max_count", "100").await.unwrap();
-    eventually("trimming by count", async || list("replica", all.clone()).await.len() < 100).await;
+    wait_until("trimming by count", async || list("replica", all.clone()).await.len() < 100).await;
     let kept = list("replica", all.clone()).await;
     assert!(kept.len() > 50 && messages.ends_with(&kept), "{} events were kept", kept.len());
     let (_, printed) = flotilla(&first.node, "events --kind setting --json").await;
@@ -51,7 +51,7 @@ async fn events_are_ordered_filtered_and_trimmed() {
 
     // Trimming runs after every change of a setting, and otherwise only every few minutes.
     let mut retentions = ["1s", "2s"].into_iter().cycle();
-    eventually("trimming by age", async || {
+    wait_until("trimming by age", async || {
         client.set_setting("events.retention", retentions.next().unwrap()).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         list("replica", all.clone()).await.is_empty()

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{deadline, eventually, flotilla, soon, stop, system_of, two_nodes};
+use super::{deadline, flotilla, soon, stop, system_of, two_nodes, wait_until};
 use crate::test_node::{TestNode, cluster, single_node_client};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -108,7 +108,7 @@ impl Runner {
     }
 
     async fn wait_until(&self, id: JobId, what: &str, condition: impl Fn(&Job) -> bool) {
-        eventually(what, async || condition(&self.job(id).await)).await;
+        wait_until(what, async || condition(&self.job(id).await)).await;
     }
 
     async fn list(&self, id: JobId) -> Option<Vec<u32>> {

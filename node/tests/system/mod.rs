@@ -8,23 +8,12 @@ use std::time::Duration;
 
 use flotilla_node::run::Node;
 use flotilla_node::system::System;
-use tokio::process::Command;
 
-use crate::test_node::{TestNode, cluster, start, wait_for_membership};
+use crate::test_node::process::client_command;
+use crate::test_node::{TIMEOUT, TestNode, cluster, eventually, soon, start, wait_for_membership};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
-}
-
-async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    soon(what, async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    eventually(what, async || condition().await.then_some(())).await;
 }
 
 fn deadline(system: &System) -> Duration {
@@ -59,8 +48,6 @@ async fn stop<const N: usize>(nodes: [TestNode; N]) {
 
 /// Runs a client command against `node`. Returns the exit code, and standard output followed by standard error.
 async fn flotilla(node: &Node, line: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(line.split(' ')).args(["--insecure", "--host", &node.client_address().to_string()]).kill_on_drop(true);
-    let output = soon(line, command.output()).await.unwrap();
+    let output = client_command(node.client_address(), line).await;
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }

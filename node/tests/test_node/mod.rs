@@ -1,39 +1,128 @@
-//! Test helpers: a single node on a real socket, with generated gRPC clients.
+//! The fixture through which all tests start nodes and gateways.
+//!
+//! | A test needs | It uses |
+//! |---|---|
+//! | one node, with generated gRPC clients | [`start`], [`cluster`]; with TLS, [`secure`] |
+//! | several nodes | [`Cluster::builder`] |
+//! | a node or a gateway with a given configuration | [`start_node`], [`start_gateway`] |
+//! | a log, an exit code or signals | [`Process::node`], [`Process::gateway`] |
+//!
+//! Do not call `Node::start` or bind port 0 in a test: only the fixture reserves [`ports`]. Wait with [`eventually`]
+//! for anything that a node does in the background, such as writing its log, recording events and updating gauges.
 
 #![allow(unreachable_pub)]
 
+mod multi_node;
+pub mod ports;
+pub mod process;
 pub mod secure;
 pub mod slow_link;
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{Client, Discovery, Options};
-use flotilla_node::config::NodeConfig;
-use flotilla_node::run::{Node, Progress};
+use flotilla_node::config::{GatewayConfig, NodeConfig};
+use flotilla_node::run::{Gateway, Node, NodeError, Progress};
 use flotilla_node::store::OnFailure;
 use flotilla_proto::reason::{DOMAIN, Reason};
 use flotilla_proto::v1;
 use flotilla_proto::v1::admin_client::AdminClient;
 use flotilla_proto::v1::kv_client::KvClient;
+use futures::future::{BoxFuture, LocalBoxFuture};
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-pub const TIMEOUT: Duration = Duration::from_secs(120);
+pub use self::multi_node::Cluster;
+pub use self::process::{BINARY, Process, flotilla};
 
-/// Polls until `poll` returns a value.
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = poll().await {
-            return found;
+/// The limit on every wait. Only a failing test reaches it, so it allows for a very slow machine.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Awaits `future`, and fails the test after [`TIMEOUT`].
+pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+/// Polls until `poll` returns a value, and fails the test after [`TIMEOUT`].
+pub fn eventually<'a, T: 'a>(what: &'a str, mut poll: impl AsyncFnMut() -> Option<T> + 'a) -> LocalBoxFuture<'a, T> {
+    let polling: LocalBoxFuture<'a, T> = Box::pin(async move {
+        loop {
+            if let Some(found) = poll().await {
+                return found;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    });
+    Box::pin(soon(what, polling))
+}
+
+/// Starts a node on reserved ports.
+pub fn try_start_node(
+    mut config: NodeConfig,
+    metrics: Option<PrometheusHandle>,
+) -> BoxFuture<'static, Result<Node, NodeError>> {
+    let optional = config.http.iter_mut().chain(&mut config.sql_listen);
+    ports::assign(optional.chain([&mut config.listen, &mut config.peer_listen]));
+    wait_until_unlocked(&config.store);
+    Node::start(config, metrics)
+}
+
+pub async fn start_node(config: NodeConfig) -> Node {
+    try_start_node(config, None).await.unwrap()
+}
+
+/// Blocks until the file locks of a closed store are free. A child process that another test is spawning shares all
+/// file descriptors of this process until it calls exec, so it can hold the locks for longer than the store did.
+pub fn wait_until_unlocked(store: &Path) {
+    let started = Instant::now();
+    for file in ["LOCK", "log/LOCK"].into_iter().filter_map(|name| File::open(store.join(name)).ok()) {
+        while let Err(error) = file.try_lock() {
+            assert!(started.elapsed() < TIMEOUT, "cannot lock {}: {error}", store.display());
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        // Unlike closing the file, this releases the lock even if a child has a copy of the descriptor.
+        file.unlock().unwrap();
     }
+}
+
+/// Stops nodes one after the other. Nodes that stop together have nowhere to transfer their leaderships, and wait for
+/// the whole drain timeout.
+pub fn stop_all(nodes: Vec<Node>) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async {
+        for node in nodes {
+            node.stop().await.unwrap();
+        }
+    })
+}
+
+/// Starts a gateway on reserved ports.
+pub async fn start_gateway(mut config: GatewayConfig) -> Gateway {
+    ports::assign(config.http.iter_mut().chain(&mut config.sql_listen).chain([&mut config.listen]));
+    Gateway::start(config, None).await.unwrap()
+}
+
+pub async fn wait_for_gateway(gateway: &Gateway) {
+    eventually("the gateway to be ready", async || gateway.not_ready().is_none().then_some(())).await;
+}
+
+pub async fn ready_gateway(config: GatewayConfig) -> Gateway {
+    let gateway = start_gateway(config).await;
+    wait_for_gateway(&gateway).await;
+    gateway
+}
+
+pub fn enable_sql(config: &mut NodeConfig) {
+    config.sql_listen = Some(ports::ANY_PORT.to_owned());
 }
 
 pub struct TestNode {
@@ -62,7 +151,7 @@ pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
         }
     });
     change(&mut config);
-    let node = Node::start(config, None).await.unwrap();
+    let node = start_node(config).await;
     let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
     let kv = KvClient::new(channel.clone()).max_decoding_message_size(20 << 20);
     TestNode { node, kv, admin: AdminClient::new(channel), _dir: dir }
@@ -70,28 +159,41 @@ pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
 
 /// Starts a single-node cluster and waits until it serves requests.
 pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
-    let mut server = start(change).await;
-    server.admin.init(v1::InitRequest::default()).await.unwrap();
-    let started = Instant::now();
-    while server.kv.get(get("is it there?")).await.is_err() {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the node to serve");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    server
+    initialize(start(change).await).await
+}
+
+fn initialize(mut server: TestNode) -> LocalBoxFuture<'static, TestNode> {
+    Box::pin(async move {
+        server.admin.init(v1::InitRequest::default()).await.unwrap();
+        wait_until_serving(&server).await;
+        server
+    })
+}
+
+fn wait_until_serving(server: &TestNode) -> LocalBoxFuture<'_, ()> {
+    eventually("the node to serve", async move || server.kv.clone().get(get("is it there?")).await.ok().map(drop))
 }
 
 /// Waits until a node belongs to a cluster.
 pub async fn wait_for_membership(node: &Node) {
     let mut progress = node.progress();
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
-    tokio::time::timeout(Duration::from_secs(120), member).await.unwrap().unwrap();
+    soon("the node to be a member", member).await.unwrap();
 }
 
 /// Returns an SDK client that talks only to `node`.
-pub async fn single_node_client(node: &Node) -> Client {
+pub fn single_node_client(node: &Node) -> LocalBoxFuture<'_, Client> {
     let mut options = Options::insecure();
     options.discovery = Discovery::Never;
-    Client::connect([node.client_address().to_string()], options).await.unwrap()
+    Box::pin(async move { Client::connect([node.client_address().to_string()], options).await.unwrap() })
+}
+
+/// Sends a plaintext GET request, and returns the response with its status line and headers.
+pub async fn http_get(address: SocketAddr, path: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    soon(path, stream.read_to_string(&mut response)).await.unwrap();
+    response
 }
 
 pub fn text(text: &str) -> Bytes {

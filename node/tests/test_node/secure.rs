@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flotilla_client::{Client, Connector, Options, Security};
+use flotilla_client::{Access, Client, Connector, NewUser, Options, Password, Security, Span};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_proto::v1::admin_client::AdminClient;
@@ -18,8 +18,9 @@ use tokio_postgres::NoTls;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{TIMEOUT, TestNode, eventually, get};
+use super::{TIMEOUT, TestNode, wait_until_serving};
 
+pub const PASSWORD: &str = "correct horse battery staple";
 pub const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// A SQL client, and the task that returns why its connection has ended.
@@ -104,7 +105,48 @@ impl Certs {
     pub async fn cluster(&self, change: impl FnOnce(&mut NodeConfig)) -> TestNode {
         let server = self.start(change).await;
         server.node.init().await.unwrap();
-        eventually("the node to serve", || async { server.kv.clone().get(get("is it there?")).await.ok() }).await;
+        wait_until_serving(&server).await;
         server
+    }
+}
+
+/// A secure cluster of one node.
+pub struct SecureNode {
+    pub certs: Certs,
+    pub server: TestNode,
+    pub root: Client,
+}
+
+impl SecureNode {
+    pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> Self {
+        let certs = Certs::create();
+        let server = certs.cluster(change).await;
+        let root = certs.client(&server.node, "root").await;
+        Self { certs, server, root }
+    }
+
+    /// Creates a user who has a certificate and `grants`.
+    pub async fn user(&self, name: &str, grants: &[(Access, Span)]) -> Client {
+        self.root.create_user(name, NewUser::default()).await.unwrap();
+        for (access, span) in grants {
+            self.root.grant(*access, span, name).await.unwrap();
+        }
+        self.certs.issue_client(name, Validity::from_now(LIFETIME));
+        self.certs.client(&self.server.node, name).await
+    }
+
+    /// Sets the password of a user to [`PASSWORD`], and returns a client that logs in with it.
+    pub async fn log_in(&self, name: &str) -> Client {
+        self.root.set_password(name, Some(&Password::new(PASSWORD).unwrap())).await.unwrap();
+        let options = Options::with_password(&self.certs.dir, name, Password::new(PASSWORD).unwrap());
+        Client::connect([self.server.node.client_address().to_string()], options).await.unwrap()
+    }
+
+    pub async fn channel(&self, user: Option<&str>) -> Channel {
+        self.certs.channel(&self.server.node, user).await
+    }
+
+    pub async fn kv(&self, user: &str) -> KvClient<Channel> {
+        KvClient::new(self.channel(Some(user)).await)
     }
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -41,7 +41,7 @@ impl SlowLink {
 
     /// Starts a proxy whose connections wait for [`Self::set_target`].
     pub async fn listen() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = super::ports::listen().await;
         let (address, state) = (listener.local_addr().unwrap(), Arc::new(State::default()));
         let ((target, mut targets), shared) = (watch::channel(None), Arc::clone(&state));
         let task = tokio::spawn(async move {

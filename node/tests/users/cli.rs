@@ -3,6 +3,7 @@ use std::process::Stdio;
 use flotilla_node::run::Node;
 use tokio::process::Command;
 
+use crate::test_node::BINARY;
 use crate::test_node::secure::Certs;
 
 /// A command line, the value of `FLOTILLA_PASSWORD`, the exit code, and a part of the output.
@@ -33,7 +34,7 @@ pub(super) async fn commands_manage_users(certs: &Certs, node: &Node) {
     std::fs::write(dir.path().join("first"), "one\n").unwrap();
     std::fs::write(dir.path().join("second"), "two").unwrap();
     for &(line, password, code, expected) in STEPS {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+        let mut command = Command::new(BINARY);
         command.args(line.split(' ')).current_dir(&dir).stdin(Stdio::null()).env_remove("FLOTILLA_INSECURE");
         command.env("FLOTILLA_HOST", node.client_address().to_string()).env("FLOTILLA_CERTS_DIR", &certs.dir);
         let output = command.env("FLOTILLA_PASSWORD", password).output().await.unwrap();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_node::clock::NodeClock;
 use flotilla_node::ports::{Network, Ports, Push, RangeTasks, SnapshotSink, TransferError};
 use flotilla_node::store::{
-    IncomingSnapshot, OnFailure, Opened, StartError, Store, StoreConfig, StoreDir, StoreHandle,
+    DirError, IncomingSnapshot, OnFailure, Opened, StartError, Store, StoreConfig, StoreDir, StoreHandle,
 };
 use flotilla_range::liveness::{LivenessConfig, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
@@ -74,9 +74,15 @@ impl RangeTasks for Isolated {
     }
 }
 
+/// Opens a directory that no store uses.
+pub fn open_dir(dir: &Path) -> Result<Opened, DirError> {
+    crate::test_node::wait_until_unlocked(dir);
+    StoreDir::open(dir)
+}
+
 /// Creates store `here` of a new cluster in an empty directory.
 pub fn store_dir(dir: &Path, cluster: ClusterId, stores: &[u64], here: u64) -> StoreDir {
-    let Ok(Opened::Fresh(fresh)) = StoreDir::open(dir) else { panic!("not a fresh directory") };
+    let Ok(Opened::Fresh(fresh)) = open_dir(dir) else { panic!("not a fresh directory") };
     let stores: Vec<_> = stores.iter().copied().map(StoreId).collect();
     fresh.begin_cluster(cluster, &stores, StoreId(here), &[]).unwrap()
 }
@@ -92,7 +98,7 @@ pub async fn start(dir: &Path) -> (Store, StoreHandle) {
 }
 
 pub async fn start_with(dir: &Path, config: StoreConfig) -> (Store, StoreHandle) {
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the directory should hold a store") };
+    let Ok(Opened::Store(opened)) = open_dir(dir) else { panic!("the directory should hold a store") };
     try_start(opened, config).await.unwrap()
 }
 
@@ -293,16 +299,14 @@ impl Cluster {
     pub async fn join(&mut self, id: StoreId) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_owned();
-        let Ok(Opened::Fresh(fresh)) = StoreDir::open(&path) else { panic!("not a fresh directory") };
+        let Ok(Opened::Fresh(fresh)) = open_dir(&path) else { panic!("not a fresh directory") };
         drop(fresh.join_cluster(CLUSTER, id).unwrap());
         self.dirs.insert(id, (dir, path));
         self.restart(id).await;
     }
 
     pub async fn restart(&mut self, id: StoreId) {
-        let Ok(Opened::Store(dir)) = StoreDir::open(&self.dirs[&id].1) else {
-            panic!("the directory should hold a store")
-        };
+        let Ok(Opened::Store(dir)) = open_dir(&self.dirs[&id].1) else { panic!("the directory should hold a store") };
         let runtime = tokio::runtime::Handle::current();
         let network = Arc::new(Endpoint { me: id, switch: Arc::clone(&self.switch), runtime: runtime.clone() });
         let ports = Ports { network, range_tasks: Arc::new(Isolated), clock: clock(), runtime };
