@@ -23,6 +23,7 @@ mod placement;
 mod recovery;
 mod rejections;
 mod shell;
+mod single_node;
 mod sql;
 mod storage_faults;
 mod store;

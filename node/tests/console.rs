@@ -44,7 +44,7 @@ async fn get(address: SocketAddr, name: &str) -> Value {
     serde_json::from_str(&response.body).unwrap()
 }
 
-async fn get_when(address: SocketAddr, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn get_when(address: SocketAddr, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
     eventually(name, async || Some(get(address, name).await).filter(&condition)).await
 }
 

@@ -123,6 +123,12 @@ impl Process {
         builder.option("peer-listen", ports::reserve()).option("disk-reserve", "16MiB")
     }
 
+    /// Returns a builder for `flotilla start-single-node`, with its defaults for security and disk space.
+    pub fn single_node(store: &Path) -> ProcessBuilder {
+        let builder = ProcessBuilder::new("start-single-node").without("insecure").option("store", store.display());
+        builder.option("peer-listen", ports::reserve()).option("sql-listen", ports::reserve())
+    }
+
     /// Returns a builder for `flotilla gateway`.
     pub fn gateway(join: &str) -> ProcessBuilder {
         ProcessBuilder::new("gateway").option("join", join)
