@@ -73,7 +73,7 @@ demo: build
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
 CRATES := $(filter-out fuzz,$(notdir $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml */*/Cargo.toml))))
-IO_CRATES := backup coordination sql-lite node client bench proto security lints
+IO_CRATES := backup coordination sql-lite node client cli bench proto security lints
 OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 # Expands to the options that apply the profile setting $(1) to the crates $(2).
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))

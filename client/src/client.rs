@@ -152,8 +152,17 @@ impl Client {
         self.timeout
     }
 
+    /// Returns the addresses that were passed to [`Client::connect`].
+    #[must_use]
+    pub fn seeds(&self) -> Vec<String> {
+        self.shared.pool.seeds()
+    }
+
     /// Returns whether [`Options::discovery`] lets this client connect to the addresses that the nodes advertise.
-    pub(crate) async fn reaches_nodes_directly(&self) -> Result<bool, Error> {
+    ///
+    /// # Errors
+    /// Fails if the list of nodes cannot be fetched.
+    pub async fn reaches_nodes_directly(&self) -> Result<bool, Error> {
         discovery::refresh(&self.shared.pool, &self.shared.options, self.timeout).await
     }
 

@@ -1,4 +1,4 @@
-//! The Rust SDK for Flotilla, and the client commands of the `flotilla` binary ([`cli`]).
+//! The Rust SDK for Flotilla.
 //!
 //! # Keys and values
 //!
@@ -88,14 +88,24 @@
 //! [`Options::secure`] connects with TLS and a client certificate from `flotilla cert create-client`.
 //! [`Options::with_password`] connects with TLS and logs in with a password.
 //! [`Options::insecure`] connects to nodes that run with `--insecure`.
+//!
+//! # Cargo features
+//!
+//! Both features are off by default.
+//!
+//! - `args` adds the module `args`: the options `--certs-dir`, `--user`, `--password-file` and `--insecure` for clap.
+//! - `json` adds the module `json`, which converts the responses of administrative calls to JSON.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admin;
-pub mod cli;
+#[cfg(feature = "args")]
+pub mod args;
 mod client;
 mod coordination;
 mod error;
+#[cfg(feature = "json")]
+pub mod json;
 mod kv;
 mod options;
 mod placement;
@@ -124,11 +134,13 @@ pub use flotilla_proto::reason::Reason;
 pub use flotilla_proto::v1 as messages;
 pub use flotilla_security::password::{Password, PasswordError};
 pub use kv::{Batch, Swap, Value};
-pub use options::{Credentials, Discovery, Options, Security};
+pub use options::{Credentials, Discovery, Options, Security, TIMEOUT_MAX};
+pub use placement::PlannedLayout;
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};
 pub use transport::connector::{Connector, Socket};
+pub use transport::retry::STREAM_OPERATION_BYTES_MAX;
 pub use transport::{connection, progress};
 pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait, Writes};
 pub use txn_handle::TxnHandle;

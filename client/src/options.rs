@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueEnum;
 use flotilla_security::password::Password;
 use flotilla_types::Limits;
 
@@ -35,7 +34,8 @@ pub struct Credentials {
 
 /// Whether a client connects to nodes other than those passed to [`Client::connect`](crate::Client::connect). It never
 /// learns of any from a gateway.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "args", derive(clap::ValueEnum))]
 pub enum Discovery {
     /// Only if a given address is one that a node advertises, and so not a load balancer or a forwarded port.
     #[default]
@@ -100,7 +100,7 @@ pub struct Options {
     /// enough for the cluster's default limits.
     pub message_bytes_max: usize,
     /// If set, connecting fails after this time if all addresses keep refusing the connection.
-    pub(crate) refused_wait: Option<Duration>,
+    pub refused_wait: Option<Duration>,
 }
 
 impl Options {
@@ -159,7 +159,7 @@ impl Options {
 }
 
 /// Upper bound on timeouts, so that computing a deadline cannot overflow `Instant`.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// Maximum time for which a write is retried. A range normally remembers request ids for deduplication at least this
 /// long; only one with more than 1,000 transactions per second forgets them sooner.

@@ -9,6 +9,17 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::transport::retry::RetrySafety::{Idempotent, Unsafe};
 
+/// The predictions of `flotilla placement plan` for one candidate layout.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PlannedLayout {
+    /// The layout's name in the topology file.
+    pub name: String,
+    /// The weaknesses of the layout.
+    pub warnings: Vec<String>,
+    /// One prediction for the given losses. Without losses, one for the normal state and one for each default failure.
+    pub predictions: Vec<v1::WhatIfResponse>,
+}
+
 impl Client {
     /// Returns the distribution of replicas, leaders and load, and what the placement driver is doing about it.
     ///

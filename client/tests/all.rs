@@ -1,11 +1,9 @@
-//! Tests of the SDK and the CLI against a fake cluster. They form one binary, because each binary takes minutes to
-//! compile.
+//! Tests of the SDK against a fake cluster. They form one binary, because each binary takes minutes to compile.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may panic")]
 
-mod cli;
 mod coordination;
-#[allow(dead_code, reason = "the tests of flotilla-bench use other parts of this module")]
+#[allow(dead_code, reason = "the tests of flotilla-cli and flotilla-bench use other parts of this module")]
 mod fake;
 mod hung_nodes;
 mod load_balancer;

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Parser;
-use flotilla_client::cli::{Command, Outcome, execute};
 use flotilla_client::{Client, Discovery, Options, Reason, ScanOptions, Span, Swap, TxnOptions};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -164,27 +162,4 @@ async fn connection_that_was_merely_slow_stays_in_use() {
         tokio::io::copy_bidirectional(&mut first, &mut TcpStream::connect(node).await.unwrap()).await
     });
     connect(&[address]).await.put("a", "1").await.unwrap();
-}
-
-#[derive(Parser)]
-struct Line {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[tokio::test]
-async fn command_gets_past_dead_backends_of_a_load_balancer() {
-    let cluster = Cluster::start(1).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (host, node) = (format!("--host={}", listener.local_addr().unwrap()), cluster.addresses[0].clone());
-    tokio::spawn(async move {
-        let _dead = [listener.accept().await, listener.accept().await];
-        loop {
-            let (mut inbound, _) = listener.accept().await.unwrap();
-            let mut outbound = TcpStream::connect(&node).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await });
-        }
-    });
-    let command = Line::parse_from(["flotilla", "kv", "put", "a", "1", &host, "--insecure"]).command;
-    assert_eq!(execute(command, &mut Vec::new()).await.unwrap(), Outcome::Done);
 }

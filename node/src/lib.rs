@@ -21,7 +21,6 @@
 //! - [`system::System`] follows the cluster settings, records events and runs jobs.
 //! - [`backup`] connects backups to directories and S3 buckets.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
-//! - [`shell`] is the SQL client `flotilla sql`.
 //!
 //! # Invariants
 //! - A node has at most one store. Its cluster ID and store ID never change once they are assigned.
@@ -39,7 +38,6 @@ pub mod clock;
 pub mod cluster;
 pub mod config;
 mod console;
-pub mod demo;
 #[cfg(test)]
 mod fixture;
 pub mod listener;
@@ -52,7 +50,6 @@ pub mod ports;
 mod rate_limit;
 pub mod rpc;
 pub mod run;
-pub mod shell;
 mod sql_threads;
 pub mod stderr;
 pub mod store;

@@ -1,7 +1,7 @@
 //! The `flotilla` binary: runs a node, a gateway, the demo, or a client command against a running cluster.
 //!
 //! This file parses the command line and sets up the process (allocator, scheduling policy, tokio runtime, logging,
-//! signals). The node itself is [`flotilla_node::run::Node`], and the client commands are in [`flotilla_client::cli`].
+//! signals). The node itself is [`flotilla_node::run::Node`], and the client commands are in [`flotilla_cli`].
 //!
 //! Exit codes of `flotilla start` and `start-single-node`, and of `flotilla gateway` where they apply:
 //!
@@ -16,7 +16,7 @@
 //! | 6 | the system clock is unusable |
 //! | 7 | the node was removed from the cluster, by a decommission or a recovery |
 //!
-//! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
+//! [`flotilla_cli::run`] documents the exit codes of the client commands.
 
 use std::io::{ErrorKind, Read, Write};
 use std::num::NonZeroUsize;
@@ -26,16 +26,16 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use flotilla_cli::demo::{self, DemoArgs};
+use flotilla_cli::shell::{self, SqlArgs};
 use flotilla_node::config::{
     ConfigError, GatewayArgs, GatewayConfig, LogFormat, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy,
     SingleNodeArgs, StartArgs,
 };
-use flotilla_node::demo::{self, DemoArgs};
 use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Gateway, Node, NodeError, Progress, single_node};
-use flotilla_node::shell::{self, SqlArgs};
 use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
 use flotilla_storage::scheduling;
@@ -87,7 +87,7 @@ enum Command {
     /// Run a cluster on this machine, kill a datacenter under load, and verify that no write is lost.
     Demo(DemoArgs),
     /// Create, list and rotate TLS certificates.
-    Cert(flotilla_client::cli::Cert),
+    Cert(flotilla_cli::Cert),
     /// Measure single components of a node in isolation. Used by flotilla-bench.
     #[command(hide = true)]
     Microbench(MicrobenchArgs),
@@ -101,7 +101,7 @@ enum Command {
     /// Run SQL statements, interactively or from arguments, files or standard input.
     Sql(Box<SqlArgs>),
     #[command(flatten)]
-    Client(Box<flotilla_client::cli::Command>),
+    Client(Box<flotilla_cli::Command>),
 }
 
 impl Command {
@@ -137,18 +137,18 @@ fn main() -> ExitCode {
             Err(error) => fail(&error.to_string(), 2),
         },
         Command::Demo(args) => match logs::start_quiet() {
-            Ok(()) => runtime.block_on(demo::run(args)),
+            Ok(()) => runtime.block_on(demo::run(args)).unwrap_or_else(|message| fail(&message, 1)),
             Err(error) => fail(&format!("cannot start logging: {error}"), 1),
         },
         Command::Microbench(args) => match runtime.block_on(microbench::run(args)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string(), 1),
         },
-        Command::Cert(command) => flotilla_client::cli::run_cert(command),
+        Command::Cert(command) => flotilla_cli::run_cert(command),
         Command::Completion { shell } => print_completion(shell),
         Command::Sql(args) => runtime.block_on(shell::run(*args)),
         Command::Client(command) => {
-            let status = runtime.block_on(flotilla_client::cli::run(*command, plan_topology));
+            let status = runtime.block_on(flotilla_cli::run(*command, plan_topology));
             // Waiting for a DNS lookup that hangs would exceed the command's --timeout.
             runtime.shutdown_background();
             return status;

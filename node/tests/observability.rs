@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use flotilla_client::cli::{Command, Outcome, execute};
+use flotilla_cli::{Command, Outcome, execute};
 use flotilla_client::{Client, TxnOptions};
 use flotilla_node::observability::http::install_metrics;
 use flotilla_node::run::Node;

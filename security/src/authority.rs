@@ -11,9 +11,10 @@
 //! 2. All certificates are issued again.
 //! 3. [`Authority::retire`] removes the old CAs, and [`Authority::trust`] copies the bundles again.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -24,8 +25,14 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, DnsName};
 
+use crate::atomic_file::AtomicFile;
 use crate::tls::files::{self, PemFile};
 use crate::tls::{CertificateInfo, TlsError};
+
+/// Permissions of a new certificate file.
+const PUBLIC: u32 = 0o644;
+/// Permissions of a new key file.
+const PRIVATE: u32 = 0o600;
 
 /// How long before its creation a certificate becomes valid, so that a machine whose clock is behind accepts it.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -193,7 +200,7 @@ impl Authority {
         for ca in [&mut self.nodes, &mut self.clients] {
             removed += ca.bundle.len() - 1;
             ca.bundle = vec![ca.certificate.clone()];
-            files::write(&ca.files.bundle, to_pem(&ca.bundle).as_bytes(), files::PUBLIC)?;
+            write_file(&ca.files.bundle, to_pem(&ca.bundle).as_bytes(), PUBLIC)?;
         }
         Ok(removed)
     }
@@ -227,8 +234,8 @@ impl CaFiles {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let bundle = params.self_signed(&key)?.pem() + &to_pem(older);
         // After a crash between these writes, the old key still finds its certificate in the bundle.
-        files::write(&self.bundle, bundle.as_bytes(), files::PUBLIC)?;
-        files::write(&self.key, key.serialize_pem().as_bytes(), files::PRIVATE)
+        write_file(&self.bundle, bundle.as_bytes(), PUBLIC)?;
+        write_file(&self.key, key.serialize_pem().as_bytes(), PRIVATE)
     }
 
     fn open(&self) -> Result<Ca, TlsError> {
@@ -309,7 +316,7 @@ impl Ca {
     fn copy_bundle(&self, dir: &Path) -> Result<(), TlsError> {
         fs::create_dir_all(dir).map_err(TlsError::io("create", dir))?;
         let name = self.files.bundle.file_name().unwrap_or_default();
-        files::write(&dir.join(name), to_pem(&self.bundle).as_bytes(), files::PUBLIC)
+        write_file(&dir.join(name), to_pem(&self.bundle).as_bytes(), PUBLIC)
     }
 }
 
@@ -323,8 +330,8 @@ impl Issued {
     /// Writes the key and then the certificate. A node that polls in between sees that they do not match, and keeps its
     /// previous certificate until the next poll.
     fn write(&self, (certificate, key): &(PathBuf, PathBuf)) -> Result<(), TlsError> {
-        files::write(key, self.key.as_bytes(), files::PRIVATE)?;
-        files::write(certificate, self.certificate.as_bytes(), files::PUBLIC)
+        write_file(key, self.key.as_bytes(), PRIVATE)?;
+        write_file(certificate, self.certificate.as_bytes(), PUBLIC)
     }
 }
 
@@ -362,6 +369,22 @@ fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     let blocks: Vec<_> = certificates.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec())).collect();
     pem::encode_many_config(&blocks, config)
+}
+
+/// Replaces the file at `path` atomically and durably, so that a node that polls it never reads a part of it. An
+/// existing file keeps its owner, group and mode, which may be what lets the node read it. A key never stays accessible
+/// to all users.
+fn write_file(path: &Path, contents: &[u8], mode: u32) -> Result<(), TlsError> {
+    let replace = || {
+        let replacement = AtomicFile::create(path, mode)?;
+        let mut file = replacement.file();
+        if mode == PRIVATE {
+            file.set_permissions(Permissions::from_mode(file.metadata()?.permissions().mode() & 0o770))?;
+        }
+        file.write_all(contents)?;
+        replacement.commit()
+    };
+    replace().map_err(TlsError::io("write", path))
 }
 
 /// Generates an ECDSA P-256 key. rcgen's default is P-384, which makes every handshake many times as expensive.

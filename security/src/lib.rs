@@ -3,7 +3,9 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+#[cfg(any(test, feature = "authority"))]
 pub mod atomic_file;
+#[cfg(any(test, feature = "authority"))]
 pub mod authority;
 pub mod name;
 pub mod password;

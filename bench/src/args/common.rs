@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use flotilla_client::Discovery;
-use flotilla_client::cli::SecurityArgs;
+use flotilla_client::args::SecurityArgs;
 use serde::{Serialize, Serializer};
 
 /// The common options together with those of one workload.

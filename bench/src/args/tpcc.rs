@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use flotilla_client::cli::SecurityArgs;
+use flotilla_client::args::SecurityArgs;
 use serde::Serialize;
 
 use super::common::Options;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Discovery;
-use flotilla_client::cli::SecurityArgs;
+use flotilla_client::args::SecurityArgs;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpSocket;
 use tokio::process::Child;

@@ -24,7 +24,7 @@ use super::session::Session;
 use crate::client::{Client, timestamp};
 use crate::error::Error;
 use crate::request_id::bytes_of;
-use crate::transport::failure::{Failure, is_transient};
+use crate::transport::failure::Failure;
 use crate::transport::progress::Channel;
 use crate::transport::retry::{Backoff, RetrySafety};
 
@@ -309,7 +309,7 @@ impl Drop for Candidate {
             // The application's timeout may be too short for any release to succeed.
             let client = client.with_time_left(client.timeout().max(client.shared.options.attempt_timeout));
             let mut backoff = Backoff::new(&client.shared.options);
-            while release(&client, &request).await.is_err_and(|error| is_transient(&error)) {
+            while release(&client, &request).await.is_err_and(|error| error.is_transient()) {
                 tokio::time::sleep(backoff.pause(None)).await;
             }
         });

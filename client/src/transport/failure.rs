@@ -57,10 +57,13 @@ impl Next {
     }
 }
 
-/// Returns whether a request that has used up its timeout with `error` may succeed later.
-pub(crate) fn is_transient(error: &Error) -> bool {
-    matches!(error, Error::Unreachable { .. })
-        || error.reason().is_some_and(|reason| Next::for_reason(reason, None) != Next::GiveUp)
+impl Error {
+    /// Returns whether a request that has used up its timeout with this error may succeed later.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable { .. })
+            || self.reason().is_some_and(|reason| Next::for_reason(reason, None) != Next::GiveUp)
+    }
 }
 
 impl Failure {

@@ -47,8 +47,8 @@ use super::stream::{StreamError, call_unary};
 use crate::error::Error;
 use crate::options::{Options, RETRY_WINDOW, TIMEOUT_MAX};
 
-/// Larger operations use a unary RPC instead of the shared stream.
-pub(crate) const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
+/// The size of the largest operation that is sent on the shared stream. Larger ones use a unary RPC.
+pub const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
 /// The least time worth giving to an attempt. Timers and busy machines are often late by a few milliseconds.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 /// How long to wait for an uninitialized cluster to be initialized, even if the request's timeout is longer.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use flotilla_client::cli::json::transaction;
+use flotilla_client::json::transaction;
 use flotilla_proto::internal::{self as wire, ProcessActivity};
 use flotilla_sql_lite::{BusySession, StatementTotals};
 use flotilla_types::milliseconds;

@@ -10,7 +10,7 @@ use axum::http::{Extensions, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
-use flotilla_client::cli::json as documents;
+use flotilla_client::json as documents;
 use flotilla_proto::internal::{ListRangesRequest, ProcessActivity};
 use flotilla_proto::v1::{self, placement_server::Placement as _};
 use flotilla_types::{PeerStatus, StoreId, milliseconds};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_client::cli::json::descriptor;
+use flotilla_client::json::descriptor;
 use flotilla_placement::{ListedRange, Problems, RangePage, RangeQuery};
 use flotilla_proto::internal as wire;
 use flotilla_range::raftstore::RangeStatus;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::cli::json;
+use flotilla_client::json;
 use flotilla_placement::ListedRange;
 use flotilla_proto::internal::DriverSummaryResponse;
 use flotilla_system::SystemError;

@@ -5,7 +5,7 @@ mod whatif;
 use std::collections::BTreeSet;
 
 use clap::Parser;
-use flotilla_client::cli::{Command, Failure, Outcome, execute};
+use flotilla_cli::{Command, Failure, Outcome, execute};
 use flotilla_client::{Reason, messages as v1};
 use flotilla_node::run::Node;
 use flotilla_types::keys;

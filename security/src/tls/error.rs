@@ -59,6 +59,7 @@ pub enum TlsError {
     Argument(String),
     /// rcgen failed to generate a key or to sign a certificate.
     #[error("cannot generate a certificate: {0}")]
+    #[cfg(any(test, feature = "authority"))]
     Generate(#[from] rcgen::Error),
     /// rustls rejected a configuration for a reason that concerns no single file.
     #[error("cannot configure TLS: {0}")]

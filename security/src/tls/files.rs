@@ -1,7 +1,7 @@
 //! Reads and writes the PEM files of a certificate directory. All functions block on disk I/O.
 
-use std::fs::{self, File, Permissions};
-use std::io::{ErrorKind, Read, Write};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -11,18 +11,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::{CertificateInfo, TlsError, provider};
-use crate::atomic_file::AtomicFile;
 use crate::name::check_name;
 
 pub(crate) const NODE_CA: &str = "ca.crt";
 pub(crate) const CLIENT_CA: &str = "client-ca.crt";
 pub(crate) const NODE_CERTIFICATE: &str = "node.crt";
 pub(crate) const NODE_KEY: &str = "node.key";
-
-/// Permissions of a new certificate file.
-pub(crate) const PUBLIC: u32 = 0o644;
-/// Permissions of a new key file.
-pub(crate) const PRIVATE: u32 = 0o600;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -106,20 +100,4 @@ impl PemFile {
             _ => key.invalid(error.to_string()),
         })
     }
-}
-
-/// Replaces the file at `path` atomically and durably, so that a node that polls it never reads a part of it. An
-/// existing file keeps its owner, group and mode, which may be what lets the node read it. A key never stays accessible
-/// to all users.
-pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<(), TlsError> {
-    let replace = || {
-        let replacement = AtomicFile::create(path, mode)?;
-        let mut file = replacement.file();
-        if mode == PRIVATE {
-            file.set_permissions(Permissions::from_mode(file.metadata()?.permissions().mode() & 0o770))?;
-        }
-        file.write_all(contents)?;
-        replacement.commit()
-    };
-    replace().map_err(TlsError::io("write", path))
 }

@@ -1,5 +1,5 @@
 #![no_main]
 
-use flotilla_client::cli::fuzz::{check, seeds};
+use flotilla_cli::fuzz::{check, seeds};
 
 libfuzzer_sys::fuzz_target!(init: flotilla_fuzz::init(seeds), |input| flotilla_fuzz::run(check, input, 0));

@@ -21,10 +21,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("backup", &["coordination", "kv", "placement", "system", "types"]),
     ("sql-lite", &["backup", "kv", "placement", "security", "system", "types"]),
     ("client", &["proto", "security", "types"]),
+    ("cli", &["client", "proto", "security", "sql-lite", "types"]),
     (
         "node",
         &[
             "backup",
+            "cli",
             "client",
             "coordination",
             "kv",

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use flotilla_client::cli::SecurityArgs;
+use flotilla_client::args::SecurityArgs;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::session::{Endpoint, Session};

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use flotilla_client::Security;
-use flotilla_client::cli::SecurityArgs;
+use flotilla_client::args::SecurityArgs;
 use flotilla_security::tls::{ALPN_SQL, client_config};
 use futures::SinkExt;
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_client::cli::PlannedLayout;
+use flotilla_client::PlannedLayout;
 use flotilla_placement::whatif::{self, Latency, Leaders, Loss, Outcome, Prediction, Topology};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
@@ -38,7 +38,7 @@ pub(super) async fn predict(on: OnDriver, request: v1::WhatIfRequest) -> Result<
     }
 }
 
-/// Runs the planner on the text of a topology file. This is the [`flotilla_client::cli::Planner`] of the binary.
+/// Runs the planner on the text of a topology file. The binary passes this function to `flotilla placement plan`.
 ///
 /// # Errors
 /// Returns a message for the user if the topology or a loss is invalid, or if a layout is impossible.

@@ -1,0 +1,189 @@
+//! The commands `flotilla status`, `range` and `debug checksum`.
+
+use std::collections::BTreeSet;
+
+use flotilla_client::{Client, Error, json};
+use flotilla_proto::v1;
+use flotilla_types::{ClusterId, KeySpan, Timestamp, keys};
+use serde_json::{Value, json};
+
+use super::placement::ranges;
+use crate::args::{Encoding, RangeCommand};
+use crate::failure::{Failure, Outcome};
+use crate::output::{Output, counted};
+
+pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let status = client.status().await?;
+    let id = cluster_id(&status.cluster_id)?;
+    let result = json!({
+        "cluster_id": id,
+        "version": status.version,
+        "node_id": status.node_id,
+        "gateway_address": status.gateway_address,
+        "nodes": status.nodes,
+        "nodes_live": status.nodes_live,
+        "replicas": status.replicas,
+        "leaders": status.leaders,
+        "timestamp": status.timestamp.map(|t| Timestamp::from(t).to_string()),
+    });
+    output.result(&result, || match (&id, &status.gateway_address) {
+        (None, None) => format!("version {}, not initialized: run `flotilla init`", status.version),
+        (None, Some(_)) => format!("version {}, a gateway that has not found a cluster yet", status.version),
+        (Some(id), Some(address)) => format!(
+            "cluster   {id}\nnodes     {} of {} live\ngateway   {address} (not a node), version {}",
+            status.nodes_live, status.nodes, status.version
+        ),
+        (Some(id), None) => format!(
+            "cluster   {id}\nnodes     {} of {} live\n\
+             gateway   node {}, version {}\nreplicas  {} on this node, {}",
+            status.nodes_live,
+            status.nodes,
+            status.node_id,
+            status.version,
+            status.replicas,
+            counted(status.leaders, "leader")
+        ),
+    })?;
+    Ok(Outcome::Done)
+}
+
+pub(crate) async fn range(
+    client: &Client,
+    encoding: Encoding,
+    command: RangeCommand,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    match command {
+        RangeCommand::Ls { user_keys, limit } => {
+            let span = if user_keys { keys::user_span() } else { KeySpan::ALL };
+            list_span(client, &span, limit, output).await?;
+        }
+        RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,
+        RangeCommand::Split { key: Some(key), scatter, .. } => {
+            let key = keys::user(&encoding.argument("<KEY>", &key)?);
+            let result = client.split(&key).await?;
+            if scatter {
+                let right = KeySpan::point(key);
+                let skipped = client.scatter(&right).await?.skipped;
+                list_span(client, &right, 0, output).await?;
+                return Ok(ranges::report_skipped(skipped));
+            }
+            let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(json::descriptor).collect();
+            list_ranges(&halves, output)?;
+        }
+        RangeCommand::Split { key: None, span, count, alphabet, scatter } => {
+            let logical = encoding.required_span(&span)?;
+            let count = count.ok_or_else(|| Failure::Usage("give a split key or --count".to_owned()))?;
+            ranges::split_span(client, &encoding.span(&span)?, count, alphabet, output.json).await?;
+            let skipped = if scatter { client.scatter(&logical).await?.skipped } else { 0 };
+            list_span(client, &logical, 0, output).await?;
+            return Ok(ranges::report_skipped(skipped));
+        }
+        RangeCommand::Scatter { span } => {
+            return ranges::scatter(client, &encoding.required_span(&span)?, output).await;
+        }
+        RangeCommand::Transfer { range, to } => {
+            client.transfer_leader(range, to).await?;
+            output.result(&json!({ "range": range, "leader": to }), || {
+                format!("transferred leadership of range {range} to store {to}")
+            })?;
+        }
+        RangeCommand::Replicas { range, voters, learners } => {
+            let result = client.change_replicas(range, voters, learners).await?;
+            let changed: Vec<Value> = result.descriptor.iter().map(json::descriptor).collect();
+            list_ranges(&changed, output)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+async fn list_span(client: &Client, span: &KeySpan, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {
+    let ranges: Vec<Value> = client.ranges(span, limit).await?.iter().map(range_object).collect();
+    list_ranges(&ranges, output)
+}
+
+fn list_ranges(ranges: &[Value], output: &mut Output<'_>) -> Result<(), Failure> {
+    let columns = ["range", "start", "end", "generation", "replicas", "leader", "applied", "bytes"];
+    output.list(&columns, ranges, |range| columns.iter().map(|column| cell(&range[*column])).collect())
+}
+
+fn range_object(range: &v1::Range) -> Value {
+    let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), json::descriptor);
+    object["leader"] = range.leaseholder.into();
+    object["applied"] = range.stats.as_ref().map(|stats| stats.applied_index).into();
+    object["term"] = range.stats.as_ref().map(|stats| stats.term).into();
+    object["bytes"] = range.stats.as_ref().map(|stats| stats.bytes).into();
+    object
+}
+
+pub(crate) async fn checksum(client: &Client, range: Option<u64>, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let mut hashes: Vec<Value> = Vec::new();
+    let (mut ranges, mut differing, mut unresponsive) = (0_u64, Vec::new(), BTreeSet::new());
+    client
+        .checksum(range, |result| {
+            ranges += 1;
+            if differs(&result) {
+                differing.push(result.range_id);
+            }
+            unresponsive.extend(result.hashes.iter().filter(|hash| hash.error.is_some()).map(|hash| hash.store_id));
+            hashes.extend(result.hashes.iter().map(|hash| hash_object(result.range_id, hash)));
+        })
+        .await?;
+    let columns = ["range", "replica", "store", "applied", "hash", "pairs", "error"];
+    output.list(&columns, &hashes, |hash| columns.iter().map(|column| cell(&hash[*column])).collect())?;
+    let mut problems = Vec::new();
+    if ranges == 0 {
+        problems.push("no range returned a checksum".to_owned());
+    }
+    if !differing.is_empty() {
+        problems.push(format!("the replicas of ranges {differing:?} differ"));
+    }
+    if !unresponsive.is_empty() {
+        problems.push(format!("stores {unresponsive:?} did not respond for some replicas (see the 'error' column)"));
+    }
+    if problems.is_empty() { Ok(Outcome::Done) } else { Err(Failure::Data(problems.join("; "))) }
+}
+
+/// Returns whether the responding replicas differ, according to their hashes or to the node that compared them.
+fn differs(result: &v1::ChecksumResponse) -> bool {
+    let all_answered = result.hashes.iter().all(|hash| hash.error.is_none());
+    let hashed = result.hashes.iter().filter(|hash| hash.error.is_none());
+    let mut states = hashed.map(|hash| (hash.applied_index, hash.hash, hash.pairs));
+    let first = states.next();
+    !states.all(|state| Some(state) == first) || (all_answered && !result.agree)
+}
+
+fn hash_object(range: u64, hash: &v1::ReplicaHash) -> Value {
+    let known = hash.error.is_none();
+    json!({
+        "range": range,
+        "replica": hash.replica_id,
+        "store": hash.store_id,
+        "applied": known.then_some(hash.applied_index),
+        "hash": known.then(|| format!("{:016x}", hash.hash)),
+        "pairs": known.then_some(hash.pairs),
+        "error": hash.error,
+    })
+}
+
+pub(super) fn cluster_id(bytes: &[u8]) -> Result<Option<String>, Failure> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let id = ClusterId::try_from(bytes).map_err(|_| Error::BadResponse { message: "the cluster id is malformed" })?;
+    Ok(Some(id.to_string()))
+}
+
+/// Formats a JSON value as a table cell.
+pub(super) fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::Bool(true) => "yes".to_owned(),
+        Value::Bool(false) => "no".to_owned(),
+        Value::String(text) if text.is_empty() => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) if items.is_empty() => "-".to_owned(),
+        Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,47 @@
+//! `flotilla placement whatif` and `flotilla placement plan`. Both print the same kind of prediction.
+
+mod text;
+
+use std::path::Path;
+
+use bytesize::ByteSize;
+use flotilla_client::{Client, PlannedLayout, json};
+use flotilla_proto::v1;
+
+use crate::failure::{Failure, Outcome};
+use crate::output::Output;
+
+/// Plans a cluster from the text of a topology file and the values of `--lose`, or returns a message for the user.
+///
+/// The binary supplies this function, because it shares its code with the server.
+pub type Planner = fn(topology: &str, losses: &[String]) -> Result<Vec<PlannedLayout>, String>;
+
+pub(super) async fn run(
+    client: &Client,
+    losses: Vec<String>,
+    link_capacity: Option<ByteSize>,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    let link_capacity_bytes_per_second = link_capacity.map(|capacity| capacity.as_u64() as f64);
+    let prediction = client.what_if(v1::WhatIfRequest { losses, link_capacity_bytes_per_second }).await?;
+    output.result(&json::prediction(&prediction), || text::prediction(&prediction))?;
+    Ok(Outcome::Done)
+}
+
+pub(crate) fn plan(
+    planner: Planner,
+    file: &Path,
+    losses: &[String],
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    let read =
+        if file == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(file) };
+    let topology = read.map_err(Failure::file(format!("read {}", file.display())))?;
+    let layouts = planner(&topology, losses);
+    let layouts = layouts.map_err(|reason| Failure::Usage(format!("cannot plan {}: {reason}", file.display())))?;
+    for (position, layout) in layouts.iter().enumerate() {
+        let separator = if position == 0 { "" } else { "\n\n" };
+        output.result(&json::layout(layout), || format!("{separator}{}", text::layout(layout)))?;
+    }
+    Ok(Outcome::Done)
+}

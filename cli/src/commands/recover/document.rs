@@ -1,0 +1,202 @@
+//! A recovery plan as the operator sees it: a JSON document, and its summary as text.
+//!
+//! The cluster acts only on the field `encoded`. A checksum covers all fields, so that an edit of the others is
+//! rejected and not silently ignored.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use bytes::Bytes;
+use flotilla_client::json::field::time;
+use flotilla_proto::v1::{self, affected_transaction::Record};
+use flotilla_types::{Key, KeySpan, Timestamp, keys, stable_hash};
+use serde_json::{Value, json};
+
+use crate::args::Encoding;
+use crate::commands::cluster::cell;
+use crate::failure::Failure;
+use crate::output::{counted, table_text};
+
+/// Maximum number of rows in each table of the summary.
+const ROWS_MAX: usize = 50;
+
+/// What the loss of writes means in each keyspace that applications do not write directly.
+const CONSEQUENCES: [(KeySpan, &str); 3] = [
+    (
+        KeySpan { start: keys::SYSTEM, end: keys::SQL },
+        "users, passwords, grants, settings, policies and jobs may be outdated; repeat recent revocations",
+    ),
+    (
+        KeySpan { start: keys::SQL, end: keys::COORDINATION },
+        "SQL schemas and sequences may be outdated, and tables may disagree with their indexes and foreign keys",
+    ),
+    (
+        KeySpan { start: keys::COORDINATION, end: keys::USER },
+        "locks may be granted twice, and queues and topics may lose or repeat messages; restart their clients",
+    ),
+];
+
+pub(super) struct PlanDocument(Value);
+
+impl PlanDocument {
+    pub(super) fn new(plan: &v1::RecoveryPlan) -> Self {
+        let mut document = json!({
+            "plan": plan.id,
+            "cluster": Encoding::HEX.show(&plan.cluster_id),
+            "removed_nodes": plan.removed_node_ids,
+            "surviving_nodes": plan.surviving_node_ids,
+            "spans": Vec::from_iter(plan.ranges.iter().map(range_object)),
+            "transactions": Vec::from_iter(plan.transactions.iter().map(transaction_object)),
+            "transactions_total": plan.transactions_total,
+            "warnings": warnings(&plan.ranges),
+            "encoded": Encoding::BASE64.show(&plan.encoded),
+            "checksum": null,
+        });
+        document["checksum"] = checksum(&document).into();
+        Self(document)
+    }
+
+    pub(super) fn load(path: &Path) -> Result<Self, Failure> {
+        let bytes = fs::read(path).map_err(Failure::file(format!("read {}", path.display())))?;
+        let mut document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if document.get_mut("checksum").map(Value::take).is_none_or(|stated| stated != checksum(&document)) {
+            let advice = "run `flotilla recover plan` again";
+            return Err(Failure::Usage(format!("{} was edited or is not a recovery plan; {advice}", path.display())));
+        }
+        Ok(Self(document))
+    }
+
+    /// Creates the file. An existing one may be the only record of what an earlier recovery has lost.
+    pub(super) fn save(&self, path: &Path) -> Result<(), Failure> {
+        let text = format!("{:#}\n", self.0);
+        let write = |mut file: File| file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+        // The plan contains keys, and an earlier one is the only record of what its recovery has lost.
+        match File::options().write(true).create_new(true).mode(0o600).open(path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                Err(Failure::Stopped(format!("{} already exists: choose another name, or delete it", path.display())))
+            }
+            created => created.and_then(write).map_err(Failure::file(format!("create {}", path.display()))),
+        }
+    }
+
+    pub(super) const fn json(&self) -> &Value {
+        &self.0
+    }
+
+    pub(super) fn encoded(&self) -> Result<Bytes, Failure> {
+        Encoding::BASE64.argument("the plan", self.0["encoded"].as_str().unwrap_or_default())
+    }
+
+    pub(super) fn text(&self) -> String {
+        let [plan, cluster, removed, surviving] =
+            ["plan", "cluster", "removed_nodes", "surviving_nodes"].map(|field| cell(&self.0[field]));
+        let (spans, transactions) = (self.list("spans").len() as u64, self.0["transactions_total"].as_u64());
+        let sections = [
+            format!(
+                "plan {plan} for cluster {cluster}\nnodes removed for good: {removed}\nnodes that restart: {surviving}"
+            ),
+            format!("{} may have lost writes", counted(spans, "span"))
+                + &self.table("spans", &["start", "end", "node", "source", "loss"]),
+            format!("{} may be applied only in part", counted(transactions.unwrap_or(0), "known transaction"))
+                + &self.table("transactions", &["transaction", "anchor", "record", "outcome"]),
+            self.list("warnings").iter().map(|warning| format!("warning: {}\n", cell(warning))).collect(),
+        ];
+        sections.join("\n\n").trim_end().to_owned()
+    }
+
+    fn list(&self, field: &str) -> &[Value] {
+        self.0[field].as_array().map_or(&[], Vec::as_slice)
+    }
+
+    /// Formats a list as the continuation of its heading.
+    fn table(&self, field: &str, columns: &[&str]) -> String {
+        let row = |object: &Value| columns.iter().map(|column| cell(&object[*column])).collect();
+        let table = table_text(columns, self.list(field).iter().take(ROWS_MAX).map(row));
+        match self.list(field).len() {
+            0 => String::new(),
+            1..=ROWS_MAX => format!(":\n{table}"),
+            _ => format!("; these are the first, and the plan file lists more:\n{table}"),
+        }
+    }
+}
+
+fn checksum(document: &Value) -> String {
+    format!("{:016x}", document.to_string().bytes().fold(0, |hash, byte| stable_hash(hash, byte.into())))
+}
+
+fn key_span(span: Option<&v1::KeySpan>) -> KeySpan {
+    let v1::KeySpan { start, end } = span.cloned().unwrap_or_default();
+    KeySpan { start: Key::new(start), end: end.map_or(Key::MAX, Key::new) }
+}
+
+fn span_object(span: Option<&v1::KeySpan>) -> Value {
+    let KeySpan { start, end } = key_span(span);
+    let hex = |key: &Key| Encoding::HEX.show(key.as_bytes());
+    json!({ "start": start.to_string(), "end": end.to_string(), "start_hex": hex(&start), "end_hex": hex(&end) })
+}
+
+fn is_addressing(range: &v1::RecoveredRange) -> bool {
+    key_span(range.span.as_ref()).end <= keys::SYSTEM
+}
+
+fn range_object(range: &v1::RecoveredRange) -> Value {
+    let source = range.source.as_ref();
+    let complete_until = source.and_then(|source| source.complete_until).map(Timestamp::from);
+    let loss = match (source, complete_until) {
+        _ if is_addressing(range) => "none: it is rebuilt".to_owned(),
+        (None, _) => "ALL DATA".to_owned(),
+        (Some(source), _) if source.damaged => "unknown: the source is damaged".to_owned(),
+        (_, Some(until)) => format!("writes after {}", time(until.wall)),
+        (_, None) => "writes of any age".to_owned(),
+    };
+    let mut object = span_object(range.span.as_ref());
+    object["new_range"] = json!(range.range_id);
+    object["node"] = json!(range.node_id);
+    object["source"] = json!(source.map(|source| format!("r{}", source.range_id)));
+    object["last_entry"] = json!(source.map(|source| json!({ "term": source.last_term, "index": source.last_index })));
+    object["complete_until"] = json!(complete_until.map(|until| until.to_string()));
+    object["loss"] = json!(loss);
+    object
+}
+
+fn transaction_object(txn: &v1::AffectedTransaction) -> Value {
+    let (record, outcome) = match txn.record() {
+        Record::Committed => ("committed", "commits, but may have lost writes"),
+        Record::Staging => ("staging", "ambiguous: commits if all its intents remain"),
+        Record::Pending => ("pending", "ambiguous: aborts, but may have committed"),
+        Record::Missing | Record::Unspecified => ("missing", "ambiguous: may abort although it has committed"),
+    };
+    json!({
+        "transaction": Encoding::HEX.show(&txn.txn_id),
+        "anchor": Key::new(txn.anchor.clone()).to_string(),
+        "record": record,
+        "outcome": outcome,
+        "spans": Vec::from_iter(txn.spans.iter().map(Some).map(span_object)),
+    })
+}
+
+fn warnings(ranges: &[v1::RecoveredRange]) -> Vec<String> {
+    let span = |range: &v1::RecoveredRange| key_span(range.span.as_ref());
+    let empty: Vec<_> = ranges.iter().filter(|range| range.source.is_none() && !is_addressing(range)).collect();
+    let damaged = ranges.iter().filter(|range| range.source.as_ref().is_some_and(|source| source.damaged)).count();
+    let mut warnings = Vec::new();
+    if !empty.is_empty() {
+        warnings.push(format!(
+            "no replica of {} has survived; all data there is lost",
+            counted(empty.len() as u64, "span")
+        ));
+    }
+    if empty.iter().any(|range| span(range).contains(&keys::SYSTEM)) {
+        warnings.push("the system range is lost, with all users, grants, settings, policies and jobs".to_owned());
+    }
+    if damaged > 0 {
+        warnings.push(format!("only a damaged replica of {} has survived", counted(damaged as u64, "span")));
+    }
+    let is_affected = |keyspace: &KeySpan| ranges.iter().any(|range| span(range).overlaps(keyspace));
+    warnings.extend(CONSEQUENCES.into_iter().filter(|(span, _)| is_affected(span)).map(|(_, text)| text.to_owned()));
+    warnings
+        .push("a transaction that wrote to several ranges may be applied in part even if it is not listed".to_owned());
+    warnings
+}

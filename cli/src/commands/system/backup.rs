@@ -1,0 +1,149 @@
+//! `flotilla backup` and `flotilla restore`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flotilla_client::json::field::time;
+use flotilla_client::{BackupKind, Client, RestoreTarget, ScheduleOptions};
+use flotilla_proto::v1::{self, JobState};
+use serde_json::{Value, json};
+
+use super::{jobs, list};
+use crate::args::{BackupCommand, Restore, ScheduleCommand};
+use crate::commands::cluster::cell;
+use crate::failure::{Failure, Outcome};
+use crate::output::{Output, print_stderr, size};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const BACKUP_COLUMNS: [&str; 6] = ["kind", "from", "to", "size", "schedule", "damage"];
+const SCHEDULE_COLUMNS: [&str; 9] =
+    ["schedule", "every", "full_every", "retain", "last_backup", "last_job", "next_run", "overdue", "url"];
+
+pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    match command {
+        BackupCommand::Create { url, incremental, no_wait } => {
+            let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
+            report_job(client, &client.create_backup(&url, kind).await?, no_wait, output).await
+        }
+        BackupCommand::Ls { url } => list_backups(client.backups(&url).await?, output),
+        BackupCommand::Verify { url, as_of, no_wait } => {
+            report_job(client, &client.verify_backups(&url, as_of).await?, no_wait, output).await
+        }
+        BackupCommand::Schedule(command) => schedule(client, command, output).await,
+    }
+}
+
+pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let target = match (args.table, &args.span.prefix, args.into) {
+        _ if args.cluster => RestoreTarget::Cluster,
+        (Some(name), _, new_name) => RestoreTarget::Table { name, new_name },
+        (None, Some(prefix), Some(into)) => RestoreTarget::RenamedPrefix {
+            prefix: args.encoding.argument("--prefix", prefix)?,
+            new_prefix: args.encoding.argument("--into", &into)?,
+        },
+        _ => RestoreTarget::Span(args.encoding.span(&args.span)?),
+    };
+    report_job(client, &client.restore(&args.url, target, args.as_of).await?, args.no_wait, output).await
+}
+
+/// Prints a job that has just started, or waits for it and prints its result.
+async fn report_job(
+    client: &Client,
+    job: &v1::Job,
+    no_wait: bool,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    if no_wait {
+        return jobs::print_state(job, output).map(|()| Outcome::Done);
+    }
+    if !output.json {
+        print_stderr(&format!("waiting for job {}, which continues if you press Ctrl-C", job.job_id));
+    }
+    let job = jobs::follow(client, job.job_id, output).await?;
+    let succeeded = job.state() == JobState::Succeeded;
+    if succeeded && !output.json {
+        output.result(&(), || job.status)?;
+    }
+    Ok(Outcome::of(succeeded))
+}
+
+fn list_backups(mut backups: Vec<v1::Backup>, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    mark_broken_chains(&mut backups);
+    let column = |object: &Value, name: &str| match object["bytes"].as_u64() {
+        Some(bytes) if name == "size" => size(bytes),
+        _ => cell(&object[name]),
+    };
+    let objects: Vec<_> = backups.iter().map(backup_object).collect();
+    output.list(&BACKUP_COLUMNS, &objects, |object| BACKUP_COLUMNS.map(|name| column(object, name)).into())?;
+    Ok(Outcome::of(backups.iter().all(|backup| backup.damage.is_none())))
+}
+
+/// Marks the incremental backups that cannot be restored because of an earlier backup. `backups` is oldest first.
+fn mark_broken_chains(backups: &mut [v1::Backup]) {
+    let mut intact_ends = BTreeSet::new();
+    for backup in backups.iter_mut().filter(|backup| backup.damage.is_none()) {
+        if backup.incremental && !intact_ends.contains(&backup.start.map(|start| start.wall)) {
+            backup.damage = Some("it builds on a backup that is missing or damaged".to_owned());
+        } else {
+            intact_ends.insert(backup.end.map(|end| end.wall));
+        }
+    }
+}
+
+fn backup_object(backup: &v1::Backup) -> Value {
+    let manifest = backup.start.and(Some(backup));
+    json!({
+        "backup": backup.id,
+        "kind": manifest.map(|backup| if backup.incremental { "incremental" } else { "full" }),
+        "from": backup.start.map(|start| time(start.wall)),
+        "to": backup.end.map(|end| time(end.wall)),
+        "bytes": manifest.map(|backup| backup.bytes),
+        "files": manifest.map(|backup| backup.files),
+        "versions": manifest.map(|backup| backup.versions),
+        "cluster": manifest.map(|backup| &backup.cluster_id),
+        "schedule": backup.schedule,
+        "damage": backup.damage,
+    })
+}
+
+async fn schedule(client: &Client, command: ScheduleCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let schedules = match command {
+        ScheduleCommand::Set { name, url, every, full_every, retain } => {
+            let full_interval = full_every.unwrap_or(every.max(DAY));
+            let options = ScheduleOptions { url, interval: every, full_interval, retention: retain };
+            vec![client.set_backup_schedule(&name, options).await?]
+        }
+        ScheduleCommand::Ls => client.backup_schedules().await?,
+        ScheduleCommand::Rm { name } => {
+            let removed = client.delete_backup_schedule(&name).await?;
+            let result = if removed { "was removed; its backups are kept" } else { "does not exist" };
+            output.result(&json!({ "schedule": name, "removed": removed }), || format!("schedule {name} {result}"))?;
+            return Ok(Outcome::of(removed));
+        }
+    };
+    list(output, &SCHEDULE_COLUMNS, &schedules.iter().map(schedule_object).collect::<Vec<_>>())?;
+    Ok(Outcome::Done)
+}
+
+fn schedule_object(schedule: &v1::BackupSchedule) -> Value {
+    json!({
+        "schedule": schedule.name,
+        "url": schedule.url,
+        "every": interval(schedule.interval_ms),
+        "full_every": interval(schedule.full_interval_ms),
+        "retain": interval(schedule.retention_ms),
+        "last_backup": schedule.last_backup.map(|end| time(end.wall)),
+        "last_job": schedule.last_job_id,
+        "next_run": time(schedule.next_run),
+        "overdue": schedule.overdue,
+    })
+}
+
+/// Formats an interval. Whole days stay days, which `humantime` would convert to months of 30.44 days.
+fn interval(milliseconds: u64) -> String {
+    let day = flotilla_types::milliseconds(DAY);
+    match milliseconds % day {
+        0 => format!("{}d", milliseconds / day),
+        _ => humantime::format_duration(Duration::from_millis(milliseconds)).to_string(),
+    }
+}

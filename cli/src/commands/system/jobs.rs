@@ -1,0 +1,68 @@
+//! `flotilla jobs`: lists, controls and waits for jobs.
+
+use flotilla_client::json::field::{job_percent, job_state};
+use flotilla_client::{Client, json};
+use flotilla_proto::v1::{self, JobControl, JobState};
+
+use super::{list, show};
+use crate::args::JobsCommand;
+use crate::failure::{Failure, Outcome};
+use crate::output::{Output, print_stderr};
+use crate::progress;
+
+const COLUMNS: [&str; 7] = ["job", "kind", "state", "percent", "node", "created", "description"];
+const FIELDS: [&str; 11] =
+    ["job", "kind", "description", "state", "percent", "status", "node", "created", "started", "finished", "error"];
+
+pub(crate) async fn run(client: &Client, command: JobsCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    match command {
+        JobsCommand::Ls { finished } => {
+            let jobs: Vec<_> = client.jobs(finished).await?.iter().map(json::job).collect();
+            list(output, &COLUMNS, &jobs)?;
+        }
+        JobsCommand::Show { job } => show(output, &FIELDS, &json::job(&client.job(job).await?))?,
+        JobsCommand::Pause { job } => print_state(&client.control_job(job, JobControl::Pause).await?, output)?,
+        JobsCommand::Resume { job } => print_state(&client.control_job(job, JobControl::Resume).await?, output)?,
+        JobsCommand::Cancel { job } => print_state(&client.control_job(job, JobControl::Cancel).await?, output)?,
+        JobsCommand::Wait { job, max_wait: None } => return wait(client, job, output).await,
+        JobsCommand::Wait { job, max_wait: Some(waited) } => {
+            let timed_out = |_| Failure::TimedOut { waited, reason: format!("job {job} has not finished") };
+            return tokio::time::timeout(waited, wait(client, job, output)).await.map_err(timed_out)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Runs [`follow`]. The outcome is negative unless the job succeeded.
+pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    Ok(Outcome::of(follow(client, id, output).await?.state() == JobState::Succeeded))
+}
+
+/// Waits for a job to finish, prints its final state, and returns it.
+///
+/// Progress goes to standard error: as a bar on a terminal, as one line per change elsewhere, and not at all with
+/// `--json`.
+pub(super) async fn follow(client: &Client, id: u64, output: &mut Output<'_>) -> Result<v1::Job, Failure> {
+    let (bar, json, mut shown) = (progress::percent_bar(output.json), output.json, None);
+    let show_progress = |job: &v1::Job| {
+        let is_working = job.state() == JobState::Running && !job.status.is_empty();
+        let status = if is_working { job.status.clone() } else { job_state(job) };
+        bar.set_position(job_percent(job));
+        bar.set_message(status.clone());
+        let line = format!("{:>3}% {status}", job_percent(job));
+        if bar.is_hidden() && !json && shown.as_ref() != Some(&line) {
+            print_stderr(&line);
+            shown = Some(line);
+        }
+    };
+    let job = client.wait_for_job(id, show_progress).await;
+    bar.finish_and_clear();
+    let job = job?;
+    print_state(&job, output)?;
+    Ok(job)
+}
+
+pub(super) fn print_state(job: &v1::Job, output: &mut Output<'_>) -> Result<(), Failure> {
+    let error = job.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    output.result(&json::job(job), || format!("job {} ({}): {}{error}", job.job_id, job.description, job_state(job)))
+}

@@ -1,0 +1,95 @@
+//! Nodes, range descriptors, settings, jobs and events as JSON.
+
+use flotilla_proto::v1;
+use flotilla_types::Key;
+use serde_json::{Value, json};
+
+use super::field::{job_percent, job_state, membership, time};
+
+/// Converts a node to JSON.
+#[must_use]
+pub fn node(node: &v1::Node) -> Value {
+    json!({
+        "node": node.node_id,
+        "address": node.address,
+        "locality": node.locality,
+        "live": node.live,
+        "membership": membership(node.membership()),
+        "version": node.version,
+        "replicas": node.replicas,
+        "leaders": node.leaders,
+    })
+}
+
+/// Converts a range descriptor to JSON.
+#[must_use]
+pub fn descriptor(descriptor: &v1::RangeDescriptor) -> Value {
+    let replicas: Vec<String> = descriptor.replicas.iter().map(replica).collect();
+    json!({
+        "range": descriptor.range_id,
+        "start": Key::new(descriptor.start.clone()).to_string(),
+        "end": Key::new(descriptor.end.clone()).to_string(),
+        "generation": descriptor.generation,
+        "replicas": replicas,
+    })
+}
+
+/// Formats a replica as its store id, followed by its role unless it is a plain voter.
+fn replica(replica: &v1::ReplicaDescriptor) -> String {
+    let mark = match replica.kind() {
+        v1::ReplicaKind::Voter | v1::ReplicaKind::Unspecified => "",
+        v1::ReplicaKind::Learner => " learner",
+        v1::ReplicaKind::VoterIncoming => " incoming",
+        v1::ReplicaKind::VoterOutgoing => " outgoing",
+        v1::ReplicaKind::VoterDemoting => " demoting",
+    };
+    format!("{}{mark}", replica.store_id)
+}
+
+/// Converts a setting to JSON.
+#[must_use]
+pub fn setting(setting: &v1::Setting) -> Value {
+    json!({
+        "name": setting.name,
+        "value": setting.value,
+        "default": setting.default_value,
+        "overridden": setting.overridden,
+        "type": setting.r#type,
+        "allowed": Some(&setting.bounds).filter(|bounds| !bounds.is_empty()),
+        "description": setting.description,
+    })
+}
+
+/// Converts a job to JSON.
+#[must_use]
+pub fn job(job: &v1::Job) -> Value {
+    json!({
+        "job": job.job_id,
+        "kind": job.kind,
+        "description": job.description,
+        "state": job_state(job),
+        "percent": job_percent(job),
+        "status": job.status,
+        "node": job.node_id,
+        "created": time(job.created),
+        "started": job.started.map(time),
+        "finished": job.finished.map(time),
+        "error": job.error,
+        "payload": serde_json::from_str::<Value>(&job.payload).ok(),
+    })
+}
+
+/// Converts an event to JSON.
+#[must_use]
+pub fn event(event: &v1::Event) -> Value {
+    json!({
+        "time": time(event.time),
+        "kind": event.kind,
+        "node": event.node_id,
+        "range": event.range_id,
+        "store": event.store_id,
+        "job": event.job_id,
+        "user": event.user,
+        "message": event.message,
+    })
+}

@@ -1,0 +1,60 @@
+//! Single values as the documents show them, so that text output can show them in the same way.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use flotilla_proto::v1;
+use flotilla_types::{Key, KeySpan};
+
+/// Formats nanoseconds since the Unix epoch as RFC 3339 in UTC, with milliseconds.
+#[must_use]
+pub fn time(nanoseconds: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(nanoseconds)).to_string()
+}
+
+/// Rounds a rate for output.
+#[must_use]
+pub fn whole(rate: f64) -> u64 {
+    rate.round() as u64
+}
+
+/// Converts a span to a type that can be displayed. An absent end is the end of the key space.
+#[must_use]
+pub fn key_span(span: &v1::KeySpan) -> KeySpan {
+    KeySpan { start: Key::new(span.start.clone()), end: span.end.clone().map_or(Key::MAX, Key::new) }
+}
+
+/// Formats the span of a policy. The default policy has none.
+#[must_use]
+pub fn policy_span(span: Option<&v1::KeySpan>) -> String {
+    span.map_or_else(|| "default".to_owned(), |span| key_span(span).to_string())
+}
+
+/// Returns whether the placement driver has finished starting and has settled.
+#[must_use]
+pub const fn is_settled(status: &v1::PlacementStatusResponse) -> bool {
+    status.ready && status.settled
+}
+
+/// Returns the name of a membership state.
+#[must_use]
+pub const fn membership(membership: v1::Membership) -> &'static str {
+    match membership {
+        v1::Membership::Unspecified => "unknown",
+        v1::Membership::Active => "active",
+        v1::Membership::Draining => "draining",
+        v1::Membership::Decommissioning => "decommissioning",
+        v1::Membership::Removed => "removed",
+    }
+}
+
+/// Returns the name of a job's state.
+#[must_use]
+pub fn job_state(job: &v1::Job) -> String {
+    job.state().as_str_name().trim_start_matches("JOB_STATE_").to_lowercase()
+}
+
+/// Returns the progress of a job in percent. Rounds down, so that 100 means complete.
+#[must_use]
+pub fn job_percent(job: &v1::Job) -> u64 {
+    (job.fraction * 100.0) as u64
+}
