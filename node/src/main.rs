@@ -29,11 +29,12 @@ use clap_complete::Shell;
 use flotilla_cli::demo::{self, DemoArgs};
 use flotilla_cli::shell::{self, SqlArgs};
 use flotilla_node::config::{
-    ConfigError, GatewayArgs, GatewayConfig, LogFormat, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy,
-    SingleNodeArgs, StartArgs,
+    ConfigError, GatewayArgs, GatewayConfig, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy, SingleNodeArgs,
+    StartArgs,
 };
 use flotilla_node::microbench::{self, MicrobenchArgs};
-use flotilla_node::observability::{http, logs};
+use flotilla_node::observability::http;
+use flotilla_node::observability::logs::{self, LogFormat};
 use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Gateway, Node, NodeError, Progress, single_node};
 use flotilla_node::stderr;

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use flotilla_types::{KeySpan, Timestamp};
 
 use crate::keys;
-use crate::mvcc;
+use crate::version_flags::FLAG_DELETE;
 
 /// The GC thresholds that one engine's compaction filters use. They are held in memory only, and the store publishes
 /// them again at startup.
@@ -272,7 +272,7 @@ impl Collector {
         if self.threshold.is_none_or(|threshold| timestamp > threshold) {
             return false;
         }
-        let is_garbage = if self.seen_newest { true } else { self.full && mvcc::is_deletion(value).unwrap_or(false) };
+        let is_garbage = self.seen_newest || (self.full && value.first().is_some_and(|flags| flags & FLAG_DELETE != 0));
         self.seen_newest = true;
         if is_garbage {
             self.versions += 1;

@@ -47,6 +47,7 @@ pub mod scheduling;
 mod sst;
 pub mod state;
 mod sync_mark;
+mod version_flags;
 pub mod writer;
 
 pub use sst::SstFile;

@@ -19,9 +19,7 @@ pub use self::changes::changes;
 use self::key_cursor::KeyCursor;
 use crate::engine::{EngineError, Reader, WriteBatch};
 use crate::keys;
-
-const FLAG_DELETE: u8 = 1;
-const FLAG_REQUEST: u8 = 2;
+use crate::version_flags::{FLAG_DELETE, FLAG_REQUEST};
 
 /// Maximum number of keys that one scan or change check examines without returning them. Each key takes a few
 /// microseconds, during which the thread serves no other request.

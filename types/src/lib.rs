@@ -41,6 +41,7 @@ mod record;
 mod report;
 mod request;
 mod restore;
+mod row;
 mod settings;
 mod txn;
 mod version;
@@ -66,9 +67,10 @@ pub use report::{
 };
 pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
-    ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,
+    ReplicaHash, Reply, TxnState, Write, WriteResult,
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
+pub use row::{Row, ScanResult};
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,

@@ -2,8 +2,10 @@
 
 use std::num::NonZeroUsize;
 
+use clap::Args;
 use clap::builder::{RangedU64ValueParser, TypedValueParser};
-use clap::{Args, ValueEnum};
+
+use crate::observability::logs::LogFormat;
 
 /// The largest accepted number of threads of one kind. More would be a typing error that exhausts the process's limits.
 const THREADS_MAX: u64 = 1024;
@@ -33,13 +35,4 @@ pub struct ProcessArgs {
     /// For tests: offset added to the wall clock, in milliseconds. May be negative.
     #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
     pub clock_skew_ms: i64,
-}
-
-/// Values of `--log-format`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// Human-readable text.
-    Text,
-    /// One JSON object per line.
-    Json,
 }

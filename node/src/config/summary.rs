@@ -3,9 +3,7 @@
 //! The summary is not redacted, so fields are listed one by one. Never list a field that can hold a credential.
 
 use super::{GatewayConfig, NodeConfig};
-
-/// The names and values of configuration fields.
-pub type ConfigSummary = Vec<(&'static str, String)>;
+use crate::rpc::ConfigSummary;
 
 macro_rules! summary {
     ($config:ident: $($($field:ident).+)*) => {

@@ -13,6 +13,7 @@ use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use flotilla_storage::writer::panic_message;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
@@ -24,7 +25,6 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::PANIC_TARGET;
 use super::recent::RECENT_LOG;
 use crate::auth::audit;
-use crate::config::LogFormat;
 use crate::stderr::{self, Class, Lost};
 
 /// Filter used when `RUST_LOG` is not set.
@@ -46,6 +46,15 @@ fn filter(directives: Option<&str>, default: &str) -> EnvFilter {
     let given = directives.filter(|directives| !directives.is_empty());
     let given = given.and_then(|directives| EnvFilter::try_new(format!("{always},{directives}")).ok());
     given.unwrap_or_else(|| EnvFilter::new(format!("{always},{default}")))
+}
+
+/// Values of `--log-format`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Human-readable text.
+    Text,
+    /// One JSON object per line.
+    Json,
 }
 
 /// Installs the global logger, and a panic hook that logs. Does nothing if a logger is already installed. Call

@@ -22,8 +22,10 @@ use tonic::transport::Channel;
 use crate::auth::Throttle;
 use crate::backup::NodeBackups;
 use crate::cluster::{Recovery, Versions};
-use crate::config::ConfigSummary;
 use crate::system::{CatalogCache, NodeLifecycle, System};
+
+/// The names and values of configuration fields.
+pub type ConfigSummary = Vec<(&'static str, String)>;
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
 /// clock.

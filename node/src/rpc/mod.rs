@@ -60,7 +60,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
 pub use buffers::Buffers;
-pub use context::{InitError, NodeContext, NodeView, ReplicaView};
+pub use context::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 pub(crate) use driver::locate as locate_driver;
 pub use placement::whatif::plan_topology;
 pub use router::GrpcRouter;

@@ -25,9 +25,8 @@ use crate::auth::Throttle;
 use crate::backup::NodeBackups;
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, InitHandler, InitRejected, Recovery, Versions};
-use crate::config::ConfigSummary;
 use crate::listener::CertificateStatus;
-use crate::rpc::{InitError, NodeContext, NodeView, ReplicaView};
+use crate::rpc::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 

@@ -8,14 +8,10 @@ use flotilla_kv::{KvError, Txn};
 use flotilla_types::{ClusterVersion, Fence, Key, RequestId, Timestamp};
 
 use crate::error::check_range;
+use crate::limits::BATCH_MAX;
 use crate::queue::{self, Queue};
 use crate::rows::Rows;
 use crate::{Claim, CoordinationError, Coordinator, Name, NewTask, Result, Retry, TaskId, topic};
-
-/// Maximum number of tasks or messages in one request.
-pub(crate) const BATCH_MAX: usize = 1024;
-/// Maximum size of a task or a message.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// One operation of a transaction. The name in each variant is that of a queue or a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]

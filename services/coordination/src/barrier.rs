@@ -13,8 +13,8 @@ use flotilla_types::Key;
 
 use crate::error::check_range;
 use crate::mirror::Mirror;
+use crate::owned::Owned;
 use crate::rows::Rows;
-use crate::session::Owned;
 use crate::{CoordinationError, Coordinator, Name, Result, SessionId};
 
 const PARTICIPANTS_MAX: u32 = 4096;

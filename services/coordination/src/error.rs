@@ -7,7 +7,7 @@ use flotilla_kv::KvError;
 use flotilla_types::Key;
 use thiserror::Error;
 
-use crate::{Name, Result, SessionId};
+use crate::{Result, SessionId};
 
 /// A failed coordination request. Only `Kv` can mean that a retry may succeed, or that the request may have had an
 /// effect.
@@ -32,17 +32,17 @@ pub enum CoordinationError {
     #[error("group '{group}' already has a member '{member}': use another name, or wait until its session ends")]
     MemberExists {
         /// The group.
-        group: Name,
+        group: String,
         /// The member's name.
-        member: Name,
+        member: String,
     },
     /// The topic has no such subscription.
     #[error("topic '{topic}' has no subscription '{subscription}': subscribe first")]
     SubscriptionNotFound {
         /// The topic.
-        topic: Name,
+        topic: String,
         /// The subscription's name.
-        subscription: Name,
+        subscription: String,
     },
     /// A row cannot be decoded.
     #[error("the coordination record {0} is corrupt")]

@@ -7,8 +7,8 @@ use flotilla_types::{Key, KeySpan, Timestamp};
 
 use crate::error::check_size;
 use crate::mirror::{MIRROR_BYTES_MAX, Mirror};
+use crate::owned::Owned;
 use crate::rows::{Rows, decode};
-use crate::session::Owned;
 use crate::{CoordinationError, Coordinator, Name, Result, SessionId};
 
 /// Maximum size of a member's value.
@@ -79,7 +79,7 @@ impl Coordinator {
             let existing: Option<MemberRecord> = rows.lock(&key).await?;
             self.require_session(rows, *session).await?;
             if existing.is_some_and(|existing| existing.session != session.0) {
-                return Err(CoordinationError::MemberExists { group: group.clone(), member: name.clone() });
+                return Err(CoordinationError::MemberExists { group: group.to_string(), member: name.to_string() });
             }
             let record = MemberRecord { name: name.to_string(), session: session.0.into(), value: value.clone() };
             rows.put(key.clone(), &record).await?;

@@ -6,7 +6,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `session` | sessions, their expiry, and the removal of what they own |
+//! | `session`, `owned` | sessions, their expiry, and the list and removal of what they own |
 //! | `write` | key-value writes with fences, and keys that belong to a session |
 //! | `lock` | fair locks with fencing tokens; an election is a lock with a value |
 //! | `group`, `barrier` | group membership, barriers and double barriers |
@@ -29,12 +29,15 @@ mod action;
 mod barrier;
 mod error;
 mod group;
+mod limits;
 mod lock;
 mod mirror;
 mod name;
+mod owned;
 mod queue;
 mod rows;
 mod session;
+mod session_id;
 mod topic;
 mod write;
 
@@ -48,8 +51,10 @@ pub use error::CoordinationError;
 pub use group::{GroupObserver, Member};
 pub use lock::{Acquired, Candidate, Holder, LockObserver, LockState};
 pub use name::Name;
+pub use owned::{owned_version, ownership_span};
 pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, TaskId};
-pub use session::{EXPIRY_GRACE, SessionId, SessionLease, TTL_DEFAULT, owned_version, ownership_span};
+pub use session::{EXPIRY_GRACE, SessionLease, TTL_DEFAULT};
+pub use session_id::SessionId;
 pub use topic::{Message, TopicState};
 pub use write::WriteConditions;
 

@@ -18,8 +18,8 @@ use prost::Message as _;
 
 use crate::error::check_size;
 use crate::mirror::{MIRROR_BYTES_MAX, Mirror};
+use crate::owned::Owned;
 use crate::rows::{Rows, decode};
-use crate::session::Owned;
 use crate::{CoordinationError, Coordinator, Name, Result, SessionId};
 
 /// Maximum size of a candidate's value.

@@ -17,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Row, Timestamp};
 
-use crate::action::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::error::{check_range, check_size};
+use crate::limits::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::name::key_suffix;
 use crate::rows::Rows;
 use crate::{CoordinationError, Coordinator, Name, Result};
@@ -67,7 +67,7 @@ struct Cursors {
 impl Cursors {
     fn get(&self, topic: &Name, subscription: &Name) -> Result<u64> {
         self.by_subscription.get(subscription.as_str()).copied().ok_or_else(|| {
-            CoordinationError::SubscriptionNotFound { topic: topic.clone(), subscription: subscription.clone() }
+            CoordinationError::SubscriptionNotFound { topic: topic.to_string(), subscription: subscription.to_string() }
         })
     }
 

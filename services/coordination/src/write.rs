@@ -10,7 +10,7 @@ use flotilla_types::{
     counter,
 };
 
-use crate::session::Owned;
+use crate::owned::Owned;
 use crate::{CoordinationError, Coordinator, Result, SessionId};
 
 /// What must hold when a write commits.

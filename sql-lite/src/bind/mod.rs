@@ -10,8 +10,6 @@
 mod ast;
 mod columns;
 mod expr;
-#[cfg(any(test, feature = "fuzzing"))]
-pub mod fuzz;
 mod limits;
 mod modify;
 mod parameters;

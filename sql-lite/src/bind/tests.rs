@@ -15,7 +15,7 @@ use crate::value::{BaseType, Datum, Type};
 fn bind(sql: &str) -> Result<Statement> {
     let Ast::Postgres(ast) = parse(sql)?.remove(0).ast else { panic!("{sql} is an extension") };
     let statement = bind_statement(&ast, Some(&[]), &Environment::for_test())?;
-    super::fuzz::check_variables(&statement);
+    crate::fuzz::sql_text::check_variables(&statement);
     Ok(statement)
 }
 

@@ -15,7 +15,7 @@ use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
 
-use crate::checks::recovery;
+use crate::run::final_checks::recovery;
 use crate::runtime::disk::Disk;
 use crate::runtime::time::lock;
 use crate::setup::Setup;

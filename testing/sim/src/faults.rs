@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use flotilla_range::event::Event;
-use flotilla_types::{Locality, Reply, StoreId, TxnOpResult};
+use flotilla_types::{Locality, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::runtime::time::lock;
 use crate::setup::datacenter;
 use crate::world::World;
+use crate::world::crash_trigger::{CrashTrigger, Step};
 
 /// A fault that the simulator can inject.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,35 +47,6 @@ pub(crate) enum Fault {
     DamagedEntry(StoreId),
     /// A node crashes at a specific step of a transaction.
     CrashTrigger(CrashTrigger),
-}
-
-/// Crashes a node when the next response for a given transaction step arrives: either the gateway that receives the
-/// response or the leader that sent it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CrashTrigger {
-    step: Step,
-    pub(crate) kills_gateway: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// A transactional write succeeded.
-    Written,
-    /// The transaction record was staged for a parallel commit.
-    Staged,
-    /// The transaction record was committed or aborted.
-    Ended,
-}
-
-impl CrashTrigger {
-    pub(crate) const fn matches(self, reply: &Reply) -> bool {
-        matches!(
-            (self.step, reply),
-            (Step::Written, Reply::Txn { result: TxnOpResult::Written, .. })
-                | (Step::Staged, Reply::Staged)
-                | (Step::Ended, Reply::Ended(_))
-        )
-    }
 }
 
 /// The fault settings of one seed.

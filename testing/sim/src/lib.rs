@@ -11,12 +11,12 @@
 //! - [`Cluster`] lets a test inject chosen faults and send chosen requests.
 //!
 //! ```text
-//!   run          schedules everything that happens in one seed
+//!   run          schedules everything that happens in one seed, and checks the state after healing
 //!    ├► workload   random clients: key-value operations, transactions, watches, coordination and SQL
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
-//!    ├► checks     linearizability, invariants, state after healing
-//!    └► world      the event queue, which connects the nodes
+//!    ├► checks     linearizability, and the history of all written versions
+//!    └► world      the event queue, which connects the nodes, and the invariants across nodes
 //!        ├► setup    the initial stores, localities and settings
 //!        ├► services the placement driver, jobs and settings of one node
 //!        ├► sql      the SQL engine of one node

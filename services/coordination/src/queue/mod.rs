@@ -24,8 +24,8 @@ use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, RequestId, Row, Timestamp, nanoseconds};
 
 pub(crate) use self::dispatcher::Dispatchers;
-use crate::action::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::error::{check_range, check_size};
+use crate::limits::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::name::key_suffix;
 use crate::rows::{Rows, decode};
 use crate::{CoordinationError, Coordinator, Name, Result};

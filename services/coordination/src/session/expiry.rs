@@ -18,11 +18,11 @@ use std::time::Duration;
 use flotilla_types::{ClusterVersion, KeySpan, Row, Timestamp, keys};
 use futures::FutureExt;
 
-use super::{LEASE_PREFIX, SessionId, SessionRecord};
+use super::{LEASE_PREFIX, SessionRecord};
 use crate::mirror::Mirror;
 use crate::name::key_suffix;
 use crate::rows::decode;
-use crate::{Coordinator, Result};
+use crate::{Coordinator, Result, SessionId};
 
 /// The time that clients get to renew their sessions after an outage.
 pub const EXPIRY_GRACE: Duration = Duration::from_secs(5);

@@ -13,7 +13,6 @@
 mod cleanup;
 mod expiry;
 
-use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -23,22 +22,16 @@ use flotilla_types::{
     keys, milliseconds,
 };
 
-pub(crate) use self::cleanup::Owned;
-pub use self::cleanup::{owned_version, ownership_span};
 pub use self::expiry::EXPIRY_GRACE;
 use crate::error::check_range;
 use crate::rows::{Rows, decode, encode};
-use crate::{CoordinationError, Coordinator, Result};
+use crate::{CoordinationError, Coordinator, Result, SessionId};
 
 /// The TTL of a session whose client does not choose one.
 pub const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// A shorter TTL could run out during an outage that is too brief to be noticed.
 const TTL_ALLOWED: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 const LEASE_PREFIX: &[u8] = b"session/lease/";
-
-/// Identifies a session. It is the id of the request that created the session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
     /// Validates an id from a client or from a stored record.
@@ -56,12 +49,6 @@ impl SessionId {
 
     fn lease_key(self) -> Key {
         keys::coordination(&[LEASE_PREFIX, &self.0])
-    }
-}
-
-impl fmt::Display for SessionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        RequestId(self.0).fmt(f)
     }
 }
 

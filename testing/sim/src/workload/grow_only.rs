@@ -18,9 +18,8 @@ use flotilla_kv::KvError;
 use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
 use rand::Rng;
 
-use crate::run::TXN_CLIENTS;
 use crate::runtime::time::lock;
-use crate::workload::transactions::{Record, Session, TxnStatus, key};
+use crate::workload::transactions::{Record, Session, TXN_CLIENTS, TxnStatus, key};
 
 pub(crate) const COUNTERS: u8 = 2;
 /// Number of clients that write to each group.

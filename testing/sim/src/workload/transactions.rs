@@ -26,6 +26,8 @@ use crate::runtime::time::lock;
 use crate::workload::grow_only::{self, Added, number};
 use crate::workload::one_shots;
 
+/// Number of transactional clients.
+pub(crate) const TXN_CLIENTS: usize = 4;
 /// Number of lists in the list-append workload.
 pub(crate) const LISTS: u8 = 8;
 const ACCOUNTS: u8 = 6;

@@ -10,6 +10,8 @@
 //! descriptor lookups, transaction pushes, meta record updates and protected timestamp reads.
 
 mod control;
+pub(crate) mod crash_trigger;
+mod invariants;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,9 +36,9 @@ use futures::channel::oneshot;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::checks::invariants::Invariants;
+use self::crash_trigger::CrashTrigger;
+use self::invariants::Invariants;
 use crate::checks::versions::Versions;
-use crate::faults::CrashTrigger;
 use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
 use crate::runtime::control::Message;
 use crate::runtime::executor::Executor;

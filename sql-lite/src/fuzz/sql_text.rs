@@ -4,7 +4,7 @@
 
 use pg_query::NodeEnum;
 
-use super::bind_statement;
+use crate::bind::bind_statement;
 use crate::context::Environment;
 use crate::optimize::optimize;
 use crate::parse::{Ast, normalize, parse};
@@ -33,7 +33,7 @@ pub fn check(input: &[u8]) -> bool {
 }
 
 /// Checks that a plan produces every variable that it uses.
-pub(super) fn check_variables(statement: &Statement) {
+pub(crate) fn check_variables(statement: &Statement) {
     assert!(Node::Plan(&statement.plan).free_vars().is_empty(), "the plan has free variables");
     let produced = statement.plan.output_vars();
     assert!(statement.output.iter().flatten().all(|column| produced.contains(&column.var)), "a column is missing");

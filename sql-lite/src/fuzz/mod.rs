@@ -1,6 +1,7 @@
 //! The bodies of the fuzz targets of this crate (docs/design/testing.md, "Fuzzing").
 
-pub use crate::bind::fuzz as sql_text;
+pub mod sql_text;
+
 pub use crate::codec::fuzz as sql_keys;
 pub use crate::exec::copy::fuzz as copy_data;
 pub use crate::value::fuzz as sql_values;

@@ -4,6 +4,8 @@
 //! the placement driver and an administrator split and move ranges. Second, all faults are healed and the cluster must
 //! recover. Third, the histories that the clients recorded are checked. The simulation stops at the first failure.
 
+pub(crate) mod final_checks;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,9 +15,9 @@ use flotilla_types::{Isolation, Key, Keyspace, StoreId, nanoseconds};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
+use self::final_checks::{coordination, placement, recovery, sql};
 use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
-use crate::checks::{coordination, placement, recovery, sql};
 use crate::faults::{self, Fault, Profile};
 use crate::runtime::time::lock;
 use crate::setup::Setup;
@@ -27,13 +29,11 @@ use crate::workload::kv::{
 };
 use crate::workload::one_shots;
 use crate::workload::sql::SqlWorkload;
-use crate::workload::transactions::{self, TxnStatus};
+use crate::workload::transactions::{self, TXN_CLIENTS, TxnStatus};
 use crate::world::World;
 
 /// Number of key-value clients. One extra client, with this index, reads all keys at the end.
 const CLIENTS: usize = 6;
-/// Number of transactional clients.
-pub(crate) const TXN_CLIENTS: usize = 4;
 /// A run of 60 seconds or more is extended until it has completed this many operations and committed `COMMITTED_MIN`
 /// transactions. It fails if it never does.
 const OPERATIONS_MIN: u64 = 500;
