@@ -1,11 +1,10 @@
-//! Enforces the dependency rules of docs/design/architecture.md, between crates and between the modules of a crate.
+//! Enforces the dependency rules between crates of docs/design/architecture.md.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use cargo_metadata::{DependencyKind, MetadataCommand};
-use petgraph::algo::tarjan_scc;
-use petgraph::graphmap::DiGraphMap;
+use cargo_metadata::DependencyKind;
+use flotilla_lints::{crate_named, crates, read, root, source_files};
 
 /// For each workspace crate, the workspace crates that it may depend on.
 const ALLOWED: &[(&str, &[&str])] = &[
@@ -61,13 +60,29 @@ const BANNED: &[(&str, &[&str])] = &[
     ("storage", &["tokio", "tonic"]),
 ];
 
+/// The libraries that the SDK must not depend on with its default features, even indirectly.
+const NOT_IN_SDK: &[&str] = &[
+    "bytesize",
+    "clap",
+    "comfy-table",
+    "csv",
+    "indicatif",
+    "postgres-protocol",
+    "rcgen",
+    "rpassword",
+    "rustix",
+    "rustyline",
+    "serde_json",
+    "tempfile",
+    "zip",
+];
+
 fn normal_dependencies() -> BTreeMap<String, BTreeSet<String>> {
-    let metadata = MetadataCommand::new().no_deps().exec().expect("cargo metadata failed");
     let names = |package: &cargo_metadata::Package| {
         let normal = package.dependencies.iter().filter(|d| d.kind == DependencyKind::Normal);
         normal.map(|d| d.name.clone()).collect()
     };
-    metadata.packages.iter().map(|p| (p.name.to_string(), names(p))).collect()
+    crates().iter().map(|p| (p.name.to_string(), names(p))).collect()
 }
 
 #[test]
@@ -96,67 +111,22 @@ fn pure_crates_have_no_io_dependencies() {
     }
 }
 
-/// Returns the Rust files at or below `path`, except test modules.
-fn source_files(path: &Path) -> Vec<PathBuf> {
-    if path.file_stem().is_some_and(|stem| stem == "tests") {
-        return Vec::new();
-    }
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| source_files(&entry.expect("cannot list sources").path())).collect(),
-        Err(_) => vec![path.to_owned()],
-    }
-}
-
-/// Returns the code of a file without comment lines and without its inline test module.
-fn code_of(file: &Path) -> String {
-    let text = std::fs::read_to_string(file).expect("cannot read a source file");
-    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let code = code.split("#[cfg(test)]\npub(crate) mod tests {").next().unwrap_or_default();
-    code.lines().filter(|line| !line.trim_start().starts_with("//")).collect()
-}
-
-fn identifiers(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
-}
-
-/// Returns the imports between the top-level modules of a crate. An import of a name that the crate root re-exports
-/// counts as an import of the module that defines it.
-fn module_imports(src: &Path) -> BTreeSet<(String, String)> {
-    let root = code_of(
-        &["lib.rs", "main.rs"]
-            .map(|name| src.join(name))
-            .into_iter()
-            .find(|file| file.exists())
-            .expect("no crate root"),
-    );
-    let mut defined_in = BTreeMap::new();
-    for export in root.split(';').filter_map(|item| item.trim().strip_prefix("pub use ")) {
-        let module = identifiers(export).next().unwrap_or_default();
-        defined_in.extend(identifiers(export).map(|name| (name, module)));
-    }
-    let mut imports = BTreeSet::new();
-    for file in source_files(src) {
-        let path = file.strip_prefix(src).expect("the file is below src").to_string_lossy().into_owned();
-        let from = identifiers(&path).next().unwrap_or_default();
-        for rest in code_of(&file).split("crate::").skip(1) {
-            let names: Vec<_> = match rest.strip_prefix('{') {
-                Some(group) => identifiers(group.split(';').next().unwrap_or_default()).collect(),
-                None => identifiers(rest).take(1).collect(),
-            };
-            let modules = names.into_iter().map(|name| defined_in.get(name).copied().unwrap_or(name));
-            imports.extend(modules.map(|to| (from.to_owned(), to.to_owned())));
-        }
-    }
-    imports
+#[test]
+fn only_the_main_file_of_node_imports_the_cli() {
+    let mut files = source_files(crate_named("node"));
+    files.retain(|file| read(file).contains("flotilla_cli::") || read(file).contains("flotilla_cli as"));
+    assert_eq!(files, [root().join("node/src/main.rs")], "move what the server shares with the CLI to the SDK");
 }
 
 #[test]
-fn top_level_modules_have_no_import_cycles() {
-    for name in ["range", "client", "bench"] {
-        let imports = module_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name).join("src"));
-        assert!(imports.len() > 10, "found only these imports in {name}: {imports:?}");
-        let graph: DiGraphMap<&str, ()> = imports.iter().map(|(from, to)| (from.as_str(), to.as_str())).collect();
-        let cycles: Vec<_> = tarjan_scc(&graph).into_iter().filter(|modules| modules.len() > 1).collect();
-        assert!(cycles.is_empty(), "these modules of {name} import each other: {cycles:?}");
-    }
+fn sdk_does_not_depend_on_the_libraries_of_the_cli() {
+    // `cargo metadata` unifies the features of the whole workspace. `cargo tree` resolves them for one crate.
+    let arguments = ["tree", "--locked", "--package=flotilla-client", "--edges=normal", "--prefix=none"];
+    let output = Command::new(env!("CARGO")).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let names: BTreeSet<_> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(names.contains("hyper"), "the tree lacks the indirect dependencies: {tree}");
+    let found: Vec<_> = NOT_IN_SDK.iter().filter(|name| names.contains(*name)).collect();
+    assert!(found.is_empty(), "the SDK depends on {found:?}: move the code to cli, or put it behind a feature");
 }

@@ -1,19 +1,10 @@
 //! Checks that every log message is constant up to its first colon or semicolon. `flotilla debug zip` does not redact
 //! that part (node/src/observability/recent.rs).
 
-#![allow(clippy::unwrap_used, reason = "helpers of a test may unwrap as the test may")]
-
-use std::path::{Path, PathBuf};
+use flotilla_lints::{crates, read, source_files};
 
 /// The macros of `tracing` that can log at INFO or above.
 const MACROS: [&str; 4] = ["info", "warn", "error", "event"];
-
-fn rust_files(path: PathBuf) -> Vec<PathBuf> {
-    match path.read_dir() {
-        Ok(entries) => entries.flat_map(|entry| rust_files(entry.unwrap().path())).collect(),
-        Err(_) => Vec::from_iter(path.extension().is_some_and(|extension| extension == "rs").then_some(path)),
-    }
-}
 
 /// Returns the first argument that is a string literal, given the source text after a macro's opening parenthesis.
 fn format_string(arguments: &str) -> Option<&str> {
@@ -66,10 +57,9 @@ fn rule_accepts_only_constant_summaries() {
 
 #[test]
 fn log_messages_start_with_a_constant() {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").read_dir().unwrap();
-    let files: Vec<_> = crates.flat_map(|entry| rust_files(entry.unwrap().path().join("src"))).collect();
+    let files: Vec<_> = crates().iter().flat_map(source_files).collect();
     assert!(!files.is_empty());
-    let found = files.iter().map(|file| (file, violations(&std::fs::read_to_string(file).unwrap())));
+    let found = files.iter().map(|file| (file, violations(&read(file))));
     let found: Vec<_> = found.filter(|(_, violations)| !violations.is_empty()).collect();
     assert!(found.is_empty(), "call `tracing::info!` by its path, and put data in fields or after a colon: {found:#?}");
 }

@@ -2,21 +2,9 @@
 //!
 //! These checks only compare names. `make e2e-monitoring` evaluates the rules and the queries with Prometheus.
 
-#![allow(clippy::unwrap_used, reason = "helpers of a test may unwrap as the test may")]
-
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 
-/// The crates that run in a node and record metrics.
-const CRATES: [&str; 8] = ["backup", "coordination", "kv", "node", "range", "sql-lite", "storage", "system"];
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
-
-fn read(path: impl AsRef<Path>) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap()
-}
+use flotilla_lints::{crate_named, crates, read, source_files};
 
 /// Returns the rest of each line that starts with `prefix`, after its indentation.
 fn lines_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
@@ -40,19 +28,20 @@ fn documented() -> BTreeSet<String> {
     names
 }
 
-/// Collects the string literals that are metric names from the Rust files under `path`.
-fn collect_literals(path: &Path, names: &mut BTreeSet<String>) {
-    if path.is_dir() {
-        path.read_dir().unwrap().for_each(|entry| collect_literals(&entry.unwrap().path(), names));
-    } else if path.extension().is_some_and(|extension| extension == "rs") {
-        names.extend(read(path).split('"').filter(|part| is_metric_name(part)).map(str::to_owned));
+/// Returns the string literals that are metric names, from `node` and the crates that it depends on.
+fn recorded() -> BTreeSet<String> {
+    let node = crate_named("node");
+    let is_in_node = |name: &str| name == node.name.as_str() || node.dependencies.iter().any(|d| d.name == name);
+    let mut names = BTreeSet::new();
+    for file in crates().iter().filter(|package| is_in_node(&package.name)).flat_map(source_files) {
+        names.extend(read(file).split('"').filter(|part| is_metric_name(part)).map(str::to_owned));
     }
+    names
 }
 
 #[test]
 fn reference_lists_exactly_the_metrics_in_the_code() {
-    let (mut recorded, documented) = (BTreeSet::new(), documented());
-    CRATES.iter().for_each(|name| collect_literals(&root().join(name).join("src"), &mut recorded));
+    let (mut recorded, documented) = (recorded(), documented());
     recorded.retain(|name| !name.ends_with('_'));
     // The console reads the buckets of histograms.
     recorded.retain(|name| !name.strip_suffix("_bucket").is_some_and(|histogram| documented.contains(histogram)));
