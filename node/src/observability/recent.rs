@@ -1,8 +1,8 @@
 //! Keeps the most recent log lines in memory, for `flotilla debug zip`.
 //!
 //! Lines are kept in parts, so that the client can redact them without searching text. A message is divided at its
-//! first colon or semicolon. The part before it, the *summary*, is a constant: testing/lints/tests/log_messages.rs checks that
-//! for every log statement in the workspace.
+//! first colon or semicolon. The part before it, the *summary*, is a constant: testing/lints/tests/log_messages.rs
+//! checks that for every log statement in the workspace.
 //!
 //! Not kept are the audit log, which quotes requests, the messages of panics, which may quote values, and levels below
 //! INFO.

@@ -1,8 +1,8 @@
 //! The names, types, labels and help texts of all metrics.
 //!
 //! Their only source is docs/reference/metrics.md, which is compiled into the binary, so the help text cannot differ
-//! from the documentation. `testing/lints/tests/monitoring.rs` checks that the page lists exactly the metrics that the code
-//! records. An entry is a top-level list item of this form, of which the labels are optional:
+//! from the documentation. `testing/lints/tests/monitoring.rs` checks that the page lists exactly the metrics that the
+//! code records. An entry is a top-level list item of this form, of which the labels are optional:
 //!
 //! ```text
 //! - `NAME` (TYPE; `LABEL`, `LABEL`): description, which may continue on indented lines.
