@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, Reply, StoreId};
 
-use crate::send::{Action, OVERLOAD_RETRIES, Target};
+use crate::router::send::{Action, OVERLOAD_RETRIES, Target};
 use crate::{KvError, Router};
 
 /// The two ranges on either side of a split key.

@@ -10,10 +10,10 @@
 //! get, write, scan, delete_range, split, Txn, ...                    read.rs, write.rs, admin.rs, txn/
 //!   │ split by range
 //!   ▼
-//! retry loop (same request id; next replica, or back off)            send.rs, backoff.rs
-//!   ├─ which range?    cache ─► meta2 ─► meta1 ─► Transport::root    cache.rs, lookup.rs
-//!   ├─ which replica?  leader hints, circuit breakers                replicas.rs
-//!   ├─ which path?     directly, or through another node             relay.rs
+//! retry loop (same request id; next replica, or back off)            router/send.rs, backoff.rs
+//!   ├─ which range?    cache ─► meta2 ─► meta1 ─► Transport::root    router/cache.rs, router/lookup.rs
+//!   ├─ which replica?  leader hints, circuit breakers                router/replicas.rs
+//!   ├─ which path?     directly, or through another node             router/relay.rs
 //!   ▼
 //! Transport::send
 //! ```
@@ -36,34 +36,33 @@
 
 mod admin;
 mod backoff;
-mod cache;
+mod config;
 mod error;
-mod lookup;
 mod ports;
 mod protect;
 mod read;
-mod relay;
-mod replicas;
 mod restore;
 mod router;
-mod send;
+mod state;
 mod trace;
 mod txn;
+mod txn_handle;
 mod watch;
 mod write;
 
 pub use admin::Halves;
 pub use backoff::Backoff;
+pub use config::{RouterConfig, TxnConfig, WatchConfig};
 pub use error::{KvError, RetryReason};
 pub use ports::{AttemptProgress, Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
-pub use relay::relay;
-pub use router::{Router, RouterConfig};
+pub use router::Router;
+pub use router::relay::relay;
+pub use state::txn::registry::{LockWait, OpenTxn};
+pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::{Attempt, Trace};
-pub use txn::{
-    AsOf, Committed, GetManyRequest, KeyWrite, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions,
-    TxnResult,
-};
-pub use watch::{ChangeScan, Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats};
+pub use txn::{AsOf, Committed, GetManyRequest, KeyWrite, Savepoint, Txn, TxnOptions, TxnResult};
+pub use txn_handle::TxnHandle;
+pub use watch::{ChangeScan, Watch, WatchRequest};
 pub use write::DeleteResult;

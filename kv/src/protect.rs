@@ -19,7 +19,7 @@ use flotilla_types::{
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::error::not_empty;
-use crate::send::{Action, Target};
+use crate::router::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Number of ranges contacted concurrently. At this rate, 10,000 ranges take a few seconds over a WAN.

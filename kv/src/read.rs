@@ -15,7 +15,7 @@ use std::time::Duration;
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Read, ReadAt, Reply, Row, ScanResult, Timestamp};
 
 use crate::error::not_empty;
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target, scanned};
 use crate::{KvError, Router};
 
 /// Maximum number of uncertainty restarts, after which the scan waits out the whole uncertainty interval.
@@ -322,14 +322,6 @@ fn resume_after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
         (piece.start > rest.start).then(|| piece.start.clone())
     } else {
         (piece.end < rest.end).then(|| piece.end.clone())
-    }
-}
-
-/// Extracts the scan result from a reply.
-pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
-    match reply {
-        Reply::Scan(result) => Ok(result),
-        _ => Err(KvError::Unavailable { range: None, message: "unexpected reply type for a scan".to_owned() }),
     }
 }
 

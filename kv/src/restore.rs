@@ -12,7 +12,7 @@ use flotilla_types::{
 };
 
 use crate::error::not_empty;
-use crate::send::{Action, Target};
+use crate::router::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Maximum number of rows in one request. This bounds the time for which it occupies the raftstore thread.

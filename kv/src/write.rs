@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Reply, RequestId, Timestamp, Write, WriteResult};
 
 use crate::error::not_empty;
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
 /// Maximum number of keys that one piece of a `DeleteRange` removes. This bounds the size of the Raft entry.

@@ -11,11 +11,10 @@ use flotilla_types::{
     RecordOp, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnMeta, TxnState,
 };
 
-use super::TxnHandle;
 use super::heartbeat::spans;
 use crate::backoff::Backoff;
-use crate::send::{Action, Failed, Target};
-use crate::{KvError, Router};
+use crate::router::send::{Action, Failed, Target};
+use crate::{KvError, Router, TxnHandle};
 
 /// How long a cleanup task keeps retrying.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,13 +19,13 @@ use flotilla_types::{
     Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
 
-use super::buffer::Mutation;
 use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
 use super::refresh::refresh_failed;
-use super::{Phase, REQUEST_BYTES_MAX, Txn, TxnHandle, metrics};
-use crate::send::{Action, Failed, Target};
-use crate::{KvError, RetryReason, Router};
+use super::{Phase, REQUEST_BYTES_MAX, Txn, metrics};
+use crate::router::send::{Action, Failed, Target};
+use crate::state::txn::buffer::Mutation;
+use crate::{KvError, RetryReason, Router, TxnHandle};
 
 /// Maximum number of commit attempts. Each push by a reader requires another attempt at a higher timestamp.
 const COMMIT_ATTEMPTS_MAX: u32 = 10;

@@ -21,7 +21,7 @@ use futures::future::join_all;
 use super::Txn;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
 use super::parallel::GROUP_MAX;
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
 /// Maximum number of concurrent requests of one batch.

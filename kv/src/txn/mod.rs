@@ -5,7 +5,7 @@
 //! | `operations` | sends single operations and scans of a [`Txn`], range by range |
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
-//! | `writes`, `buffer` | keep writes at the gateway until the commit, or send them at once |
+//! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
@@ -15,13 +15,12 @@
 //! | `parallel` | writes intents with one request per range, and stages the record along with them |
 //! | `one_shot` | runs and retries transactions that are submitted as a whole |
 //! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
-//! | `registry`, `metrics` | expose open transactions, lock waits and counters |
+//! | `metrics` | counts transactions and their outcomes |
 //!
 //! Beginning a transaction writes nothing, and a transaction that only reads needs no record. The coordinator lives
 //! only as long as its [`Txn`]: dropping that without a commit rolls the transaction back. If the node dies, the
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
-pub(crate) mod buffer;
 mod cleanup;
 mod commit;
 mod deadlock;
@@ -29,14 +28,13 @@ mod fences;
 mod get_many;
 mod guards;
 mod heartbeat;
-pub(crate) mod limiter;
+mod limiter;
 mod metrics;
 mod one_shot;
 mod operations;
 mod parallel;
 mod push;
 mod refresh;
-pub(crate) mod registry;
 mod skip_locked;
 mod writes;
 
@@ -47,17 +45,16 @@ use std::time::Duration;
 use flotilla_types::{
     Fence, Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
 };
-
-use crate::{KvError, RetryReason, Router};
-use buffer::WriteBuffer;
 use guards::Guards;
-use heartbeat::Heartbeat;
 use metrics::Cause;
+
+use crate::state::txn::buffer::WriteBuffer;
+use crate::state::txn::heartbeat::Heartbeat;
+use crate::{KvError, RetryReason, Router, TxnHandle};
 
 pub use commit::Committed;
 pub use get_many::GetManyRequest;
 pub use one_shot::TxnResult;
-pub use registry::{LockWait, OpenTxn};
 pub use writes::KeyWrite;
 
 /// Options for one transaction.
@@ -97,69 +94,8 @@ pub enum AsOf {
     MaxStaleness(Duration),
 }
 
-/// Per-node transaction limits, and switches that let tests disable individual optimisations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TxnConfig {
-    /// Maximum number of keys that a transaction may lock.
-    pub locks_max: usize,
-    /// Maximum bytes of keys and values that a transaction may write.
-    pub bytes_max: usize,
-    /// Maximum age of a transaction. Its snapshot must stay above the GC threshold, and its locks block others and GC.
-    pub age_max: Duration,
-    /// Locks per second that this gateway resolves in the background for large transactions. The first few hundred
-    /// locks of each transaction are exempt.
-    pub resolved_per_second: u32,
-    /// Maximum memory of one transaction's write buffer, in bytes. Zero turns buffering off.
-    pub buffer_bytes_max: usize,
-    /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
-    pub buffer_memory_max: usize,
-    /// Whether a transaction within one range commits with a single write (one-phase commit).
-    pub one_phase: bool,
-    /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
-    pub parallel_commit: bool,
-    /// Whether the commit request itself resolves the locks if they all lie in the range of the transaction record
-    /// (local commit).
-    pub local_commit: bool,
-}
-
-impl Default for TxnConfig {
-    fn default() -> Self {
-        Self {
-            locks_max: 262_144,
-            bytes_max: 64 << 20,
-            age_max: Duration::from_secs(3600),
-            // About half a CPU core on a store, at 25 microseconds per lock.
-            resolved_per_second: 20_000,
-            buffer_bytes_max: 1 << 20,
-            buffer_memory_max: 64 << 20,
-            one_phase: true,
-            parallel_commit: true,
-            local_commit: true,
-        }
-    }
-}
-
 /// Maximum bytes that one request may write to a range. The Raft entry must fit in one message.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-
-/// Identifies a transaction's record, so that [`Router::outcome`] can resolve an ambiguous commit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TxnHandle {
-    /// The transaction id.
-    pub id: TxnId,
-    /// The key at which the transaction record is stored.
-    pub anchor: Key,
-    /// The coordinator's clock reading when it chose the anchor key. See [`TxnMeta::anchored_at`].
-    pub anchored_at: Timestamp,
-    /// The deduplication id: at most one transaction commits per id. See [`TxnMeta::commit_id`].
-    pub commit_id: RequestId,
-}
-
-impl From<&TxnMeta> for TxnHandle {
-    fn from(meta: &TxnMeta) -> Self {
-        Self { id: meta.id, anchor: meta.anchor.clone(), anchored_at: meta.anchored_at, commit_id: meta.commit_id }
-    }
-}
 
 /// A point within a transaction that it can roll back to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,11 +20,11 @@ use flotilla_types::{
 };
 
 use super::parallel::Writes;
-use super::{Committed, Txn, TxnHandle, TxnOptions};
+use super::{Committed, Txn, TxnOptions};
 use crate::backoff::Backoff;
 use crate::error::not_empty;
-use crate::send::{Action, Target};
-use crate::{DeleteResult, KvError, Router};
+use crate::router::send::{Action, Target};
+use crate::{DeleteResult, KvError, Router, TxnHandle};
 
 /// Number of attempts that send their writes concurrently. Later attempts take the locks in order, which works better
 /// under contention.

@@ -20,7 +20,7 @@ use futures::future::{Either, select};
 use super::{AsOf, Call, Phase, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.

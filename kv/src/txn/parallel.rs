@@ -16,11 +16,11 @@ use flotilla_types::{
 };
 use futures::future::{OptionFuture, join_all, join3};
 
-use super::buffer::{Mutation, write_bytes};
 use super::heartbeat::spans;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
 use super::{Phase, REQUEST_BYTES_MAX, Txn};
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target};
+use crate::state::txn::buffer::{Mutation, write_bytes};
 use crate::{KvError, Router};
 
 /// Maximum number of in-flight writes that a staged record may list, and maximum bytes of their keys. A larger

@@ -12,7 +12,7 @@ use flotilla_types::{
 };
 use futures::future::try_join_all;
 
-use crate::send::{Action, Target};
+use crate::router::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.

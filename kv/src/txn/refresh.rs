@@ -12,7 +12,7 @@ use flotilla_types::{
 use futures::future::try_join_all;
 
 use super::{Timestamps, Txn, metrics};
-use crate::send::{Action, Failed, Target};
+use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason, Router};
 
 /// Number of spans that are refreshed concurrently.

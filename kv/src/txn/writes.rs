@@ -18,10 +18,10 @@ use bytes::Bytes;
 use flotilla_types::counter::{self, CounterError};
 use flotilla_types::{Increment, Key, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
 
-use super::buffer::{Full, Mutation, write_bytes};
 use super::parallel::Writes;
 use super::{Call, Txn, metrics};
 use crate::KvError;
+use crate::state::txn::buffer::{Full, Mutation, write_bytes};
 
 /// Size limit of the read that checks `must_be_absent` keys, in bytes. One row proves a violation. But a range also
 /// returns rows whose deletion is still buffered, and with a limit of one row, each of those would cost a round trip.

@@ -4,48 +4,19 @@
 //! only the oldest changes that fit into its memory. A large backlog takes several passes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_types::{
     Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp,
 };
 
-use super::buffer::ChangeBuffer;
-use super::{REQUEST_TIMEOUT, WatchCursor};
-use crate::send::{Action, Target};
-use crate::{KvError, Router};
+use super::REQUEST_TIMEOUT;
+use crate::router::send::{Action, Target};
+use crate::state::watch::backlog::Backlog;
+use crate::state::watch::buffer::ChangeBuffer;
+use crate::{KvError, Router, WatchCursor};
 
 /// The size of one range's response, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
-
-/// A part of the gateway's memory for backlogs. Dropping it releases the memory.
-#[derive(Debug)]
-pub(super) struct Reservation {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Reservation {
-    /// Adds `bytes` to `total`.
-    pub(super) fn new(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
-        total.fetch_add(bytes, Ordering::Relaxed);
-        Self { total: Arc::clone(total), bytes }
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// The result of one pass: all changes from the watcher's cursor to `end`.
-#[derive(Debug)]
-pub(super) struct Backlog {
-    pub(super) changes: ChangeBuffer,
-    pub(super) end: WatchCursor,
-    _memory: Reservation,
-}
 
 /// The position of a scan for the stored changes of a span.
 pub struct ChangeScan {
@@ -121,8 +92,8 @@ impl Router {
                     changes.insert(&change);
                 }
             }
-            end = changes.truncate(memory.bytes).unwrap_or(end);
+            end = changes.truncate(memory.bytes()).unwrap_or(end);
         }
-        Ok(Backlog { _memory: Reservation::new(&memory.total, changes.bytes()), changes, end })
+        Ok(Backlog::new(changes, end, memory))
     }
 }

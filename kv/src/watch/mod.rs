@@ -11,91 +11,29 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `subscription` | tracks the segments of one span, and computes its resolved timestamp; does no I/O |
-//! | `registry` | all subscriptions and feeds of this gateway, and their memory; does no I/O |
+//! | `crate::state::watch` | subscriptions, feeds and their buffered changes; does no I/O |
 //! | `tasks` | the background tasks that talk to the stores |
 //! | `catch_up` | reads stored changes |
-//! | `buffer` | keeps changes in order, and divides them into batches |
 //! | `previous` | reads the values that changes replaced |
 
-mod buffer;
 mod catch_up;
 mod previous;
-mod registry;
-mod subscription;
 mod tasks;
 
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
-use flotilla_types::{Change, ClusterVersion, Key, KeySpan, SubscriptionId, Timestamp};
+use flotilla_types::{ClusterVersion, KeySpan, SubscriptionId, Timestamp};
 
 pub use self::catch_up::ChangeScan;
-pub(crate) use self::registry::WatchRegistry;
-use self::subscription::{NextStep, Subscription, WatcherId};
 use crate::error::not_empty;
-use crate::{Backoff, KvError, Router};
+use crate::state::watch::subscription::{NextStep, Subscription, WatcherId};
+use crate::{Backoff, KvError, Router, WatchBatch, WatchCursor, WatchStats};
 
 /// Time limit for one request that is made for a watch. A request that fails is retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-
-/// The limits on the watches of one gateway.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WatchConfig {
-    /// Maximum number of open watches.
-    pub watchers_max: usize,
-    /// Maximum memory for buffered changes, in bytes. One half holds recent changes, and the other half holds the
-    /// changes that watchers have read from storage. One span or watcher gets at most a quarter of its half.
-    pub memory_max: usize,
-    /// The size at which a batch ends, in bytes. Its last change may exceed this.
-    pub batch_bytes: usize,
-}
-
-impl Default for WatchConfig {
-    fn default() -> Self {
-        Self { watchers_max: 65_536, memory_max: 128 << 20, batch_bytes: 1 << 20 }
-    }
-}
-
-/// A position in the history of the keyspace, which is ordered by timestamp and then by key. A cursor is valid on any
-/// gateway, until its timestamp falls below the GC threshold.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WatchCursor {
-    /// All changes below this timestamp are before the cursor.
-    pub timestamp: Timestamp,
-    /// Of the changes at `timestamp`, those up to and including this key are before the cursor.
-    pub key: Key,
-}
-
-impl WatchCursor {
-    /// Returns the position after all changes at or below `timestamp`. A watch from there continues a read at
-    /// `timestamp` without a gap.
-    #[must_use]
-    pub const fn after(timestamp: Timestamp) -> Self {
-        Self { timestamp, key: Key::MAX }
-    }
-
-    /// Returns the position immediately after `change`.
-    #[must_use]
-    pub fn after_change(change: &Change) -> Self {
-        Self { timestamp: change.timestamp, key: change.key.clone() }
-    }
-
-    /// Returns whether more changes with the cursor's timestamp may follow it.
-    #[must_use]
-    pub fn is_partial(&self) -> bool {
-        self.key != Key::MAX
-    }
-
-    /// Returns the highest timestamp whose changes are all before the cursor.
-    #[must_use]
-    pub fn resolved(&self) -> Timestamp {
-        if self.is_partial() { self.timestamp.prev() } else { self.timestamp }
-    }
-}
 
 /// Describes what to watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,36 +45,6 @@ pub struct WatchRequest {
     pub after: Option<WatchCursor>,
     /// Whether to read the value that each change replaced, at the cost of one batched read per batch.
     pub previous_values: bool,
-}
-
-/// One change, as a watch returns it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WatchEvent {
-    /// The new version.
-    pub change: Change,
-    /// The value before the change. `None` if the key did not exist, or if previous values were not requested.
-    pub previous: Option<Bytes>,
-}
-
-/// The changes between two consecutive cursors of a watch.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WatchBatch {
-    /// The changes, ordered by timestamp and key. Empty if only the resolved timestamp has advanced.
-    pub events: Vec<WatchEvent>,
-    /// The position after this batch. All changes of one timestamp, and hence of one transaction, are in one batch
-    /// unless they are too large for it. The cursor is then [partial](WatchCursor::is_partial).
-    pub cursor: WatchCursor,
-}
-
-/// The resources that a gateway's watches use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct WatchStats {
-    /// The number of open watches.
-    pub watchers: usize,
-    /// The number of distinct spans to which the gateway subscribes.
-    pub subscriptions: usize,
-    /// The memory of all buffered changes, in bytes.
-    pub memory_bytes: usize,
 }
 
 /// An open watch. Dropping it ends the watch.

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use flotilla_types::{Key, Wait};
 
-use super::{REQUEST_TIMEOUT, WatchBatch, WatchCursor};
-use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions};
+use super::REQUEST_TIMEOUT;
+use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions, WatchBatch, WatchCursor};
 
 impl Router {
     /// Fills in the previous values of a batch that starts at `after` and has events. Shortens the batch if they are

@@ -15,9 +15,9 @@ use futures::{FutureExt, StreamExt};
 use metrics::{counter, gauge};
 
 use super::catch_up::ChangeScan;
-use super::registry::{MAINTENANCE_INTERVAL, Task, WatchRegistry};
-use super::subscription::{Job, Location, Subscription};
 use super::{REQUEST_TIMEOUT, RETRY_BACKOFF};
+use crate::state::watch::registry::{MAINTENANCE_INTERVAL, Task, WatchRegistry};
+use crate::state::watch::subscription::{Job, Location, Subscription};
 use crate::{AttemptProgress, KvError, Router, SendError};
 
 /// A store responds to a poll after at most this long, which shows that the feed still works.

@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use flotilla_types::{Change, FeedMessage, FeedUpdate, Key, KeySpan, RangeId, SegmentId, StoreId, Timestamp};
 
+use super::backlog::Backlog;
 use super::buffer::ChangeBuffer;
-use super::catch_up::Backlog;
 use super::{WatchBatch, WatchCursor};
 
 /// Changes stay in memory for this long after all watchers have passed them, for watchers that are about to start.
-pub(super) const RETENTION: Duration = Duration::from_secs(5);
+pub(crate) const RETENTION: Duration = Duration::from_secs(5);
 /// How far past its creation a watcher without a cursor may start, in order to avoid a read from storage.
 const START_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of segments that are located or read at a time.
@@ -34,7 +34,7 @@ const JOBS_MAX: usize = 8;
 
 /// Identifies a watcher within its subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct WatcherId(u64);
+pub(crate) struct WatcherId(u64);
 
 #[derive(Debug)]
 struct Watcher {
@@ -45,7 +45,7 @@ struct Watcher {
 }
 
 /// What a watcher must do to advance.
-pub(super) enum NextStep {
+pub(crate) enum NextStep {
     Deliver(WatchBatch),
     /// Read the changes from its cursor to this resolved timestamp from storage, and pass them to `set_backlog`.
     ReadStored {
@@ -91,7 +91,7 @@ struct StoreProgress {
 
 /// Work on one segment that needs a task.
 #[derive(Debug)]
-pub(super) enum Job {
+pub(crate) enum Job {
     /// Find the leaseholder, after a backoff for `failures`, and call `on_located`.
     Locate { segment: SegmentId, span: KeySpan, failures: u32 },
     /// Read the missed changes up to `up_to` from storage, and call `on_read`.
@@ -99,7 +99,7 @@ pub(super) enum Job {
 }
 
 /// The result of `Job::Locate`.
-pub(super) enum Location {
+pub(crate) enum Location {
     Leaseholder(RangeId, StoreId),
     /// The span crosses these range boundaries, which are in ascending order.
     MultipleRanges(Vec<Key>),
@@ -108,14 +108,14 @@ pub(super) enum Location {
 
 /// An action that the subscription needs its registry to take.
 #[derive(Debug)]
-pub(super) enum Output {
+pub(crate) enum Output {
     Send(StoreId, FeedUpdate),
     Run(Job),
 }
 
 /// The segments, recent changes and watchers of one span.
 #[derive(Debug, Default)]
-pub(super) struct Subscription {
+pub(crate) struct Subscription {
     /// The last value used as the id of a segment or a watcher.
     last_id: u64,
     segments: BTreeMap<SegmentId, Box<Segment>>,
@@ -137,7 +137,7 @@ pub(super) struct Subscription {
 /// Watchers.
 impl Subscription {
     /// Creates a subscription that collects the changes of `span` above `after`.
-    pub(super) fn new(span: KeySpan, after: Timestamp) -> Self {
+    pub(crate) fn new(span: KeySpan, after: Timestamp) -> Self {
         let mut subscription = Self { buffer_start: after, ..Self::default() };
         // `after` may not be resolved yet, so the frontier must not start there.
         subscription.add_gap(span, Timestamp::ZERO, 0);
@@ -145,18 +145,18 @@ impl Subscription {
     }
 
     /// Adds a watcher that needs the changes above `resolved`. With `None`, it will call `start_at_present`.
-    pub(super) fn add_watcher(&mut self, resolved: Option<Timestamp>) -> WatcherId {
+    pub(crate) fn add_watcher(&mut self, resolved: Option<Timestamp>) -> WatcherId {
         self.last_id += 1;
         let watcher = Watcher { resolved: resolved.unwrap_or(Timestamp::MAX), backlog: None, waker: None };
         self.watchers.insert(WatcherId(self.last_id), watcher);
         WatcherId(self.last_id)
     }
 
-    pub(super) fn remove_watcher(&mut self, id: WatcherId) {
+    pub(crate) fn remove_watcher(&mut self, id: WatcherId) {
         self.watchers.remove(&id);
     }
 
-    pub(super) fn has_watchers(&self) -> bool {
+    pub(crate) fn has_watchers(&self) -> bool {
         !self.watchers.is_empty()
     }
 
@@ -166,19 +166,19 @@ impl Subscription {
 
     /// Starts a watcher at the frontier and returns that, once it has reached `now`. Waits up to `START_DELAY_MAX`
     /// longer for it to reach the start of the buffer, so that the watcher need not read from storage.
-    pub(super) fn start_at_present(&mut self, id: WatcherId, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn start_at_present(&mut self, id: WatcherId, now: Timestamp) -> Option<Timestamp> {
         // If the buffer overflows all the time, the frontier never reaches its start.
         let start = self.frontier;
         let is_ready = start >= now && (start >= self.buffer_start || start >= now.plus(START_DELAY_MAX));
         is_ready.then(|| self.watcher(id).resolved = start).map(|()| start)
     }
 
-    pub(super) fn wake_on_progress(&mut self, id: WatcherId, waker: &Waker) {
+    pub(crate) fn wake_on_progress(&mut self, id: WatcherId, waker: &Waker) {
         self.watcher(id).waker = Some(waker.clone());
     }
 
     /// Returns how the watcher can advance from `cursor`, or `None` if it must wait for the frontier.
-    pub(super) fn next_step(&mut self, id: WatcherId, cursor: &WatchCursor, bytes_max: usize) -> Option<NextStep> {
+    pub(crate) fn next_step(&mut self, id: WatcherId, cursor: &WatchCursor, bytes_max: usize) -> Option<NextStep> {
         let watcher = self.watcher(id);
         watcher.resolved = cursor.resolved();
         watcher.backlog.take_if(|backlog| backlog.end <= *cursor);
@@ -194,28 +194,28 @@ impl Subscription {
         }
     }
 
-    pub(super) fn set_backlog(&mut self, id: WatcherId, backlog: Backlog) {
+    pub(crate) fn set_backlog(&mut self, id: WatcherId, backlog: Backlog) {
         self.watcher(id).backlog = Some(Box::new(backlog));
     }
 
     /// Requests that the frontier reach `timestamp` as soon as possible.
-    pub(super) fn want(&mut self, timestamp: Timestamp) {
+    pub(crate) fn want(&mut self, timestamp: Timestamp) {
         self.wanted = self.wanted.max(timestamp);
     }
 
-    pub(super) const fn frontier(&self) -> Timestamp {
+    pub(crate) const fn frontier(&self) -> Timestamp {
         self.frontier
     }
 }
 
 /// Memory.
 impl Subscription {
-    pub(super) const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.changes.bytes()
     }
 
     /// Buffers a change, unless the buffer no longer reaches back to it.
-    pub(super) fn insert(&mut self, change: &Change) {
+    pub(crate) fn insert(&mut self, change: &Change) {
         self.want(change.timestamp);
         if change.timestamp > self.buffer_start {
             self.changes.insert(change);
@@ -223,20 +223,20 @@ impl Subscription {
     }
 
     /// Stops keeping the changes at or below `timestamp` in memory.
-    pub(super) fn discard_through(&mut self, timestamp: Timestamp) {
+    pub(crate) fn discard_through(&mut self, timestamp: Timestamp) {
         self.buffer_start = self.buffer_start.max(timestamp);
         self.changes.remove_through(timestamp);
     }
 
     /// Discards the oldest changes until the rest fit into `bytes_max`.
-    pub(super) fn shrink_to(&mut self, bytes_max: usize) {
+    pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
         while let Some(oldest) = self.changes.oldest().filter(|_| self.bytes() > bytes_max) {
             self.discard_through(oldest);
         }
     }
 
     /// Discards the changes that are older than `RETENTION` and that no watcher needs.
-    pub(super) fn discard_delivered(&mut self) {
+    pub(crate) fn discard_delivered(&mut self) {
         let limit = self.slowest_watcher().min(self.frontier.minus(RETENTION));
         while let Some(oldest) = self.changes.oldest().filter(|oldest| *oldest <= limit) {
             self.discard_through(oldest);
@@ -244,7 +244,7 @@ impl Subscription {
     }
 
     /// Frees the memory of the watchers' backlogs. Each watcher reads the rest of its backlog again when it needs it.
-    pub(super) fn discard_backlogs(&mut self) {
+    pub(crate) fn discard_backlogs(&mut self) {
         self.watchers.values_mut().for_each(|watcher| watcher.backlog = None);
     }
 
@@ -256,7 +256,7 @@ impl Subscription {
 /// Segments. Each method ignores a segment that has ended.
 impl Subscription {
     /// Returns the stores to which segments have been sent.
-    pub(super) fn stores(&self) -> BTreeSet<StoreId> {
+    pub(crate) fn stores(&self) -> BTreeSet<StoreId> {
         let starting = self.gaps.iter().filter_map(|(_, id)| self.segments[id].store);
         self.stores.keys().copied().chain(starting).collect()
     }
@@ -271,7 +271,7 @@ impl Subscription {
     }
 
     /// Finishes a `Job::Locate`.
-    pub(super) fn on_located(&mut self, id: SegmentId, location: Location) {
+    pub(crate) fn on_located(&mut self, id: SegmentId, location: Location) {
         self.running_jobs -= 1;
         let Some(segment) = self.segments.get_mut(&id) else { return };
         let (span, after) = (segment.span.clone(), segment.after);
@@ -293,7 +293,7 @@ impl Subscription {
     }
 
     /// Handles the next message of the feed from `store`.
-    pub(super) fn on_message(&mut self, store: StoreId, message: &FeedMessage) {
+    pub(crate) fn on_message(&mut self, store: StoreId, message: &FeedMessage) {
         match message {
             FeedMessage::Started { segment, complete_above } => self.on_started(store, *segment, *complete_above),
             FeedMessage::Change(change) => {
@@ -343,12 +343,12 @@ impl Subscription {
     }
 
     /// Returns the timestamp above which the buffer needs the changes that a segment has missed.
-    pub(super) fn catch_up_start(&self, id: SegmentId) -> Option<Timestamp> {
+    pub(crate) fn catch_up_start(&self, id: SegmentId) -> Option<Timestamp> {
         self.segments.get(&id).map(|segment| segment.after.max(self.buffer_start))
     }
 
     /// Finishes a `Job::Read`. All missed changes must have been inserted or discarded.
-    pub(super) fn on_read(&mut self, id: SegmentId) {
+    pub(crate) fn on_read(&mut self, id: SegmentId) {
         self.running_jobs -= 1;
         self.set_state(id, SegmentState::Live);
     }
@@ -362,7 +362,7 @@ impl Subscription {
     }
 
     /// Restarts all segments on `store`, because its feed has failed.
-    pub(super) fn on_feed_lost(&mut self, store: StoreId) {
+    pub(crate) fn on_feed_lost(&mut self, store: StoreId) {
         let on_store = self.segments.iter().filter(|(_, segment)| segment.store == Some(store));
         let on_store: Vec<SegmentId> = on_store.map(|(id, _)| *id).collect();
         on_store.into_iter().for_each(|id| self.restart(id));
@@ -391,7 +391,7 @@ impl Subscription {
 
     /// Advances the frontier, wakes the watchers if it has moved, and returns the work that is now needed. Must be
     /// called after every change to the subscription.
-    pub(super) fn take_outputs(&mut self) -> Vec<Output> {
+    pub(crate) fn take_outputs(&mut self) -> Vec<Output> {
         let stores = self.stores.values().map(|progress| progress.resolved);
         let frontier = stores.chain(self.gaps.first().map(|(after, _)| *after)).min().unwrap_or_default();
         if frontier > self.frontier {

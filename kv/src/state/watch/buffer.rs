@@ -9,18 +9,18 @@ use super::{WatchBatch, WatchCursor, WatchEvent};
 
 /// A set of changes, ordered by timestamp and key, that knows its size.
 #[derive(Debug, Default)]
-pub(super) struct ChangeBuffer {
+pub(crate) struct ChangeBuffer {
     changes: BTreeMap<WatchCursor, Change>,
     bytes: usize,
 }
 
 impl ChangeBuffer {
-    pub(super) const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Adds a copy of a change, unless the buffer has it. A change may arrive both from a feed and from storage.
-    pub(super) fn insert(&mut self, change: &Change) {
+    pub(crate) fn insert(&mut self, change: &Change) {
         let change = change.detached();
         self.changes.entry(WatchCursor::after_change(&change)).or_insert_with(|| {
             self.bytes += change.memory_bytes();
@@ -28,12 +28,12 @@ impl ChangeBuffer {
         });
     }
 
-    pub(super) fn oldest(&self) -> Option<Timestamp> {
+    pub(crate) fn oldest(&self) -> Option<Timestamp> {
         self.changes.first_key_value().map(|(position, _)| position.timestamp)
     }
 
     /// Removes the changes at or below `timestamp`.
-    pub(super) fn remove_through(&mut self, timestamp: Timestamp) {
+    pub(crate) fn remove_through(&mut self, timestamp: Timestamp) {
         while let Some(first) = self.changes.first_entry().filter(|first| first.key().timestamp <= timestamp) {
             self.bytes -= first.remove().memory_bytes();
         }
@@ -45,7 +45,7 @@ impl ChangeBuffer {
 
     /// Removes the newest changes until the rest fit into `bytes_max`, but keeps at least one. If it removed any,
     /// returns a cursor between them and the rest. That cursor is partial only if a single timestamp remains.
-    pub(super) fn truncate(&mut self, bytes_max: usize) -> Option<WatchCursor> {
+    pub(crate) fn truncate(&mut self, bytes_max: usize) -> Option<WatchCursor> {
         let mut removed_at = None;
         while self.bytes > bytes_max && self.changes.len() > 1 {
             removed_at = self.remove_newest();
@@ -68,7 +68,7 @@ impl ChangeBuffer {
 
     /// Returns a batch of about `bytes_max` that starts at `after`. The buffer must have all changes from there to
     /// `up_to`, which must be greater.
-    pub(super) fn batch(&self, after: &WatchCursor, up_to: WatchCursor, bytes_max: usize) -> WatchBatch {
+    pub(crate) fn batch(&self, after: &WatchCursor, up_to: WatchCursor, bytes_max: usize) -> WatchBatch {
         let (mut batch, mut bytes) = (WatchBatch { events: Vec::new(), cursor: up_to.clone() }, 0);
         for (_, change) in self.changes.range((Excluded(after), Included(&up_to))) {
             batch.events.push(WatchEvent { change: change.clone(), previous: None });
@@ -85,7 +85,7 @@ impl ChangeBuffer {
 impl WatchBatch {
     /// Keeps at most `count` events, which must be at least one and fewer than there are. Divides the events of one
     /// timestamp only if there would be none left otherwise.
-    pub(super) fn shorten(&mut self, count: usize) {
+    pub(crate) fn shorten(&mut self, count: usize) {
         let next = self.events[count].change.timestamp;
         let whole = self.events.partition_point(|event| event.change.timestamp < next);
         self.events.truncate(if whole > 0 { whole } else { count });

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Row, Seq, Timestamp};
 
 /// A key and its new value. `None` deletes the key.
-pub(super) type Mutation = (Key, Option<Bytes>);
+pub(crate) type Mutation = (Key, Option<Bytes>);
 
 /// Approximate memory that one write occupies in addition to its key and value, in bytes.
 const OVERHEAD_BYTES: usize = 160;
@@ -39,7 +39,7 @@ impl BufferMemory {
     }
 
     /// Returns the bytes that all buffers hold.
-    pub(super) fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
@@ -56,23 +56,23 @@ impl BufferMemory {
 
 /// The limit that keeps a write out of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Full {
+pub(crate) enum Full {
     Transaction,
     Gateway,
 }
 
 /// The buffered writes between two savepoints.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Layer {
+pub(crate) struct Layer {
     /// The last write of each key, in key order.
-    pub(super) writes: Vec<Mutation>,
+    pub(crate) writes: Vec<Mutation>,
     /// The highest sequence number of these writes.
-    pub(super) last: Seq,
+    pub(crate) last: Seq,
 }
 
 /// The unsent writes of one transaction.
 #[derive(Debug)]
-pub(super) struct WriteBuffer {
+pub(crate) struct WriteBuffer {
     /// The writes of each key, oldest first. Never empty.
     writes: BTreeMap<Key, Vec<(Seq, Option<Bytes>)>>,
     /// The memory that is reserved for `writes`.
@@ -82,7 +82,7 @@ pub(super) struct WriteBuffer {
 }
 
 /// Returns the size of a write as the transaction's limits count it, in bytes.
-pub(super) fn write_bytes(key: &Key, value: Option<&Bytes>) -> usize {
+pub(crate) fn write_bytes(key: &Key, value: Option<&Bytes>) -> usize {
     key.as_bytes().len() + value.map_or(0, Bytes::len)
 }
 
@@ -92,31 +92,31 @@ fn cost(key: &Key, value: Option<&Bytes>) -> usize {
 
 impl WriteBuffer {
     /// Creates an empty buffer that may hold `bytes_max` bytes of `memory`.
-    pub(super) const fn new(bytes_max: usize, memory: Arc<BufferMemory>) -> Self {
+    pub(crate) const fn new(bytes_max: usize, memory: Arc<BufferMemory>) -> Self {
         Self { writes: BTreeMap::new(), bytes: 0, bytes_max, memory }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
-    pub(super) fn keys(&self) -> impl ExactSizeIterator<Item = &Key> {
+    pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = &Key> {
         self.writes.keys()
     }
 
-    pub(super) fn contains(&self, key: &Key) -> bool {
+    pub(crate) fn contains(&self, key: &Key) -> bool {
         self.writes.contains_key(key)
     }
 
     /// Returns the key's newest write as a row with the provisional timestamp `at`. `Some(None)` is a deletion, and
     /// `None` means that the buffer has no write of the key.
-    pub(super) fn row(&self, key: &Key, at: Timestamp) -> Option<Option<Row>> {
+    pub(crate) fn row(&self, key: &Key, at: Timestamp) -> Option<Option<Row>> {
         let (_, value) = self.writes.get(key)?.last()?;
         Some(value.clone().map(|value| Row { key: key.clone(), value, timestamp: at }))
     }
 
     /// Returns the newest write of each key in `span`, in key order.
-    pub(super) fn newest_in<'a>(
+    pub(crate) fn newest_in<'a>(
         &'a self,
         span: &KeySpan,
     ) -> impl Iterator<Item = (&'a Key, Option<&'a Bytes>)> + use<'a> {
@@ -125,7 +125,7 @@ impl WriteBuffer {
     }
 
     /// Applies the buffered writes to `rows`, which must be all stored rows of `span` in scan order.
-    pub(super) fn overlay(&self, span: &KeySpan, reverse: bool, at: Timestamp, rows: &mut Vec<Row>) {
+    pub(crate) fn overlay(&self, span: &KeySpan, reverse: bool, at: Timestamp, rows: &mut Vec<Row>) {
         if self.newest_in(span).next().is_none() {
             return;
         }
@@ -141,7 +141,7 @@ impl WriteBuffer {
     ///
     /// # Errors
     /// Adds none of the writes if they would exceed a limit.
-    pub(super) fn insert(&mut self, seq: Seq, writes: &[Mutation], savepoint: Option<Seq>) -> Result<(), Full> {
+    pub(crate) fn insert(&mut self, seq: Seq, writes: &[Mutation], savepoint: Option<Seq>) -> Result<(), Full> {
         let bytes: usize = writes.iter().map(|(key, value)| cost(key, value.as_ref())).sum();
         if self.bytes + bytes > self.bytes_max {
             return Err(Full::Transaction);
@@ -164,7 +164,7 @@ impl WriteBuffer {
 
     /// Returns the oldest layer that has writes, given the sequence numbers of the open savepoints in ascending order.
     /// Without savepoints, that is the newest write of every key.
-    pub(super) fn oldest_layer(&self, savepoints: &[Seq]) -> Option<Layer> {
+    pub(crate) fn oldest_layer(&self, savepoints: &[Seq]) -> Option<Layer> {
         let oldest = self.writes.values().filter_map(|writes| Some(writes.first()?.0)).min()?;
         let end = savepoints.iter().copied().find(|savepoint| oldest <= *savepoint).unwrap_or(Seq(u32::MAX));
         let mut layer = Layer { writes: Vec::new(), last: oldest };
@@ -178,7 +178,7 @@ impl WriteBuffer {
     }
 
     /// Removes the writes whose sequence numbers `is_removed` selects.
-    pub(super) fn remove(&mut self, is_removed: impl Fn(Seq) -> bool) {
+    pub(crate) fn remove(&mut self, is_removed: impl Fn(Seq) -> bool) {
         let mut freed = 0;
         self.writes.retain(|key, writes| {
             let removed = writes.extract_if(.., |(seq, _)| is_removed(*seq));

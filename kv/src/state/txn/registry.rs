@@ -17,7 +17,7 @@ use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, TxnId};
 use metrics::{Gauge, gauge};
 
 use super::heartbeat::Heartbeat;
-use crate::{KvError, Router};
+use crate::KvError;
 
 /// Maximum number of locked keys listed per transaction.
 const LOCKS_LISTED: usize = 4;
@@ -83,7 +83,7 @@ struct Gauges {
 }
 
 impl Registry {
-    pub(super) fn insert(
+    pub(crate) fn insert(
         &self,
         id: TxnId,
         isolation: Isolation,
@@ -94,13 +94,13 @@ impl Registry {
         self.open.insert(id, Listed { began, isolation, priority, heartbeat: Arc::clone(heartbeat) });
     }
 
-    pub(super) fn remove(&self, id: TxnId) {
+    pub(crate) fn remove(&self, id: TxnId) {
         self.open.remove(&id);
     }
 
     /// Returns the `max` oldest transactions, oldest first. Never holds a map shard lock while taking a transaction's
     /// lock.
-    fn oldest(&self, max: usize, mono: Duration) -> Vec<OpenTxn> {
+    pub(crate) fn oldest(&self, max: usize, mono: Duration) -> Vec<OpenTxn> {
         let entries = self.open.iter().map(|entry| {
             let Listed { began, isolation, priority, heartbeat } = entry.value();
             (*began, *entry.key(), *isolation, *priority, Arc::clone(heartbeat))
@@ -117,6 +117,26 @@ impl Registry {
             OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted }
         });
         open.collect()
+    }
+
+    /// Returns the number of open transactions.
+    pub(crate) fn count(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Sets the gauges for open transactions, their locks and their buffers.
+    pub(crate) fn update_gauges(&self, buffer_bytes: usize, mono: Duration) {
+        let gauges = self.gauges.get_or_init(|| Gauges {
+            open: gauge!("flotilla_txn_open"),
+            locks: gauge!("flotilla_txn_locks_held"),
+            holder_age: gauge!("flotilla_txn_lock_holder_age_seconds"),
+            buffers: gauge!("flotilla_txn_buffer_bytes"),
+        });
+        gauges.open.set(self.open.len() as f64);
+        let (locks, holder_age) = self.locks(mono);
+        gauges.locks.set(locks as f64);
+        gauges.holder_age.set(holder_age.as_secs_f64());
+        gauges.buffers.set(buffer_bytes as f64);
     }
 
     /// Returns the number of locks, and the age of the oldest transaction that has any.
@@ -144,7 +164,7 @@ impl Waits {
     }
 
     /// Records a push and returns its edge, or `None` if the pusher is not a transaction.
-    pub(super) fn record_push(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
+    pub(crate) fn record_push(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
         let edge = (push.pusher.as_ref()?.id, push.pushee.id, keys.first()?.clone());
         let mut known = self.known();
         if known.len() >= WAITS_MAX && !known.contains_key(&edge) {
@@ -161,13 +181,13 @@ impl Waits {
     }
 
     /// Removes the wait, unless the push failed or the pusher has to keep waiting.
-    pub(super) fn record_result(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
+    pub(crate) fn record_result(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
         if !matches!(result, Ok(PushResult::Waiting { .. }) | Err(_)) {
             self.known().remove(edge);
         }
     }
 
-    fn list(&self, mono: Duration) -> Vec<LockWait> {
+    pub(crate) fn list(&self, mono: Duration) -> Vec<LockWait> {
         let mut known = self.known();
         known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
         let wait = |((waiter, holder, key), (first, _)): (&Edge, &(Duration, Duration))| LockWait {
@@ -177,37 +197,6 @@ impl Waits {
             time: mono.saturating_sub(*first),
         };
         known.iter().map(wait).collect()
-    }
-}
-
-impl Router {
-    /// Returns the number of transactions open at this gateway, and the `max` oldest of them.
-    #[must_use]
-    pub fn open_transactions(&self, max: usize) -> (usize, Vec<OpenTxn>) {
-        let registry = &self.shared.registry;
-        (registry.open.len(), registry.oldest(max, self.shared.clock.mono()))
-    }
-
-    /// Returns the current lock waits in ranges that this node leads.
-    #[must_use]
-    pub fn lock_waits(&self) -> Vec<LockWait> {
-        self.shared.waits.list(self.shared.clock.mono())
-    }
-
-    /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.
-    pub fn update_gauges(&self) {
-        let registry = &self.shared.registry;
-        let gauges = registry.gauges.get_or_init(|| Gauges {
-            open: gauge!("flotilla_txn_open"),
-            locks: gauge!("flotilla_txn_locks_held"),
-            holder_age: gauge!("flotilla_txn_lock_holder_age_seconds"),
-            buffers: gauge!("flotilla_txn_buffer_bytes"),
-        });
-        gauges.open.set(registry.open.len() as f64);
-        let (locks, holder_age) = registry.locks(self.shared.clock.mono());
-        gauges.locks.set(locks as f64);
-        gauges.holder_age.set(holder_age.as_secs_f64());
-        gauges.buffers.set(self.shared.buffer_memory.used() as f64);
     }
 }
 

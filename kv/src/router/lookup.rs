@@ -10,8 +10,7 @@ use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 
-use crate::read::scanned;
-use crate::send::{Action, Target};
+use super::send::{Action, Target, scanned};
 use crate::{KvError, Router};
 
 /// Number of addressing records read per request when listing ranges.

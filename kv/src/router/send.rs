@@ -28,13 +28,13 @@ use std::time::Duration;
 
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
-    RestoreOp, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
+    RestoreOp, ScanResult, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
 };
 use futures::future::{Either, select};
 use smallvec::SmallVec;
 
+use super::relay::Route;
 use crate::backoff::Backoff;
-use crate::relay::Route;
 use crate::router::Shared;
 use crate::trace::{self, Attempt};
 use crate::{AttemptProgress, KvError, RetryReason, Router, SendError};
@@ -639,6 +639,14 @@ impl Router {
     /// Returns a new backoff with the configured minimum and maximum delay.
     pub(crate) fn backoff(&self) -> Backoff {
         Backoff::new(self.shared.config.backoff_min, self.shared.config.backoff_max)
+    }
+}
+
+/// Extracts the scan result from a reply.
+pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
+    match reply {
+        Reply::Scan(result) => Ok(result),
+        _ => Err(KvError::Unavailable { range: None, message: "unexpected reply type for a scan".to_owned() }),
     }
 }
 

@@ -1,4 +1,10 @@
-//! The [`Router`] type, its configuration and its shared state.
+//! The [`Router`] type, and how it delivers one request to one range.
+
+mod cache;
+mod lookup;
+pub(crate) mod relay;
+mod replicas;
+pub(crate) mod send;
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -8,52 +14,15 @@ use std::time::Duration;
 use flotilla_types::{ClusterVersion, Key, PeerStatus, RangeDescriptor, RequestId, StoreId, nanoseconds};
 use futures::future::{Either, select};
 
+use self::cache::RangeCache;
+use self::relay::Routes;
+use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
-use crate::cache::RangeCache;
-use crate::relay::Routes;
-use crate::replicas::Replicas;
-use crate::txn::buffer::BufferMemory;
-use crate::txn::limiter::CleanupLimiter;
-use crate::txn::registry::{Registry, Waits};
-use crate::watch::WatchRegistry;
-use crate::{Clock, KvError, Tasks, Transport, TxnConfig, WatchConfig};
-
-/// Router configuration. The defaults suit a cluster that spans several datacenters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouterConfig {
-    /// How long to wait for one replica before trying the next. Doubles after each unanswered attempt of a request, up
-    /// to four times this value. A short deadline reduces it. It restarts while a transfer makes progress.
-    pub attempt_timeout: Duration,
-    /// The attempt timeout for admin commands, which may have to wait for a Raft snapshot.
-    pub admin_timeout: Duration,
-    /// The initial backoff after all replicas of a range have been tried. Doubles up to `backoff_max`.
-    pub backoff_min: Duration,
-    /// The maximum backoff. It bounds the delay in discovering a newly elected leader.
-    pub backoff_max: Duration,
-    /// How long to keep retrying a range that reports itself unavailable. Should be longer than an election.
-    pub unavailable_timeout: Duration,
-    /// Seed for the backoff jitter and the instance part of request ids. Must be unique across all nodes and restarts.
-    pub seed: u64,
-    /// Transaction limits and optimisations.
-    pub txn: TxnConfig,
-    /// Limits on watches.
-    pub watch: WatchConfig,
-}
-
-impl Default for RouterConfig {
-    fn default() -> Self {
-        Self {
-            attempt_timeout: Duration::from_millis(1500),
-            admin_timeout: Duration::from_secs(5),
-            backoff_min: Duration::from_millis(10),
-            backoff_max: Duration::from_millis(200),
-            unavailable_timeout: Duration::from_secs(8),
-            seed: 0,
-            txn: TxnConfig::default(),
-            watch: WatchConfig::default(),
-        }
-    }
-}
+use crate::state::txn::buffer::BufferMemory;
+use crate::state::txn::limiter::CleanupLimiter;
+use crate::state::txn::registry::{Registry, Waits};
+use crate::state::watch::registry::WatchRegistry;
+use crate::{Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
 
 /// Routes requests to the replicas that can serve them. Cloning is cheap, and clones share their caches.
 #[derive(Clone)]
@@ -187,7 +156,7 @@ impl Router {
         self.shared.cluster_version.fetch_max(version.0, Ordering::AcqRel);
     }
 
-    /// Limits the age of transactions, including open ones, to `cap` if that is below [`TxnConfig::age_max`]. Replaces
+    /// Limits the age of transactions, including open ones, to `cap` if that is below `TxnConfig::age_max`. Replaces
     /// the previous cap.
     pub fn cap_txn_age(&self, cap: Duration) {
         self.shared.txn_age_cap.store(nanoseconds(cap), Ordering::Relaxed);
@@ -225,5 +194,23 @@ impl Router {
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.shared.clock
+    }
+
+    /// Returns the number of transactions open at this gateway, and the `max` oldest of them.
+    #[must_use]
+    pub fn open_transactions(&self, max: usize) -> (usize, Vec<OpenTxn>) {
+        let registry = &self.shared.registry;
+        (registry.count(), registry.oldest(max, self.shared.clock.mono()))
+    }
+
+    /// Returns the current lock waits in ranges that this node leads.
+    #[must_use]
+    pub fn lock_waits(&self) -> Vec<LockWait> {
+        self.shared.waits.list(self.shared.clock.mono())
+    }
+
+    /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.
+    pub fn update_gauges(&self) {
+        self.shared.registry.update_gauges(self.shared.buffer_memory.used(), self.shared.clock.mono());
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use flotilla_types::{FeedMessage, FeedUpdate, KeySpan, StoreId, SubscriptionId, Timestamp};
 use futures::channel::mpsc;
 
-use super::catch_up::Reservation;
+use super::WatchStats;
+use super::backlog::Reservation;
 use super::subscription::{Job, Output, RETENTION, Subscription, WatcherId};
-use super::{WatchConfig, WatchStats};
-use crate::KvError;
+use crate::{KvError, WatchConfig};
 
 /// How often `maintain` must be called.
-pub(super) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A subscription outlives its last watcher by this many intervals. A contended lock is watched again and again.
 const LINGER_INTERVALS: u32 = 3;
 /// Maximum number of updates in one request.
@@ -24,7 +24,7 @@ const UPDATES_MAX: usize = 256;
 const BACKLOG_SHARE_MIN: usize = 1024;
 
 /// A background task to spawn.
-pub(super) enum Task {
+pub(crate) enum Task {
     /// Calls `maintain` periodically, until that returns `false`.
     Maintain,
     /// Runs the feed from a store until it fails or is unused, and then calls `on_feed_ended`. The receiver signals
@@ -83,23 +83,23 @@ impl WatchRegistry {
         }
     }
 
-    pub(super) fn take_tasks(&mut self) -> Vec<Task> {
+    pub(crate) fn take_tasks(&mut self) -> Vec<Task> {
         std::mem::take(&mut self.tasks)
     }
 
-    pub(super) fn stats(&self) -> WatchStats {
+    pub(crate) fn stats(&self) -> WatchStats {
         let memory_bytes = self.recent_bytes + self.backlog_bytes.load(Ordering::Relaxed);
         WatchStats { watchers: self.watchers, subscriptions: self.subscriptions.len(), memory_bytes }
     }
 
     /// Returns the oldest frontier of the subscriptions that have watchers and have been resolved at least once.
-    pub(super) fn oldest_frontier(&self) -> Option<Timestamp> {
+    pub(crate) fn oldest_frontier(&self) -> Option<Timestamp> {
         let watched = self.subscriptions.values().map(|entry| &entry.subscription).filter(|found| found.has_watchers());
         watched.map(Subscription::frontier).filter(|frontier| *frontier > Timestamp::ZERO).min()
     }
 
     /// Registers a watcher of `span` that needs the changes above `resolved`, or from the present if that is `None`.
-    pub(super) fn open(
+    pub(crate) fn open(
         &mut self,
         span: &KeySpan,
         resolved: Option<Timestamp>,
@@ -126,7 +126,7 @@ impl WatchRegistry {
         Ok((id, watcher.expect("an indexed subscription exists")))
     }
 
-    pub(super) fn close(&mut self, id: SubscriptionId, watcher: WatcherId) {
+    pub(crate) fn close(&mut self, id: SubscriptionId, watcher: WatcherId) {
         self.watchers -= 1;
         if let Some(entry) = self.subscriptions.get_mut(&id) {
             entry.subscription.remove_watcher(watcher);
@@ -136,7 +136,7 @@ impl WatchRegistry {
 
     /// Changes a subscription, enforces the memory limits, and starts the work that it then needs. Returns `None` if
     /// the subscription has been removed.
-    pub(super) fn update<T>(&mut self, id: SubscriptionId, change: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
+    pub(crate) fn update<T>(&mut self, id: SubscriptionId, change: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
         let (recent_max, subscription) =
             (self.config.memory_max / 2, &mut self.subscriptions.get_mut(&id)?.subscription);
         self.recent_bytes -= subscription.bytes();
@@ -167,7 +167,7 @@ impl WatchRegistry {
     }
 
     /// Reserves a quarter of the free memory for backlogs.
-    pub(super) fn reserve_backlog(&mut self) -> Result<Reservation, KvError> {
+    pub(crate) fn reserve_backlog(&mut self) -> Result<Reservation, KvError> {
         let max = self.config.memory_max / 2;
         let share = max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed)) / 4;
         if share <= max / BACKLOG_SHARE_MIN {
@@ -192,21 +192,21 @@ impl WatchRegistry {
     }
 
     /// Removes the updates for the next request to `store`.
-    pub(super) fn take_updates(&mut self, store: StoreId) -> Vec<(SubscriptionId, FeedUpdate)> {
+    pub(crate) fn take_updates(&mut self, store: StoreId) -> Vec<(SubscriptionId, FeedUpdate)> {
         let Some(queue) = self.feeds.get_mut(&store) else { return Vec::new() };
         let resolves = std::mem::take(&mut queue.resolves).into_iter();
         let updates = queue.updates.drain(..queue.updates.len().min(UPDATES_MAX));
         updates.chain(resolves.map(|(id, timestamp)| (id, FeedUpdate::Resolve(timestamp)))).collect()
     }
 
-    pub(super) fn on_messages(&mut self, store: StoreId, messages: &[(SubscriptionId, FeedMessage)]) {
+    pub(crate) fn on_messages(&mut self, store: StoreId, messages: &[(SubscriptionId, FeedMessage)]) {
         for run in messages.chunk_by(|a, b| a.0 == b.0) {
             self.update(run[0].0, |found| run.iter().for_each(|(_, message)| found.on_message(store, message)));
         }
     }
 
     /// Restarts all segments that were sent to `store`. They will get a new feed.
-    pub(super) fn on_feed_ended(&mut self, store: StoreId) {
+    pub(crate) fn on_feed_ended(&mut self, store: StoreId) {
         self.feeds.remove(&store);
         for id in self.subscriptions.keys().copied().collect::<Vec<_>>() {
             self.update(id, |subscription| subscription.on_feed_lost(store));
@@ -214,7 +214,7 @@ impl WatchRegistry {
     }
 
     /// Frees old changes, and removes the subscriptions and feeds that are unused. Returns whether any remain.
-    pub(super) fn maintain(&mut self) -> bool {
+    pub(crate) fn maintain(&mut self) -> bool {
         // Watchers that do not consume their backlogs must not keep others from catching up.
         let discards_backlogs = std::mem::take(&mut self.lacks_backlog_memory);
         let (mut unused, mut used_stores) = (Vec::new(), BTreeSet::new());

@@ -1,0 +1,6 @@
+//! What a gateway keeps in memory for its transactions and watches.
+//!
+//! The router owns this state, and `txn` and `watch` act on it. Nothing here sends a request or refers to the router.
+
+pub(crate) mod txn;
+pub(crate) mod watch;

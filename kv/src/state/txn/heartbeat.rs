@@ -1,0 +1,97 @@
+//! The state of the heartbeats of one transaction. `txn::heartbeat` sends them.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Poll;
+
+use flotilla_types::Key;
+use futures::future::{Either, select};
+use futures::task::AtomicWaker;
+
+/// The state that a transaction shares with its heartbeat task and the registry.
+#[derive(Debug, Default)]
+pub(crate) struct Heartbeat {
+    /// Set when the transaction has ended or is about to, which stops the heartbeats.
+    stopped: AtomicBool,
+    /// Wakes the heartbeat task when `stopped` is set.
+    stop_waker: AtomicWaker,
+    /// Set when the transaction is known to be aborted.
+    aborted: AtomicBool,
+    /// Wakes the running operation when `aborted` is set.
+    abort_waker: AtomicWaker,
+    /// Set before the first heartbeat is sent, which creates the record.
+    sent: AtomicBool,
+    /// The keys that the transaction has, or may have, locked.
+    locks: Mutex<BTreeSet<Key>>,
+    /// The key of the transaction record. Set when the heartbeats start.
+    anchor: OnceLock<Key>,
+}
+
+impl Heartbeat {
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.aborted.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a heartbeat may have created the transaction's record.
+    pub(crate) fn was_sent(&self) -> bool {
+        self.sent.load(Ordering::Acquire)
+    }
+
+    /// Runs `work`, but returns `None` as soon as the transaction is known to be aborted. At most one call may be
+    /// pending at a time, because there is only one waker.
+    pub(crate) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let aborts = poll_fn(|context| {
+            self.abort_waker.register(context.waker());
+            if self.is_aborted() { Poll::Ready(()) } else { Poll::Pending }
+        });
+        match select(pin!(work), pin!(aborts)).await {
+            Either::Left((done, _)) if !self.is_aborted() => Some(done),
+            _ => None,
+        }
+    }
+
+    /// Stops the heartbeats. Returns whether they were already stopped.
+    pub(crate) fn stop(&self) -> bool {
+        let before = self.stopped.swap(true, Ordering::AcqRel);
+        self.stop_waker.wake();
+        before
+    }
+
+    /// Waits until the heartbeats are stopped.
+    pub(crate) async fn stopped(&self) {
+        poll_fn(|context| {
+            self.stop_waker.register(context.waker());
+            if self.stopped.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Returns the keys that the transaction has, or may have, locked.
+    pub(crate) fn locks(&self) -> MutexGuard<'_, BTreeSet<Key>> {
+        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the key of the transaction record, or `None` before the heartbeats have started.
+    pub(crate) fn anchor(&self) -> Option<Key> {
+        self.anchor.get().cloned()
+    }
+
+    /// Records the key of the transaction record.
+    pub(crate) fn set_anchor(&self, anchor: &Key) {
+        self.anchor.get_or_init(|| anchor.clone());
+    }
+
+    /// Records that a heartbeat is about to be sent.
+    pub(crate) fn mark_sent(&self) {
+        self.sent.store(true, Ordering::Release);
+    }
+
+    /// Marks the transaction as aborted and interrupts its running operation.
+    pub(crate) fn mark_aborted(&self) {
+        self.aborted.store(true, Ordering::Release);
+        self.abort_waker.wake();
+    }
+}

@@ -1,0 +1,68 @@
+//! Limits on background transaction cleanup, so that it does not crowd out foreground requests. Both the number of
+//! concurrent tasks and the rate of lock resolution for large transactions are bounded.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use flotilla_types::nanoseconds;
+
+/// Maximum number of concurrent cleanup tasks, so that an unavailable range cannot exhaust the memory of every gateway.
+/// Further cleanups are skipped and left to the requests that run into their locks.
+pub(crate) const CLEANUPS_MAX: usize = 16 << 10;
+/// Rollbacks start only while fewer tasks than this are running. The remaining slots are reserved for other cleanups,
+/// mainly those of committed transactions.
+pub(crate) const ROLLBACKS_MAX: usize = CLEANUPS_MAX / 2;
+
+/// The concurrency and rate limits that all cleanup tasks of a gateway share.
+#[derive(Debug, Default)]
+pub(crate) struct CleanupLimiter {
+    /// Each running task holds a clone, so the reference count is the number of tasks plus one.
+    running: Arc<()>,
+    /// The monotonic time, in nanoseconds, at which the next batch of locks may be resolved.
+    next: AtomicU64,
+}
+
+impl CleanupLimiter {
+    /// Returns a permit for one task, or `None` if `max` permits are already taken.
+    pub(crate) fn try_acquire(&self, max: usize) -> Option<Arc<()>> {
+        let permit = Arc::clone(&self.running);
+        (Arc::strong_count(&permit) <= max).then_some(permit)
+    }
+
+    /// Reserves rate budget for resolving `locks` locks, and returns how long to wait before starting.
+    pub(crate) fn reserve(&self, locks: usize, per_second: u32, mono: Duration) -> Duration {
+        let cost = (locks as u64).saturating_mul(1_000_000_000) / u64::from(per_second.max(1));
+        let next = |next: u64| Some(next.max(nanoseconds(mono)).saturating_add(cost));
+        let reserved = self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        Duration::from_nanos(reserved.unwrap_or_default()).saturating_sub(mono)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollbacks_use_at_most_half_of_the_permits() {
+        let cleanup_limiter = CleanupLimiter::default();
+        let abandoned: Vec<_> = std::iter::from_fn(|| cleanup_limiter.try_acquire(ROLLBACKS_MAX)).collect();
+        let committed: Vec<_> = std::iter::from_fn(|| cleanup_limiter.try_acquire(CLEANUPS_MAX)).collect();
+        assert_eq!(committed.len(), CLEANUPS_MAX / 2);
+        drop(abandoned);
+        assert!(
+            cleanup_limiter.try_acquire(ROLLBACKS_MAX).is_none(),
+            "every running task counts against the rollback limit"
+        );
+    }
+
+    #[test]
+    fn rate_limit_is_shared_and_allows_no_burst_after_idling() {
+        let (cleanup_limiter, ms) = (CleanupLimiter::default(), Duration::from_millis);
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(5000)), ms(0));
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(5000)), ms(100));
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(5050)), ms(150));
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(9000)), ms(0));
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(9000)), ms(100));
+    }
+}

@@ -1,0 +1,6 @@
+//! Write buffers, heartbeat state, the limits on cleanup, and the registry of open transactions and lock waits.
+
+pub(crate) mod buffer;
+pub(crate) mod heartbeat;
+pub(crate) mod limiter;
+pub(crate) mod registry;
