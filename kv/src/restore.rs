@@ -2,14 +2,12 @@
 //! (docs/design/durability.md, "Offline ranges").
 //!
 //! Each call handles one range, the one that contains its first key, and reports where to continue. All calls are
-//! idempotent and need cluster version 6.
+//! idempotent.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{
-    ClusterVersion, Command, Key, KeySpan, RangeDescriptor, Reply, RestoreOp, RestoreState, ScanResult, WriteResult,
-};
+use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Reply, RestoreOp, RestoreState, ScanResult, WriteResult};
 
 use crate::error::not_empty;
 use crate::router::send::{Action, Target};
@@ -90,7 +88,6 @@ impl Router {
         deadline: Duration,
         build: impl Fn(&Key) -> RestoreOp,
     ) -> Result<(Reply, Key), KvError> {
-        self.require_version(ClusterVersion::RECOVERY)?;
         let build = |owner: &RangeDescriptor| Action::Send(Command::Restore { job, op: build(&owner.span.end) });
         let (response, owner) = self.send(&Target::Key(key.clone()), deadline, build).await?;
         Ok((response.reply, owner.span.end.clone()))

@@ -19,8 +19,7 @@ use flotilla_storage::keys;
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::rocks::RocksEngine;
 use flotilla_types::{
-    ClusterId, ClusterVersion, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor,
-    SplitAdvice, StoreId,
+    ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor, SplitAdvice, StoreId,
 };
 
 use crate::world::{self, Cluster, config, put, start, store_dir};
@@ -51,7 +50,7 @@ async fn acknowledged_writes_survive_restarts() {
 async fn acknowledged_verdict_survives_a_crash() {
     let (mut cluster, store) = (Cluster::start(1).await, StoreId(1));
     cluster.write(put("k", "v")).await;
-    cluster.handle(store).report_check(world::USER, None, true, ClusterVersion::RECOVERY).await.unwrap();
+    cluster.handle(store).report_check(world::USER, None, true).await.unwrap();
     cluster.kill(store).await;
     cluster.restart(store).await;
     assert_eq!(cluster.handle(store).diverged_ranges().await.len(), 1);
@@ -348,13 +347,23 @@ fn missing_part_is_reported_by_name() {
 }
 
 #[test]
-fn unknown_format_is_rejected() {
+fn store_of_a_development_build_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
-    fs::write(dir.path().join("FORMAT"), "flotilla store, format 9\n").unwrap();
-    assert!(matches!(open_error(dir.path()), DirError::Format { .. }));
-    fs::write(dir.path().join("FORMAT"), "flotilla store, format 1\n").unwrap();
-    assert!(world::open_dir(dir.path()).is_ok(), "the previous format is readable");
+    // Opening a supported store removes this file.
+    fs::write(dir.path().join("NEW"), "").unwrap();
+    let files = || -> std::collections::BTreeMap<_, _> {
+        let entries = ["", "kv", "log"].into_iter().flat_map(|part| fs::read_dir(dir.path().join(part)).unwrap());
+        entries.map(|entry| entry.unwrap().path()).map(|path| (path.clone(), fs::read(path).ok())).collect()
+    };
+    for format in ["format 1", "format 3", "format 9", "cluster version 2", "cluster version 6"] {
+        fs::write(dir.path().join("FORMAT"), format!("flotilla store, {format}\n")).unwrap();
+        let before = files();
+        let error = open_error(dir.path());
+        assert!(matches!(&error, DirError::Format { found, .. } if found.ends_with(format)), "{error}");
+        assert!(error.to_string().contains("Create a new cluster"), "{error}");
+        assert!(files() == before, "the store with {format} was modified");
+    }
 }
 
 #[test]

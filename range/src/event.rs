@@ -132,8 +132,6 @@ pub enum Event {
         replica: ReplicaId,
         /// A description of the difference.
         reason: String,
-        /// Whether the store may write the verdict to its engine, which needs cluster version 6.
-        persist: bool,
     },
     /// A consistency check found that no majority of a range's replicas agree, or that they agree again.
     Diverged {
@@ -141,8 +139,6 @@ pub enum Event {
         range: RangeId,
         /// If true, the range rejects requests until a later check clears the flag.
         diverged: bool,
-        /// Whether the store may write the verdict to its engine, which needs cluster version 6.
-        persist: bool,
     },
     /// The response to an [`Effect::LookupDescriptor`].
     DescriptorFound {

@@ -14,11 +14,11 @@ fn report_inconsistent(world: &mut World, store: StoreId) {
     let replica = world.descriptor().unwrap().on_store(store).unwrap().replica;
     world.may_quarantine = Some(store);
     let reason = "the hash differs".to_owned();
-    world.nodes.get_mut(&store).unwrap().push(Event::Inconsistent { range: USER, replica, reason, persist: true });
+    world.nodes.get_mut(&store).unwrap().push(Event::Inconsistent { range: USER, replica, reason });
 }
 
 fn report_diverged(world: &mut World, range: RangeId, diverged: bool) {
-    world.nodes.values_mut().for_each(|node| node.push(Event::Diverged { range, diverged, persist: true }));
+    world.nodes.values_mut().for_each(|node| node.push(Event::Diverged { range, diverged }));
     world.tick();
 }
 
@@ -78,12 +78,7 @@ fn result_for_other_replica_is_ignored() {
     let leader = world.leader(USER).unwrap();
     let other = world.descriptor().unwrap().next_replica;
     let reason = "the replica has since been replaced".to_owned();
-    world.nodes.get_mut(&leader).unwrap().push(Event::Inconsistent {
-        range: USER,
-        replica: other,
-        reason,
-        persist: true,
-    });
+    world.nodes.get_mut(&leader).unwrap().push(Event::Inconsistent { range: USER, replica: other, reason });
     (0..1000).for_each(|_| world.tick());
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
 }
@@ -184,14 +179,4 @@ fn verdict_is_neither_hashed_nor_sent_in_snapshots() {
     assert_eq!(hashes[0], hashes[1]);
     crash_all(&mut world);
     assert_eq!(diverged_counts(&world), [1, 0]);
-}
-
-#[test]
-fn verdict_is_not_written_before_cluster_version_6() {
-    let mut world = World::with(&[1], 1);
-    world.nodes.get_mut(&StoreId(1)).unwrap().push(Event::Diverged { range: USER, diverged: true, persist: false });
-    assert_eq!(try_exec(&mut world, get("k")), Err(RangeError::Diverged { range: USER }));
-    world.flush(StoreId(1));
-    crash_all(&mut world);
-    assert_eq!(diverged_counts(&world), [0]);
 }

@@ -197,11 +197,7 @@ fn sleeping_range_reports_that_it_has_diverged() {
     let mut cluster = Polled::new(World::new());
     for diverged in [true, false] {
         cluster.settle();
-        cluster
-            .world
-            .nodes
-            .values_mut()
-            .for_each(|node| node.push(Event::Diverged { range: USER, diverged, persist: true }));
+        cluster.world.nodes.values_mut().for_each(|node| node.push(Event::Diverged { range: USER, diverged }));
         assert_eq!((cluster.run(2), cluster.report(USER).is_diverged), (1, diverged));
     }
 }

@@ -141,7 +141,7 @@ pub fn decode_successors(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
     Ok(stores)
 }
 
-/// Encodes a range's restore state. The record needs cluster version 6.
+/// Encodes a range's restore state.
 #[must_use]
 pub fn encode_restore_state(state: RestoreState) -> Bytes {
     let phase = match state.phase {
@@ -170,7 +170,7 @@ pub fn decode_restore_state(bytes: &[u8]) -> Result<RestoreState, RecordError> {
 }
 
 /// What consistency checks have found about a store's replica of a range. The default, a healthy replica, is not
-/// stored. The record needs cluster version 6.
+/// stored.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verdict {
     /// Describes how the replica differs from the majority, if it does.

@@ -4,8 +4,6 @@
 //! distinct span that is watched at the gateway. The part of a subscription that lies in one range is a *segment*.
 //!
 //! A timestamp is *resolved* for a span if the span will never get another version at or below it.
-//!
-//! All of this needs cluster version 5.
 
 use bytes::Bytes;
 

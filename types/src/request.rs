@@ -62,9 +62,9 @@ pub enum Command {
     Resolve(Box<Resolve>),
     /// An admin command, which concerns the range as a whole.
     Admin(Admin),
-    /// A request of the watch protocol. Needs cluster version 5.
+    /// A request of the watch protocol.
     Feed(Box<FeedRequest>),
-    /// An operation of a restore job. Needs cluster version 6.
+    /// An operation of a restore job.
     Restore {
         /// The id of the job.
         job: u64,

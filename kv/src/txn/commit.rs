@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    AbortCause, ClusterVersion, Command, EndKind, EndTxn, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp,
-    Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
+    AbortCause, Command, EndKind, EndTxn, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp, Reply,
+    Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
 
 use super::heartbeat::spans;
@@ -260,10 +260,8 @@ impl Txn {
     ) -> Option<OnePhaseCommit> {
         let router = &self.router;
         let commit_max = self.guards.commit_max();
-        let version = if commit_max.is_some() { ClusterVersion::SQL } else { ClusterVersion::BATCHED_TXNS };
-        let is_enabled = router.shared.config.txn.one_phase && router.cluster_version() >= version;
         let is_small = writes.len().max(self.heartbeat.locks().len()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
-        if !is_enabled || !is_small {
+        if !router.shared.config.txn.one_phase || !is_small {
             return None;
         }
         let owner = router.find(&Target::Key(meta.anchor.clone()), deadline).await.ok()?;

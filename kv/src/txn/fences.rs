@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{ClusterVersion, Fence, KeySpan};
+use flotilla_types::{Fence, KeySpan};
 use futures::future::try_join_all;
 
 use super::{Txn, check_token};
@@ -22,9 +22,8 @@ impl Txn {
     /// committed under earlier tokens.
     ///
     /// # Errors
-    /// Returns `Fenced` for a token in the future, and `Invalid` before cluster version 5.
+    /// Returns `Fenced` for a token in the future.
     pub fn fence(&mut self, fence: Fence) -> Result<(), KvError> {
-        self.router.require_version(ClusterVersion::COORDINATION)?;
         check_token(fence.token, self.router.max_cluster_time()?).map_err(|_| KvError::Fenced(fence.clone()))?;
         self.options.causality_token = self.options.causality_token.max(Some(fence.token));
         self.raise_write_timestamp(fence.token.next());

@@ -6,15 +6,15 @@
 //! a batch never restarts a transaction because of its own keys.
 //!
 //! There is one request per key instead of one per range with `Wait::Skip`, which decides for each key whether to skip
-//! it, and until cluster version 3 is active.
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    ClusterVersion, Command, Key, KeySpan, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp,
-    TxnHeader, TxnOp, TxnOpResult, Wait,
+    Command, Key, KeySpan, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp, TxnHeader, TxnOp,
+    TxnOpResult, Wait,
 };
 use futures::future::join_all;
 
@@ -163,7 +163,7 @@ impl Txn {
     ) -> Result<(Vec<Response>, Timestamp), KvError> {
         let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
         let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
-        let keys_max = if skips || router.cluster_version() < ClusterVersion::BATCHED_TXNS { 1 } else { GROUP_MAX };
+        let keys_max = if skips { 1 } else { GROUP_MAX };
         let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
         let mut groups = router.group_by_range(header, &sizes, keys_max, batch.deadline).await;
         groups.truncate(CONCURRENT_READS);

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    BatchOp, ClusterVersion, Command, ConditionalOp, ConditionalTxn, Fence, Increment, Key, KeySpan, Outcome,
-    RangeDescriptor, Reply, RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
+    BatchOp, Command, ConditionalOp, ConditionalTxn, Fence, Increment, Key, KeySpan, Outcome, RangeDescriptor, Reply,
+    RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
 };
 
 use super::parallel::Writes;
@@ -130,9 +130,8 @@ impl Router {
     /// `id` and `anchor` commits, even if they write different keys. The others fail with `AlreadyCommitted`.
     ///
     /// # Errors
-    /// Fails if the clock is unavailable, or before cluster version 5.
+    /// Fails if the clock is unavailable.
     pub fn begin_once(&self, id: RequestId, anchor: Key) -> Result<Txn, KvError> {
-        self.require_version(ClusterVersion::COORDINATION)?;
         let mut txn = self.begin_as(id, TxnOptions::default(), self.request_id()?.into());
         txn.anchor_at(anchor);
         Ok(txn)

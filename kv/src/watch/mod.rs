@@ -24,7 +24,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use flotilla_types::{ClusterVersion, KeySpan, SubscriptionId, Timestamp};
+use flotilla_types::{KeySpan, SubscriptionId, Timestamp};
 
 pub use self::catch_up::ChangeScan;
 use crate::error::not_empty;
@@ -62,12 +62,11 @@ impl Router {
     /// transaction can delay by a few seconds. `deadline` applies only to that wait.
     ///
     /// # Errors
-    /// Returns `Invalid` for an empty span or before cluster version 5, `FutureTimestamp` for a cursor that is ahead
-    /// of all clocks, `Overloaded` if the gateway has too many watches, and `DeadlineExceeded`.
+    /// Returns `Invalid` for an empty span, `FutureTimestamp` for a cursor that is ahead of all clocks,
+    /// `Overloaded` if the gateway has too many watches, and `DeadlineExceeded`.
     pub async fn watch(&self, request: WatchRequest, deadline: Duration) -> Result<Watch, KvError> {
         let WatchRequest { span, after, previous_values } = request;
         not_empty(&span)?;
-        self.require_version(ClusterVersion::COORDINATION)?;
         let (now, resolved) = (self.clock().now()?, after.as_ref().map(WatchCursor::resolved));
         if let Some(timestamp) = resolved.filter(|resolved| *resolved > now.plus(self.clock().max_offset())) {
             return Err(KvError::FutureTimestamp { timestamp });

@@ -15,7 +15,7 @@ use flotilla_placement::VoterProgress;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::nodes::some_ranges;
 use flotilla_system::placement::{DriverError, PlacementHandle};
-use flotilla_types::{ClusterVersion, RangeId, StoreId, keys, nanoseconds};
+use flotilla_types::{RangeId, StoreId, keys, nanoseconds};
 
 use crate::lock::lock;
 use crate::peer::Peers;
@@ -74,11 +74,6 @@ impl CatchUp {
         // This read finds the driver's node. It also ensures that a drained node knows of its drain before it is ready.
         let driver = lifecycle.refresh(deadline).await.ok().and_then(|()| self.router.cached_leader(&keys::SYSTEM));
         let (_, driver) = driver.ok_or("waiting for the system range, which needs a majority of its replicas")?;
-        if driver != store && self.peers.protocol_version(driver) == Some(ClusterVersion::INITIAL) {
-            // Waiting for a driver that does not have the RPC would block the upgrade that replaces it.
-            tracing::info!(%driver, "the placement driver's version cannot report whether replicas have caught up");
-            return Ok(VoterProgress { caught_up: Vec::new(), behind: Vec::new() });
-        }
         let request = wire::CatchUpRequest { store_id: store.0, uptime_ns: nanoseconds(uptime) };
         let response = if driver == store {
             self.respond(request).await.map_err(|error| error.to_string())

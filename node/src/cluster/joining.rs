@@ -347,13 +347,17 @@ async fn with_timeout<T>(call: impl Future<Output = Result<Response<T>, Status>>
 }
 
 fn accept_join_response(response: wire::JoinResponse, peers: &Peers) -> Result<Membership, Status> {
+    let minimum = ClusterVersion(response.minimum_version);
+    if minimum < ClusterVersion::INITIAL {
+        return Err(Status::failed_precondition("the cluster runs an incompatible development build; check --join"));
+    }
     let cluster = ClusterId::try_from(&response.cluster_id[..]).map_err(|error| malformed(&error))?;
     peers.directory.learn_removed(response.removed.into_iter().map(StoreId));
     peers.directory.learn(members(response.members)?);
     if response.store_id == 0 {
         return Err(Status::data_loss("join response has no store ID"));
     }
-    peers.require_version(ClusterVersion(response.minimum_version));
+    peers.require_version(minimum);
     peers.set_cluster(Some(cluster));
     Ok(Membership::Join(cluster, StoreId(response.store_id)))
 }

@@ -322,7 +322,7 @@ impl Cluster {
         diverged: bool,
     ) -> Result<(), String> {
         if let Some(local) = self.local(store) {
-            return local.report_check(range, inconsistent, diverged, self.peers.minimum_version()).await;
+            return local.report_check(range, inconsistent, diverged).await;
         }
         let (replica, message) = inconsistent.unwrap_or_default();
         let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message, diverged };

@@ -16,10 +16,6 @@ use thiserror::Error;
 
 use crate::peer::member::Member;
 
-/// The record's format at the initial cluster version.
-const FORMAT_WITHOUT_VERSIONS: u8 = 1;
-/// The format with a [`VersionState`]. Binaries that predate cluster versions cannot read it, so it is written only
-/// once they are excluded.
 const FORMAT: u8 = 2;
 
 /// The nodes of the cluster.
@@ -89,10 +85,7 @@ impl Registry {
     fn encode(&self) -> Bytes {
         use prost::Message as _;
         let VersionState { active, minimum } = self.versions;
-        let record = match minimum {
-            ClusterVersion::INITIAL => RecordWriter::new(FORMAT_WITHOUT_VERSIONS),
-            _ => RecordWriter::new(FORMAT).u32(active.0).u32(minimum.0),
-        };
+        let record = RecordWriter::new(FORMAT).u32(active.0).u32(minimum.0);
         let mut record = record.u64(self.next).u32(self.members.len() as u32);
         for member in &self.members {
             record = record.bytes(&wire::Member::from(member).encode_to_vec());
@@ -102,12 +95,8 @@ impl Registry {
 
     fn decode(bytes: &[u8]) -> Result<Self, RegistryError> {
         use prost::Message as _;
-        let format = if bytes.first() == Some(&FORMAT_WITHOUT_VERSIONS) { FORMAT_WITHOUT_VERSIONS } else { FORMAT };
-        let mut record = RecordReader::new("registry", format, bytes)?;
-        let versions = match format {
-            FORMAT => VersionState { active: ClusterVersion(record.u32()?), minimum: ClusterVersion(record.u32()?) },
-            _ => VersionState::default(),
-        };
+        let mut record = RecordReader::new("registry", FORMAT, bytes)?;
+        let versions = VersionState { active: ClusterVersion(record.u32()?), minimum: ClusterVersion(record.u32()?) };
         let next = record.u64()?;
         let mut members = Vec::new();
         for _ in 0..record.u32()? {
@@ -223,19 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn old_format_is_written_until_old_binaries_are_excluded() {
-        let mut registry = Registry::default();
-        registry.register(StoreUuid([1; 16]), &Contact::local(1));
-        assert_eq!(registry.encode()[0], 1);
-        registry.versions.minimum = ClusterVersion(2);
-        assert_eq!(registry.encode()[0], 2);
-        assert_eq!(Registry::decode(&registry.encode()).unwrap(), registry);
-    }
-
-    #[test]
     fn joining_binary_must_support_the_active_and_the_minimum_version() {
         let finalizing = VersionState { active: ClusterVersion(2), minimum: ClusterVersion(3) };
-        let admits = |min, max| finalizing.admit(VersionRange::from_wire(min, max)).is_ok();
+        let admits = |min, max| finalizing.admit(VersionRange::new(min, max)).is_ok();
         assert!(admits(2, 3) && admits(1, 4));
         assert!(!admits(1, 2) && !admits(3, 4));
     }

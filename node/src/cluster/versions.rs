@@ -22,7 +22,6 @@ use flotilla_system::events::{Event, EventLog};
 use flotilla_types::{ClusterVersion, StoreId, VersionRange};
 use futures::future::join_all;
 use metrics::gauge;
-use tonic::Code;
 
 use super::registry::{Registry, RegistryError, VersionState};
 use crate::peer::Peers;
@@ -66,31 +65,6 @@ impl Versions {
         gauge!("flotilla_binary_version").set(peers.supported_versions().max.0);
         let saving = tokio::sync::Mutex::default();
         Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, saving })
-    }
-
-    /// Returns a version that all nodes support. Unlike the active version, a node knows it from its own disk.
-    #[must_use]
-    pub fn minimum(&self) -> ClusterVersion {
-        self.peers.minimum_version()
-    }
-
-    /// Verifies that `version` is active. Call it before writing or sending anything that `version` introduced.
-    /// `feature` is a plural noun phrase for the error message, such as "users and roles".
-    ///
-    /// # Errors
-    /// `Rejected` if the upgrade to `version` has not been finalized. Also fails if the registry cannot be read.
-    pub async fn require(&self, version: ClusterVersion, feature: &str, deadline: Duration) -> Result<(), SystemError> {
-        if self.router.cluster_version() >= version {
-            return Ok(());
-        }
-        let active = self.read(deadline).await?.versions.active;
-        if active >= version {
-            return Ok(());
-        }
-        Err(SystemError::Rejected(format!(
-            "{feature} need cluster version {version}, but the cluster is at version {active}; upgrade all nodes, then \
-             run `flotilla version finalize`"
-        )))
     }
 
     /// Returns the cluster version, and requests the versions of every member.
@@ -189,8 +163,8 @@ impl Versions {
         let members = join_all(members.map(|mut member| async move {
             member.contact = self.peers.directory.contact(member.store).unwrap_or(member.contact);
             let saved = self.poll(member.store).await.map(|report| {
-                member.contact.versions = VersionRange::from_wire(report.version_min, report.version_max);
-                ClusterVersion(report.saved).max(ClusterVersion::INITIAL)
+                member.contact.versions = VersionRange::new(report.version_min, report.version_max);
+                ClusterVersion(report.saved)
             });
             MemberVersions { member, saved }
         }));
@@ -209,8 +183,6 @@ impl Versions {
         let call = |mut client: PeerClient<_>| async move { client.version(wire::VersionRequest {}).await };
         match self.peers.call(store, REPORT_TIMEOUT, call).await {
             Ok(response) => Ok(response.into_inner()),
-            // The member's binary predates cluster versions.
-            Err(status) if status.code() == Code::Unimplemented => Ok(wire::VersionResponse::default()),
             Err(status) => Err(status.message().to_owned()),
         }
     }
@@ -279,7 +251,7 @@ mod tests {
     /// Builds a status from each member's newest supported version and its saved minimum, if it responded.
     fn status(active: u32, members: &[(u32, Option<u32>)]) -> VersionStatus {
         let members = members.iter().zip(1..).map(|((max, saved), id)| {
-            let contact = Contact { versions: VersionRange::from_wire(1, *max), ..Contact::local(1) };
+            let contact = Contact { versions: VersionRange::new(1, *max), ..Contact::local(1) };
             let member = Member { store: StoreId(id), uuid: StoreUuid([0; 16]), contact };
             MemberVersions { member, saved: saved.map(ClusterVersion).ok_or_else(|| "timed out".to_owned()) }
         });

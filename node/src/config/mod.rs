@@ -147,10 +147,6 @@ pub struct StartArgs {
     /// Logging and profiling.
     #[command(flatten)]
     pub process: ProcessArgs,
-    /// For tests: behave like a binary that supports no cluster version after this one.
-    #[arg(long, env = "FLOTILLA_VERSION_MAX", hide = true, default_value_t = VersionRange::BINARY.max.0)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(VersionRange::BINARY.max.0)))]
-    pub version_max: u32,
     #[command(flatten)]
     removed: RemovedArgs,
 }
@@ -257,7 +253,7 @@ pub struct NodeConfig {
     pub admission: AdmissionConfig,
     /// For tests: offset added to the wall clock, in milliseconds.
     pub clock_skew_ms: i64,
-    /// The cluster versions that the node supports. Only tests restrict them.
+    /// The cluster versions that the node supports. Only tests change them, to act as another release.
     pub versions: VersionRange,
 }
 
@@ -421,7 +417,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             },
             admission: args.requests.admission(&memory)?,
             clock_skew_ms: args.process.clock_skew_ms,
-            versions: VersionRange::from_wire(VersionRange::BINARY.min.0, args.version_max),
+            versions: VersionRange::BINARY,
         };
         config.validate()?;
         Ok(config)

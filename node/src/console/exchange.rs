@@ -66,8 +66,7 @@ impl Exchange {
 
     /// Returns the other nodes that can be called now, ordered by id.
     fn peers(&self) -> Vec<NodeView> {
-        let members = if self.nodes.is_supported() { self.nodes.members() } else { Vec::new() };
-        members.into_iter().filter(|member| member.live && !self.nodes.is_local(member.node)).collect()
+        self.nodes.members().into_iter().filter(|member| member.live && !self.nodes.is_local(member.node)).collect()
     }
 
     async fn publish(&mut self, sample: LoadSample) -> Result<(), String> {

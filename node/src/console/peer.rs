@@ -7,7 +7,7 @@ use flotilla_placement::Membership;
 use flotilla_proto::internal::console_client::ConsoleClient;
 use flotilla_proto::internal::{self as wire, console_server::Console};
 use flotilla_system::placement::{DriverError, PlacementHandle};
-use flotilla_types::{ClusterVersion, NodeId};
+use flotilla_types::NodeId;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -106,16 +106,7 @@ impl Nodes {
         self.local.context.members().into_iter().filter(|node| node.membership != Membership::Removed).collect()
     }
 
-    /// Returns whether all nodes are known to offer the service.
-    pub(super) fn is_supported(&self) -> bool {
-        self.local.context.versions().is_some_and(|versions| versions.minimum() >= ClusterVersion::RECOVERY)
-    }
-
     pub(super) async fn connect(&self, node: NodeId) -> Result<ConsoleClient<Channel>, Status> {
-        if !self.is_supported() {
-            let message = "data of other nodes needs cluster version 6; see `flotilla version status`";
-            return Err(Status::failed_precondition(message));
-        }
         Ok(ConsoleClient::new(self.local.context.connect(node).await?).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 

@@ -135,7 +135,6 @@ struct File {
     /// The encoded meta1 descriptor, in hexadecimal.
     root: Option<String>,
     nodes: Vec<Row>,
-    #[serde(default)]
     removed: BTreeSet<StoreId>,
 }
 
@@ -145,14 +144,12 @@ struct Row {
     uuid: String,
     boot: u32,
     nonce: u64,
-    #[serde(default)]
     synced: u64,
     peer_address: String,
     client_address: String,
     http_address: String,
     locality: String,
     version: String,
-    #[serde(default)]
     versions: (u32, u32),
 }
 
@@ -440,7 +437,7 @@ fn parse(bytes: &[u8]) -> Result<State, String> {
             http_address: row.http_address,
             locality: locality.map_err(|error: flotilla_types::LocalityError| error.to_string())?,
             version: row.version,
-            versions: VersionRange::from_wire(row.versions.0, row.versions.1),
+            versions: VersionRange::new(row.versions.0, row.versions.1),
         };
         let uuid = row.uuid.parse().map_err(|error: flotilla_types::IdError| error.to_string())?;
         let store = StoreId(row.store);

@@ -128,7 +128,7 @@ impl LocalNode {
         }
         check_offset(handshake.max_offset_ns, self.max_offset)?;
         check_minimum(contact.versions.max, minimum)?;
-        let version = negotiate(self.contact.versions, contact.versions, handshake.gateway)?;
+        let version = negotiate(self.contact.versions, contact.versions)?;
         let store = if handshake.gateway { StoreId::GATEWAY } else { StoreId(handshake.store_id) };
         if store == self.identity.store && uuid == self.identity.uuid {
             return Err(Status::already_exists(format!(
@@ -199,10 +199,9 @@ pub(crate) fn check_offset(remote_ns: u64, local_offset: Duration) -> Result<(),
 }
 
 /// Returns the newest protocol version that both ends of a connection support.
-fn negotiate(local: VersionRange, caller: VersionRange, is_gateway: bool) -> Result<ClusterVersion, Status> {
-    let needed = if is_gateway { ClusterVersion::USERS_AND_GATEWAYS } else { ClusterVersion::INITIAL };
-    local.negotiate(caller).filter(|version| *version >= needed).ok_or_else(|| {
-        let oldest = caller.min.max(needed);
+fn negotiate(local: VersionRange, caller: VersionRange) -> Result<ClusterVersion, Status> {
+    local.negotiate(caller).ok_or_else(|| {
+        let oldest = caller.min;
         Status::failed_precondition(format!(
             "this node supports cluster versions {local}, but the caller needs at least {oldest}; upgrade this node"
         ))
@@ -285,7 +284,7 @@ mod tests {
         let directory = Directory::open(dir.path()).unwrap();
         let node = |n, (min, max)| {
             let mut node = LocalNode::local(n, n.into());
-            node.contact.versions = VersionRange::from_wire(min, max);
+            node.contact.versions = VersionRange::new(min, max);
             node
         };
         directory.learn(vec![node(2, (1, 1)).member()]);
@@ -299,7 +298,14 @@ mod tests {
         assert_eq!(admit((1, 2), (1, 1), 2, false), Err(Some(Fence::WrongDirectory)));
         assert_eq!(admit((1, 2), (3, 4), 2, false), Err(None));
         assert_eq!(admit((1, 2), (1, 2), 1, true), Ok(2));
-        assert_eq!(admit((1, 1), (1, 2), 1, true), Err(None));
+        assert_eq!(admit((1, 1), (2, 2), 1, true), Err(None));
+
+        // Development builds advertised no versions, or 1 to at most 6.
+        let binary = (VersionRange::BINARY.min.0, VersionRange::BINARY.max.0);
+        for development in [(0, 0), (1, 2), (1, 6)] {
+            assert_eq!(admit(binary, development, binary.0, false), Err(Some(Fence::WrongDirectory)));
+            assert_eq!(admit(development, binary, 1, false), Err(None));
+        }
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl TryFrom<wire::Contact> for Contact {
             http_address: address(contact.http_address, "the http address")?,
             locality: locality.map_err(|error| WireError::new(error.to_string()))?,
             version: contact.version.chars().take(64).collect(),
-            versions: VersionRange::from_wire(contact.version_min, contact.version_max),
+            versions: VersionRange::new(contact.version_min, contact.version_max),
         })
     }
 }

@@ -207,12 +207,6 @@ impl Peers {
         self.local_node().map_or(VersionRange::BINARY, |local| local.contact.versions)
     }
 
-    /// Returns the newest protocol version that both this process and `peer` support, as far as is known.
-    #[must_use]
-    pub fn protocol_version(&self, peer: StoreId) -> Option<ClusterVersion> {
-        self.supported_versions().negotiate(self.directory.contact(peer)?.versions)
-    }
-
     fn cluster(&self) -> Option<ClusterId> {
         *lock(&self.cluster)
     }
@@ -700,12 +694,7 @@ impl flotilla_kv::Transport for PeerNetwork {
         progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         let peers = Arc::clone(&self.0);
-        Box::pin(async move {
-            if peers.protocol_version(via).is_none_or(|version| version < ClusterVersion::RELAYS) {
-                return Err(SendError::NotSent(format!("{via} runs a version that cannot relay requests")));
-            }
-            peers.forward(via, request, Some(to), progress).await
-        })
+        Box::pin(async move { peers.forward(via, request, Some(to), progress).await })
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
@@ -735,25 +724,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn request_is_relayed_only_by_a_peer_that_supports_it_and_has_responded() {
+    async fn request_is_relayed_only_by_a_peer_that_has_responded() {
         use flotilla_kv::Transport as _;
         use flotilla_types::{Command, Read, ReadAt, keys};
 
-        for (max, reason) in [(2, "cannot relay"), (3, "not connected")] {
-            let clock = Arc::new(NodeClock::new(Duration::ZERO));
-            let peers = Peers::new(Directory::in_memory(), clock, Dialer::insecure(), 0, |_| {});
-            let mut relay = LocalNode::local(2, 2).member();
-            relay.contact.versions = VersionRange::from_wire(1, max);
-            peers.directory.learn(vec![relay]);
-            let link = Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO));
-            link.open_raft();
-            peers.links.insert(StoreId(2), link);
-            let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
-            let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, command };
-            let relayed = PeerNetwork(peers).relay(StoreId(2), StoreId(3), request, AttemptProgress::default());
-            let result = futures::FutureExt::now_or_never(relayed);
-            assert!(matches!(&result, Some(Err(SendError::NotSent(text))) if text.contains(reason)), "{result:?}");
-        }
+        let clock = Arc::new(NodeClock::new(Duration::ZERO));
+        let peers = Peers::new(Directory::in_memory(), clock, Dialer::insecure(), 0, |_| {});
+        peers.directory.learn(vec![LocalNode::local(2, 2).member()]);
+        let link = Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO));
+        link.open_raft();
+        peers.links.insert(StoreId(2), link);
+        let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
+        let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, command };
+        let relayed = PeerNetwork(peers).relay(StoreId(2), StoreId(3), request, AttemptProgress::default());
+        let result = futures::FutureExt::now_or_never(relayed);
+        assert!(matches!(&result, Some(Err(SendError::NotSent(text))) if text.contains("not connected")), "{result:?}");
     }
 
     #[tokio::test]

@@ -239,8 +239,8 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::ReportCheckResponse>, Status> {
         let wire::ReportCheckRequest { range_id, replica_id, message: reason, diverged } = request.into_inner();
         let inconsistent = (replica_id != 0).then_some((ReplicaId(replica_id), reason));
-        let (store, version) = (self.peers.serving_store()?, self.peers.minimum_version());
-        store.report_check(RangeId(range_id), inconsistent, diverged, version).await.map_err(Status::unavailable)?;
+        let store = self.peers.serving_store()?;
+        store.report_check(RangeId(range_id), inconsistent, diverged).await.map_err(Status::unavailable)?;
         Ok(Response::new(wire::ReportCheckResponse {}))
     }
 

@@ -117,7 +117,6 @@ impl Peers {
     /// Receives the signals for this process from one node, for as long as the connection of `client` lasts. The caller
     /// detects the end of the connection, and drops this future.
     pub(super) async fn receive_signals(&self, client: PeerClient<Channel>) -> Infallible {
-        // A node with an older binary does not have the RPC.
         if let Some(instance) = self.sql_instance()
             && let Err(status) = self.signals.subscribe(instance, client).await
         {

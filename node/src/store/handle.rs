@@ -13,8 +13,8 @@ use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_types::{
-    CheckId, ClusterVersion, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
+    CheckId, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
+    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
 use metrics::Counter;
 use tokio::sync::oneshot;
@@ -277,8 +277,7 @@ impl StoreHandle {
     /// Applies the verdict of a consistency check. If `inconsistent` names a replica and a reason, the store
     /// quarantines that replica. Otherwise it records whether the range has `diverged`, and so must not be served.
     ///
-    /// `version` is the oldest cluster version that may open this store. From version 6, the verdict is durable when
-    /// the call succeeds.
+    /// The verdict is durable when the call succeeds.
     ///
     /// # Errors
     /// Fails if the store has stopped or does not flush its engine in time. The verdict may still take effect.
@@ -287,13 +286,11 @@ impl StoreHandle {
         range: RangeId,
         inconsistent: Option<(ReplicaId, String)>,
         diverged: bool,
-        version: ClusterVersion,
     ) -> Result<(), String> {
         const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-        let persist = version >= ClusterVersion::RECOVERY;
         self.shared.mailbox.push_event(match inconsistent {
-            Some((replica, reason)) => Event::Inconsistent { range, replica, reason, persist },
-            None => Event::Diverged { range, diverged, persist },
+            Some((replica, reason)) => Event::Inconsistent { range, replica, reason },
+            None => Event::Diverged { range, diverged },
         });
         let (sender, synced) = oneshot::channel();
         self.shared.mailbox.query(Query::SyncVerdicts(sender));

@@ -1,13 +1,11 @@
-//! Invalid arguments, admission, timeouts and the cluster version.
+//! Invalid arguments, admission and timeouts.
 
 use std::time::Duration;
 
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1;
-use flotilla_types::{ClusterVersion, VersionRange};
 use futures::stream;
 
-use super::locks::fenced_writes;
 use super::{LONG, acquire, clients, next, session, start, task, wait_for_waiters};
 use crate::test_node::{eventually, reason, text};
 
@@ -86,17 +84,5 @@ async fn waits_outlast_the_default_timeout_but_not_that_of_the_client() {
     assert_eq!(claim.await.unwrap().unwrap().tasks.len(), 1);
     let progress = async { while next(&mut watch).await.cursor.unwrap().timestamp.unwrap().wall < at.wall {} };
     crate::lifecycle::soon("the cursor of an idle watch to advance", progress).await;
-    server.node.stop().await.unwrap();
-}
-
-#[tokio::test]
-async fn requests_are_rejected_before_cluster_version_5() {
-    let (server, node) =
-        start(|config| config.versions = VersionRange { max: ClusterVersion::SQL, ..VersionRange::BINARY }).await;
-    fails!(WrongState, node, Watches.watch, WatchRequest {});
-    fails!(WrongState, node, Sessions.create, CreateSessionRequest {});
-    fails!(WrongState, node, Locks.observe, GetLockRequest { name: "l".into() });
-    let fence = v1::Fence { name: "l".into(), token: ok!(node, Kv.put, PutRequest {}).timestamp };
-    assert_eq!(fenced_writes(&node, &fence).await, [Some(Reason::WrongState); 10]);
     server.node.stop().await.unwrap();
 }

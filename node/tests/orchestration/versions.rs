@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade on real nodes. `NodeConfig::versions` makes this binary act as the previous one.
+//! Tests a rolling upgrade on real nodes. `NodeConfig::versions` makes this binary act as the next release.
 
 use flotilla_client::{Client, Reason, ScanOptions, Span, Txn, TxnOptions};
 use flotilla_node::config::NodeConfig;
@@ -9,10 +9,9 @@ use flotilla_types::{ClusterVersion, VersionRange};
 use crate::lifecycle::assert_refused;
 use crate::test_node::{Cluster, eventually, single_node_client, try_start_node};
 
-const OLD: VersionRange = VersionRange { min: ClusterVersion::INITIAL, max: ClusterVersion::INITIAL };
-const NEW: VersionRange = VersionRange::BINARY;
-/// The `FORMAT` file that the previous binary accepts.
-const OLD_FORMAT: &str = "flotilla store, format 3\n";
+const OLD: VersionRange = VersionRange::BINARY;
+/// Adds a version that exists only in tests.
+const NEW: VersionRange = VersionRange::new(OLD.max.0, OLD.max.0 + 1);
 
 /// A cluster that takes a write through each node after every restart.
 struct Upgrade {
@@ -31,7 +30,6 @@ impl Upgrade {
         for node in self.cluster.running.values() {
             self.written += 1;
             let key = format!("row/{}", self.written);
-            // Until the upgrade is finalized, the batched read and the commit must use the older operations.
             let write = |txn: Txn| {
                 let key = key.clone();
                 async move {
@@ -65,15 +63,14 @@ async fn nodes_of_two_versions_run_together_roll_back_and_finalize() {
     let cluster = Cluster::of_three_with(|config| config.versions = OLD).await;
     let mut upgrade = Upgrade { cluster, written: 0 };
 
-    // While one node is old, nothing new may be written and the upgrade cannot be finalized.
+    // While one node is old, the upgrade cannot be finalized.
     upgrade.restart(1, NEW).await;
     upgrade.restart(2, NEW).await;
     let client = upgrade.connected_client(1).await;
     let status = client.version_status().await.unwrap();
-    assert_eq!(status.nodes.iter().map(|node| node.version_max).collect::<Vec<_>>(), [NEW.max.0, NEW.max.0, 1]);
-    assert_eq!((status.version, status.can_finalize_to), (1, None));
+    assert_eq!(status.nodes.iter().map(|node| node.version_max).collect::<Vec<_>>(), [NEW.max.0, NEW.max.0, OLD.max.0]);
+    assert_eq!((status.version, status.can_finalize_to), (OLD.max.0, None));
     assert_refused(client.finalize_version().await, Reason::WrongState, "node 3 does not support");
-    assert_refused(client.create_role("readers", false).await, Reason::WrongState, "version finalize");
 
     // A node that is down may come back with either binary.
     upgrade.cluster.stop(3).await;
@@ -82,17 +79,17 @@ async fn nodes_of_two_versions_run_together_roll_back_and_finalize() {
 
     // Even with all nodes upgraded, nothing happens by itself, and a node can be rolled back.
     let status = upgrade.connected_client(1).await.version_status().await.unwrap();
-    assert_eq!((status.version, status.can_finalize_to), (1, Some(NEW.max.0)));
-    assert_eq!(upgrade.formats(), [OLD_FORMAT; 3]);
+    assert_eq!((status.version, status.can_finalize_to), (OLD.max.0, Some(NEW.max.0)));
+    assert_eq!(upgrade.formats(), vec![format_file(OLD.max); 3]);
     upgrade.restart(1, OLD).await;
     upgrade.restart(1, NEW).await;
 
     let client = upgrade.connected_client(2).await;
     let finalized = client.finalize_version().await.unwrap();
     assert_eq!((finalized.version, finalized.changed), (NEW.max.0, true));
-    assert!(!upgrade.formats().iter().any(|format| format == OLD_FORMAT));
+    assert_eq!(upgrade.formats(), vec![format_file(NEW.max); 3]);
     assert!(!client.finalize_version().await.unwrap().changed);
-    assert!(upgrade.client(3).await.create_role("readers", false).await.unwrap());
+    assert_eq!(upgrade.client(3).await.version_status().await.unwrap().version, NEW.max.0);
 
     // The old binary can neither open a store nor join, and a new node starts at the cluster's version.
     upgrade.cluster.stop(3).await;
@@ -100,7 +97,7 @@ async fn nodes_of_two_versions_run_together_roll_back_and_finalize() {
     assert!(error.exit_code() == 3 && error.to_string().contains("cannot be rolled back"), "{error}");
     let rejection = join_as_old_binary(&upgrade.cluster.running[&1]).await;
     assert!(rejection.message().contains("install a newer one"), "{rejection}");
-    upgrade.cluster.add(|_| {}).await;
+    upgrade.cluster.add(|config| config.versions = NEW).await;
     assert_eq!(upgrade.formats()[3], upgrade.formats()[0]);
 
     let rows = client.scan(Span::prefix("row/"), ScanOptions::default()).collect().await.unwrap();
@@ -108,13 +105,19 @@ async fn nodes_of_two_versions_run_together_roll_back_and_finalize() {
     upgrade.cluster.shut_down().await;
 }
 
-/// Sends the join request of a binary that predates cluster versions, and returns the rejection.
+fn format_file(version: ClusterVersion) -> String {
+    format!("flotilla store, cluster version {version}\n")
+}
+
+/// Sends the join request of the old binary, and returns the rejection.
 async fn join_as_old_binary(node: &Node) -> tonic::Status {
     let address = || "127.0.0.1:9".to_owned();
     let contact = wire::Contact {
         peer_address: address(),
         client_address: address(),
         http_address: address(),
+        version_min: OLD.min.0,
+        version_max: OLD.max.0,
         ..Default::default()
     };
     let request =

@@ -104,7 +104,7 @@ pub enum Command {
         /// The stores that campaign first, in order.
         stores: Box<[StoreId]>,
     },
-    /// Advances the restore state (docs/design/durability.md, "Offline ranges"). Needs cluster version 6.
+    /// Advances the restore state (docs/design/durability.md, "Offline ranges").
     SetRestoreState(RestoreState),
 }
 

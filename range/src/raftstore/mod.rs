@@ -221,21 +221,17 @@ impl RaftStore {
                 self.reporter.on_measured(self.replicas.get_mut(range), number, result.ok(), ctx.mono, out);
             }
             Event::Damaged { range, replica, reason } => self.quarantine_damaged(ctx, range, replica, reason),
-            Event::Inconsistent { range, replica: id, reason, persist } => {
+            Event::Inconsistent { range, replica: id, reason } => {
                 self.wake(ctx, range);
                 if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
-                    if persist {
-                        self.verdicts.set_inconsistent(range, reason.clone(), out);
-                    }
+                    self.verdicts.set_inconsistent(range, reason.clone(), out);
                     replica.mark_inconsistent(reason, ctx.mono);
                     self.scheduler.enqueue(range);
                 }
             }
-            Event::Diverged { range, diverged, persist } => {
+            Event::Diverged { range, diverged } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
-                    if persist {
-                        self.verdicts.set_diverged(range, diverged, out);
-                    }
+                    self.verdicts.set_diverged(range, diverged, out);
                     replica.set_diverged(diverged);
                     self.reporter.activate(range, ctx.mono);
                 }

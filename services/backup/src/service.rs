@@ -30,8 +30,8 @@ const NAME_BYTES_MAX: usize = 1024;
 
 /// One node's handle to backups, restores and schedules. Cloning is cheap.
 ///
-/// All methods fail if the system range is unavailable. Those that take a URL also fail before cluster version 6, and
-/// with the errors of the storage. A method that starts a job does so at most once per `request`.
+/// All methods fail if the system range is unavailable. Those that take a URL also fail with the errors of the
+/// storage. A method that starts a job does so at most once per `request`.
 #[derive(Clone)]
 pub struct Backups {
     env: Arc<Environment>,
@@ -186,7 +186,6 @@ impl Backups {
     }
 
     async fn open(&self, url: &str) -> Result<Collection> {
-        self.env.router.require_version(ClusterVersion::RECOVERY)?;
         check_length("the URL", url.as_bytes(), NAME_BYTES_MAX)?;
         self.env.open(url).await
     }

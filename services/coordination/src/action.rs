@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Txn};
-use flotilla_types::{ClusterVersion, Fence, Key, RequestId, Timestamp};
+use flotilla_types::{Fence, Key, RequestId, Timestamp};
 
 use crate::error::check_range;
 use crate::limits::BATCH_MAX;
@@ -103,7 +103,6 @@ impl Coordinator {
     /// # Errors
     /// Returns the error of the first action that fails. If the transaction is still usable, the step wrote nothing.
     pub async fn execute_in(&self, txn: &mut Txn, actions: &[Action], deadline: Duration) -> Result<Vec<TaskId>> {
-        self.router.require_version(ClusterVersion::COORDINATION)?;
         let (tasks, savepoint) = (task_ids(self.router.request_id()?, actions)?, txn.savepoint()?);
         let result = self.run(&mut Rows::new(txn, deadline), actions, &tasks).await;
         if result.is_err() && txn.is_usable() {

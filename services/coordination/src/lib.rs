@@ -71,7 +71,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Creates a coordinator that may use all sessions. Its requests need cluster version 5.
+    /// Creates a coordinator that may use all sessions.
     #[must_use]
     pub fn new(router: Router) -> Self {
         Self { router, user: None, dispatchers: Arc::default() }

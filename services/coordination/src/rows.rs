@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Backoff, GetManyRequest, KvError, ScanRequest, Txn, TxnOptions};
-use flotilla_types::{ClusterVersion, Key, KeySpan, RequestId, Row, Strength, Timestamp, Wait};
+use flotilla_types::{Key, KeySpan, RequestId, Row, Strength, Timestamp, Wait};
 use prost::Message;
 
 use crate::{CoordinationError, Coordinator, Result};
@@ -141,7 +141,6 @@ impl Coordinator {
     where
         F: Future<Output = Result<(Txn, T)>>,
     {
-        self.router.require_version(ClusterVersion::COORDINATION)?;
         let mut backoff = RESTART_BACKOFF;
         loop {
             let txn = match request {

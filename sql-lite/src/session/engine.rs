@@ -9,7 +9,6 @@ use flotilla_kv::Router;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
-use flotilla_types::ClusterVersion;
 use flotilla_types::{Locality, StoreId};
 use futures::future::BoxFuture;
 use rand::SeedableRng;
@@ -30,9 +29,6 @@ use crate::schema::{Oid, Privilege};
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Time for which a new connection waits for the cluster version, which a node learns shortly after its start.
-const VERSION_WAIT: Duration = Duration::from_secs(5);
 
 /// The limits of an [`Engine`].
 #[derive(Debug, Clone, Copy)]
@@ -183,15 +179,6 @@ impl Engine {
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
     pub async fn connect(&self, options: ConnectOptions) -> Result<Session, SqlError> {
         let node = &self.0;
-        let clock = node.router.clock();
-        let give_up = clock.mono() + VERSION_WAIT;
-        while node.router.cluster_version() < ClusterVersion::SQL {
-            if clock.mono() >= give_up {
-                return Err(error!(CANNOT_CONNECT_NOW, "SQL is not available at the cluster's current version")
-                    .with_hint("Upgrade all nodes, and then finalize the upgrade."));
-            }
-            clock.sleep(VERSION_WAIT / 100).await;
-        }
         let name = options.database.clone();
         let snapshot = node.catalog.current(node.deadline()).await?;
         let Some(database) = snapshot.lookup(Oid::NONE, &name).and_then(|id| snapshot.get(id)) else {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_types::{ClusterVersion, Fence, keys};
+use flotilla_types::{Fence, keys};
 
 use super::shared::Shared;
 use crate::context::Transaction;
@@ -24,9 +24,6 @@ impl Fences {
         if !privileges.is_some_and(|privileges| privileges.may_read(&keys::user(name.as_bytes()))) {
             return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for lock '{name}'")
                 .with_hint("A fence needs a read grant on the key that equals the lock's name."));
-        }
-        if let Err(cause) = txn.router().require_version(ClusterVersion::COORDINATION) {
-            return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use flotilla.fence: {cause}"));
         }
         let fence = Fence::of_lock(&name, token);
         if self.0.contains(&fence) {

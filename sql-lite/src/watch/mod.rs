@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchEvent, WatchRequest};
-use flotilla_types::{ClusterVersion, Timestamp};
+use flotilla_types::Timestamp;
 use futures::future::BoxFuture;
 use thiserror::Error;
 
@@ -114,7 +114,6 @@ impl TableWatch {
         deadline: Duration,
     ) -> Result<Self, TableWatchError> {
         let (router, previous_values) = (catalog.router(), request.previous_values);
-        router.require_version(ClusterVersion::COORDINATION)?;
         let present = catalog.present(deadline).await?;
         let cursor = request.after.clone().unwrap_or(WatchCursor::after(present));
         let start = cursor.resolved();

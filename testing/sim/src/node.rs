@@ -30,7 +30,7 @@ use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
     Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
-    ReplicaHash, StoreHealth, StoreId, Timestamp, VersionRange,
+    ReplicaHash, StoreHealth, StoreId, Timestamp,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -145,7 +145,6 @@ pub(crate) struct Node {
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
     pub(crate) coordinator: Coordinator,
-    transport: Arc<SimTransport>,
     /// `None` in a cluster without a placement driver.
     pub(crate) services: Option<Services>,
     /// Events queued for the raftstore's next step.
@@ -175,8 +174,6 @@ pub(crate) struct Host {
     pub(crate) locality: Locality,
     /// Whether the node runs the placement driver and the other system services.
     pub(crate) runs_services: bool,
-    /// Whether every start knows the current cluster version.
-    pub(crate) knows_version: bool,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
@@ -218,7 +215,6 @@ impl Host {
             store,
             locality,
             runs_services,
-            knows_version: false,
             disk: Disk::new(),
             wall,
             node: None,
@@ -281,10 +277,7 @@ impl Host {
         let liveness =
             Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
-        // Some nodes have not learned yet that an upgrade was finalized, and must keep to the older operations.
-        let is_current = self.knows_version || self.txn.is_some() || env.random.random_bool(0.85);
-        let version = if is_current { VersionRange::BINARY.max } else { VersionRange::BINARY.min };
-        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone(), version: version.into() });
+        let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
         // Enable each commit optimisation independently, so that all combinations are tested.
         let drawn = TxnConfig {
@@ -298,8 +291,7 @@ impl Host {
         };
         let txn = self.txn.unwrap_or(drawn);
         let config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
-        let router = Router::new(Arc::clone(&transport) as _, kv_clock, Arc::clone(&transport) as _, config);
-        router.raise_cluster_version(version);
+        let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
         self.node = Some(Node {
@@ -308,7 +300,6 @@ impl Host {
             clock,
             coordinator: Coordinator::new(router.clone()),
             router,
-            transport,
             services: None,
             // The services read the settings from the system range.
             events: if self.runs_services { Vec::new() } else { vec![settings_event(seed, RangeSettings::DEFAULT)] },
@@ -335,15 +326,6 @@ impl Host {
         self.schedule_iteration(env, Duration::ZERO);
         self.step_liveness(env, LivenessEvent::Tick);
         Ok(())
-    }
-
-    /// Makes the running node, and every later start, know the current cluster version.
-    pub(crate) fn learn_version(&mut self) {
-        self.knows_version = true;
-        if let Some(node) = &self.node {
-            *lock(&node.transport.version) = VersionRange::BINARY.max;
-            node.router.raise_cluster_version(VersionRange::BINARY.max);
-        }
     }
 
     /// Queues an event for the raftstore and schedules an iteration. Does nothing if the store is down.

@@ -33,7 +33,7 @@ pub(crate) struct Setup {
     pub(crate) wan: Option<Duration>,
     /// The initial cluster settings. If `None`, the nodes run no placement driver and no other system service.
     pub(crate) settings: Option<Vec<Assignment>>,
-    /// Whether the SQL workload runs, for which all nodes must know the current cluster version.
+    /// Whether the SQL workload runs.
     pub(crate) has_sql: bool,
     /// The limits on the watches of each node.
     pub(crate) watch: WatchConfig,

@@ -15,7 +15,7 @@ pub struct OnePhaseCommit {
     /// All spans that a SERIALIZABLE transaction has read, so that the range can refresh them if it has to commit above
     /// the read timestamp. With `None`, the range rejects such a commit instead.
     pub reads: Option<Vec<KeySpan>>,
-    /// The highest timestamp at which the range may commit, if there is a limit. Requires cluster version 4.
+    /// The highest timestamp at which the range may commit, if there is a limit.
     pub commit_max: Option<Timestamp>,
 }
 

@@ -50,8 +50,7 @@ pub enum TxnOp {
         /// The lock to acquire, `Shared` or `Exclusive`. `None` for a non-locking read.
         lock: Option<Strength>,
     },
-    /// Reads several keys and optionally locks them. If a lock blocks one of them, none is read. Needs cluster
-    /// version 3.
+    /// Reads several keys and optionally locks them. If a lock blocks one of them, none is read.
     GetMany {
         /// Distinct keys in ascending order. Must not be empty.
         keys: Vec<Key>,
@@ -125,7 +124,6 @@ pub enum TxnOp {
         at: Timestamp,
     },
     /// Writes versions and commits the transaction, at or above its write timestamp. The response is `Reply::Ended`.
-    /// Needs cluster version 3.
     Commit(Box<OnePhaseCommit>),
 }
 
@@ -221,7 +219,7 @@ pub struct EndTxn {
     /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
     /// The highest timestamp to which the range may move a commit at a weaker isolation level. Above it, the commit is
-    /// rejected with `Pushed`. Needs cluster version 4.
+    /// rejected with `Pushed`.
     pub commit_max: Option<Timestamp>,
 }
 

@@ -20,7 +20,7 @@ use flotilla_kv::Router;
 use flotilla_proto::internal::{self as wire, recovery_step::Step, survivor_client::SurvivorClient};
 use flotilla_range::recovery::{self, AffectedTxn, NodeSurvey, Plan, PlanError, StoreSurvey};
 use flotilla_system::nodes::Nodes;
-use flotilla_types::{ClusterVersion, StoreId};
+use flotilla_types::StoreId;
 use futures::future::{join_all, try_join_all};
 use thiserror::Error;
 use tokio::sync::Mutex;
@@ -134,9 +134,6 @@ impl Recovery {
 
     /// Connects to another store. Returns `None` for this one.
     async fn remote(&self, store: StoreId) -> Result<Option<SurvivorClient<Channel>>, Status> {
-        if self.peers.protocol_version(store).is_some_and(|version| version < ClusterVersion::RECOVERY) {
-            return Err(Status::failed_precondition("its release does not support recovery, so upgrade it"));
-        }
         if store == self.store.store() {
             return Ok(None);
         }

@@ -13,7 +13,7 @@ use flotilla_proto::v1::backups_client::BackupsClient;
 use flotilla_proto::v1::restore_backup_request::Target;
 use flotilla_proto::v1::{self, backups_server};
 use flotilla_system::{SystemError, records};
-use flotilla_types::{ClusterVersion, RequestId, milliseconds};
+use flotilla_types::{RequestId, milliseconds};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -46,11 +46,6 @@ impl BackupService {
         R: Future<Output = RpcResult<T>>,
     {
         let (admission, local) = (&self.driver.admission, &local);
-        // The check comes first, because a leader with an older binary does not have this service.
-        let (versions, admitted) = (admission.versions()?, admission.admit_admin(&request)?);
-        let version = versions.require(ClusterVersion::RECOVERY, "backups", admitted.deadline).await;
-        version.map_err(|error| system_status(&error))?;
-        drop(admitted);
         let local = |on: OnDriver, message| async move {
             let backups = admission.context.backups().ok_or_else(|| not_serving("node is starting"))?;
             let service = backups.service.for_user(on.principal.authenticated_user());

@@ -24,7 +24,7 @@ use flotilla_coordination::Coordinator;
 use flotilla_kv::{Router, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
-use flotilla_types::{BatchOp, ClusterVersion, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
+use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -37,7 +37,7 @@ use self::limiter::ConcurrencyLimiter;
 use self::waiting::WaitingSlot;
 use super::buffers::Buffers;
 use super::context::NodeContext;
-use super::status::{error_status, kv_status, overloaded, register_error_counters, system_status};
+use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
 use crate::auth::Principal;
 use crate::cluster::Versions;
@@ -211,21 +211,9 @@ impl Admission {
         self.context.versions().ok_or_else(|| not_serving("node is starting"))
     }
 
-    /// Checks that the cluster version allows watches and coordination. Reads the version if necessary, because a node
-    /// that has just started does not know it yet.
-    pub(crate) async fn require_coordination(&self, admitted: &Admitted) -> Result<(), Status> {
-        if admitted.router.cluster_version() >= ClusterVersion::COORDINATION {
-            return Ok(());
-        }
-        let (versions, feature) = (self.versions()?, "watches, sessions, locks and queues");
-        let required = Box::pin(versions.require(ClusterVersion::COORDINATION, feature, admitted.deadline));
-        required.await.map_err(|error| system_status(&error))
-    }
-
     /// Returns the coordinator for a request. Unless the user is an administrator, it accepts only that user's
-    /// sessions. Fails like [`Self::require_coordination`].
-    pub(crate) async fn coordinator(&self, admitted: &Admitted) -> Result<Coordinator, Status> {
-        self.require_coordination(admitted).await?;
+    /// sessions.
+    pub(crate) fn coordinator(&self, admitted: &Admitted) -> Result<Coordinator, Status> {
         let coordinator = self.context.coordinator().ok_or_else(|| not_serving("node is starting"))?;
         let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
         Ok(if is_admin { coordinator } else { coordinator.for_user(admitted.principal.user()) })

@@ -86,11 +86,8 @@ impl Kv for KvService {
         admitted.wait_for_token(delete.causality_token).await?;
         let span = self.admission.user_span(&delete.start, delete.end.as_ref())?;
         let fences = parse_fences(&delete.fences)?;
-        if !fences.is_empty() {
-            if delete.resumable {
-                return Err(error_status(Reason::Invalid, "a resumable deletion cannot have fences: omit `resumable`"));
-            }
-            self.admission.require_coordination(admitted).await?;
+        if delete.resumable && !fences.is_empty() {
+            return Err(error_status(Reason::Invalid, "a resumable deletion cannot have fences: omit `resumable`"));
         }
         let work = pin!(async {
             let id = admitted.request_id(delete.request_id.as_ref())?;

@@ -153,7 +153,7 @@ pub(super) async fn transact(
     let id = admitted.request_id(request_id.as_ref())?;
     let txn = ConditionalTxn { compares, success, failure };
     let done = if let Some(conditions) = write_conditions(&fences, session.as_ref())? {
-        let coordinator = admission.coordinator(admitted).await?;
+        let coordinator = admission.coordinator(admitted)?;
         let done = Box::pin(coordinator.transact_if(id, &txn, &conditions, admitted.deadline)).await;
         done.map_err(|error| coordination_status(&admitted.principal, error))?
     } else {
@@ -213,7 +213,7 @@ async fn write(
 ) -> Result<(WriteResult, Option<v1::Timestamp>), Status> {
     let id = admitted.request_id(id)?;
     let (result, timestamp) = if let Some(conditions) = conditions {
-        let coordinator = admission.coordinator(admitted).await?;
+        let coordinator = admission.coordinator(admitted)?;
         // Boxed, because a transaction would enlarge the future of every plain write.
         let written = Box::pin(coordinator.write_if(id, write, &conditions, admitted.deadline)).await;
         written.map_err(|error| coordination_status(&admitted.principal, error))?

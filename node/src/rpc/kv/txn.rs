@@ -250,9 +250,6 @@ impl Session {
             return Err(error_status(Reason::Invalid, "transaction step is empty or of an unknown type").into());
         };
         if let Step::Begin(begin) = step {
-            if !begin.fences.is_empty() {
-                self.admission.require_coordination(admitted).await?;
-            }
             return self.begin(admitted, &begin);
         }
         if self.txn.is_none() {
@@ -434,7 +431,7 @@ impl Session {
         action: Action,
         deadline: Duration,
     ) -> Result<Reply, StepError> {
-        let coordinator = self.admission.coordinator(admitted).await?;
+        let coordinator = self.admission.coordinator(admitted)?;
         let time_left = deadline.saturating_sub(admitted.router.clock().mono());
         let _memory = self.admission.reserve_txn_memory(convert::payload_bytes(&action), time_left).await?;
         match Box::pin(coordinator.execute_in(txn, std::slice::from_ref(&action), deadline)).await {

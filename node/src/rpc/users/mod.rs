@@ -13,7 +13,7 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, auth_server};
 use flotilla_security::password::{Password, Verifier};
 use flotilla_system::auth::{self, Access, Change, Grant, Membership, Role, SpanSet};
-use flotilla_types::{ClusterVersion, keys};
+use flotilla_types::keys;
 use tonic::{Request, Response, Status};
 
 use self::hashing::HashingPool;
@@ -53,9 +53,6 @@ impl AuthService {
 
     /// Commits `change` and puts it into effect on this node.
     async fn apply(&self, admitted: Admitted, request_id: Option<&Bytes>, change: Change) -> RpcResult<v1::AuthChange> {
-        let versions = self.admission.versions()?;
-        let required = versions.require(ClusterVersion::USERS_AND_GATEWAYS, "users and roles", admitted.deadline);
-        required.await.map_err(|error| system_status(&error))?;
         let context = &self.admission.context;
         let system = context.system().ok_or_else(|| error_status(Reason::NodeNotServing, "node is starting"))?;
         let system = system.for_user(admitted.principal.authenticated_user());

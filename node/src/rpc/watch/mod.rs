@@ -47,7 +47,6 @@ impl Watches for WatchService {
         let v1::WatchRequest { start, end, after, previous_values, progress_interval_ms } = request.into_inner();
         let span = admission.user_span(&start, end.as_ref())?;
         let after = after.map(parse_cursor).transpose()?;
-        admission.require_coordination(&admitted).await?;
         // The keys are copied, because a slice would keep the request's whole buffer for as long as the stream.
         let (start, end) = (Bytes::copy_from_slice(&start), end.as_deref().map(Bytes::copy_from_slice));
         let operation = v1::WatchRequest { start, end, ..v1::WatchRequest::default() };

@@ -36,7 +36,6 @@ pub(super) async fn watch_table(
     let admitted = admission.admit_stream(&request)?.into_authorized(&operation).await?;
     let v1::WatchTableRequest { database, table, after, previous_values, progress_interval_ms } = request.into_inner();
     let (user, after) = (admitted.principal.user().to_owned(), after.map(parse_cursor).transpose()?);
-    admission.require_coordination(&admitted).await?;
     let engine = admission.context.sql_engine().ok_or_else(|| not_serving("node is starting"))?;
     let open =
         engine.watch_table(TableWatchRequest { user, database, table, after, previous_values }, admitted.deadline);

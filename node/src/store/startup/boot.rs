@@ -141,7 +141,6 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     }
     let engine = RocksEngine::open(&dir.path().join("kv"), config.engine).map_err(engine_error)?;
     dir.verify_identity(&engine, &log)?;
-    dir.write_format()?;
     // Delete snapshot files left behind by a crash.
     engine.discard_ssts("").map_err(engine_error)?;
     let recovered = log.seq();

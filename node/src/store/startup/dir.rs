@@ -29,13 +29,8 @@ use super::files::{create_private_dir, failed, lock, names, reject_network_fs, r
 use super::fresh::FreshDir;
 use super::identity::Identity;
 
-/// The contents of `FORMAT` at the initial cluster version.
-const INITIAL_FORMAT: &str = "flotilla store, format 3\n";
-/// Precedes the number of any later version. Binaries that predate cluster versions reject it as an unknown format.
+/// Precedes the number of the cluster version in `FORMAT`.
 const VERSION_PREFIX: &str = "flotilla store, cluster version ";
-/// The earlier formats, which are still readable. Format 1 stored the metadata of each range's Raft log among its
-/// entries, and format 2 had no successor lists.
-const PREVIOUS_FORMATS: [&str; 2] = ["flotilla store, format 1\n", "flotilla store, format 2\n"];
 /// Name of the store-local key that holds the engine's copy of the identity.
 pub(crate) const IDENT_COPY: &str = "ident";
 
@@ -75,8 +70,11 @@ pub enum DirError {
         /// The missing path, relative to the directory.
         part: &'static str,
     },
-    /// The directory has a layout version that this binary cannot read.
-    #[error("{dir} has an unsupported format ('{found}'); start it with the version of Flotilla that wrote it")]
+    /// `FORMAT` does not name the cluster version of any release.
+    #[error(
+        "{dir} has an unsupported format ('{found}'): stores of development builds cannot be upgraded. Create a new \
+         cluster in empty directories. To keep the data, first back it up or export it with the build that wrote it"
+    )]
     Format {
         /// The directory.
         dir: PathBuf,
@@ -198,7 +196,7 @@ impl StoreDir {
             return Err(DirError::Missing { dir: dir.clone(), part: "log/*.raftlog" });
         }
         let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
-        let Some(version) = parse_format(&format) else {
+        let Some(version) = parse_format(&format).filter(|version| *version >= ClusterVersion::INITIAL) else {
             let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
             return Err(DirError::Format { dir: dir.clone(), found });
         };
@@ -253,28 +251,15 @@ impl StoreDir {
         }
         Err(DirError::Version { dir: self.path().to_owned(), found: self.version, supported })
     }
-
-    /// Replaces one of the `PREVIOUS_FORMATS`. Must precede the first write, so that binaries that know only those
-    /// reject the store from then on. This never changes the cluster version.
-    pub(crate) fn write_format(&self) -> Result<(), DirError> {
-        save_version(self.path(), self.version)
-    }
 }
 
 /// Durably records that the store in `dir` needs a binary that supports `version`. Blocks on disk I/O.
 pub(crate) fn save_version(dir: &Path, version: ClusterVersion) -> Result<(), DirError> {
-    let format = match version {
-        ClusterVersion::INITIAL => INITIAL_FORMAT.to_owned(),
-        _ => format!("{VERSION_PREFIX}{version}\n"),
-    };
-    write_synced(dir, "FORMAT", format.as_bytes())
+    write_synced(dir, "FORMAT", format!("{VERSION_PREFIX}{version}\n").as_bytes())
 }
 
 fn parse_format(format: &[u8]) -> Option<ClusterVersion> {
     let format = str::from_utf8(format).ok()?;
-    if format == INITIAL_FORMAT || PREVIOUS_FORMATS.contains(&format) {
-        return Some(ClusterVersion::INITIAL);
-    }
     format.strip_prefix(VERSION_PREFIX)?.strip_suffix('\n')?.parse().ok().map(ClusterVersion)
 }
 

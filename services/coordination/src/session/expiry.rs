@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use flotilla_types::{ClusterVersion, KeySpan, Row, Timestamp, keys};
+use flotilla_types::{KeySpan, Row, Timestamp, keys};
 use futures::FutureExt;
 
 use super::{LEASE_PREFIX, SessionRecord};
@@ -94,10 +94,8 @@ impl Coordinator {
     /// run this, but it is safe if several do. It writes nothing and wakes no range while no session is due.
     pub async fn run_session_expiry(&self) -> Infallible {
         loop {
-            if self.router.cluster_version() >= ClusterVersion::COORDINATION {
-                let Err(error) = self.expire_sessions().await;
-                tracing::debug!(%error, "cannot follow the leases of sessions; retrying");
-            }
+            let Err(error) = self.expire_sessions().await;
+            tracing::debug!(%error, "cannot follow the leases of sessions; retrying");
             self.router.clock().sleep(RESTART_DELAY).await;
         }
     }

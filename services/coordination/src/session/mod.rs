@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use flotilla_kv::KvError;
 use flotilla_types::{
-    ClusterVersion, Compare, ConditionalOp, ConditionalTxn, Fence, Key, RequestId, Row, Timestamp, Write, WriteResult,
-    keys, milliseconds,
+    Compare, ConditionalOp, ConditionalTxn, Fence, Key, RequestId, Row, Timestamp, Write, WriteResult, keys,
+    milliseconds,
 };
 
 pub use self::expiry::EXPIRY_GRACE;
@@ -82,7 +82,6 @@ impl Coordinator {
     /// # Errors
     /// Returns `Invalid` unless the TTL is between 2 seconds and 24 hours.
     pub async fn create_session(&self, id: RequestId, ttl: Duration, deadline: Duration) -> Result<SessionLease> {
-        self.router.require_version(ClusterVersion::COORDINATION)?;
         check_range("the session's TTL", ttl, TTL_ALLOWED)?;
         let (session, user) = (SessionId(id.0), self.user.as_deref().unwrap_or_default().to_owned());
         let expires_at = self.now()?.plus(ttl).wall;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use flotilla_kv::{AttemptProgress, SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    ClusterVersion, Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply,
-    RangeRequest, RangeSettings, StoreId, TxnOp,
+    Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
+    RangeSettings, StoreId,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -157,8 +157,6 @@ impl Outbox {
 pub(crate) struct SimTransport {
     pub(crate) gateway: StoreId,
     pub(crate) outbox: Outbox,
-    /// The cluster version that the gateway knows to be active.
-    pub(crate) version: Mutex<ClusterVersion>,
 }
 
 impl Tasks for SimTransport {
@@ -169,16 +167,6 @@ impl Tasks for SimTransport {
 
 impl SimTransport {
     fn call(&self, via: Option<StoreId>, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
-        let version = *lock(&self.version);
-        if let Command::Txn { op: op @ (TxnOp::GetMany { .. } | TxnOp::Commit(_)), .. } = &request.command {
-            assert!(version >= ClusterVersion::BATCHED_TXNS, "{op:?} was sent at version {version}");
-        }
-        if let Command::Feed(feed) = &request.command {
-            assert!(version >= ClusterVersion::COORDINATION, "{feed:?} was sent at version {version}");
-        }
-        if let Command::Restore { op, .. } = &request.command {
-            assert!(version >= ClusterVersion::RECOVERY, "{op:?} was sent at version {version}");
-        }
         if let Command::Txn { header, op } = &request.command {
             assert!(header.read <= header.limit, "a real peer would reject {op:?} with {header:?} as malformed");
         }

@@ -124,8 +124,6 @@ pub(crate) struct World {
     directory: Directory,
     /// Whether nodes run the placement driver and the other system services.
     has_driver: bool,
-    /// Whether the SQL workload runs.
-    has_sql: bool,
     watch: WatchConfig,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
@@ -164,7 +162,6 @@ impl World {
             outbox: Outbox::default(),
             directory: Directory::default(),
             has_driver: setup.settings.is_some(),
-            has_sql: setup.has_sql,
             watch: setup.watch,
             driver_term: None,
             queue: BTreeMap::new(),
@@ -185,7 +182,6 @@ impl World {
     pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
         lock(&self.directory).insert(store, locality.clone());
         let mut host = Host::new(store, locality, self.has_driver);
-        host.knows_version = self.has_sql;
         host.watch = self.watch;
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_types::{RangeId, RangeRequest, StoreId, VersionRange};
+use flotilla_types::{RangeId, RangeRequest, StoreId};
 
 use super::World;
 use crate::runtime::network::{CallId, Packet};
@@ -13,9 +13,7 @@ impl World {
     pub(super) fn relay(&mut self, gateway: StoreId, relay: StoreId, to: StoreId, call: CallId, request: RangeRequest) {
         self.trace.count(if request.range == RangeId(0) { "relayed probes" } else { "relayed requests" });
         let Some(clock) = self.node(relay).map(|node| Arc::clone(&node.clock)) else { return };
-        // The gateway has checked the request against the cluster version.
-        let transport =
-            SimTransport { gateway: relay, outbox: self.outbox.clone(), version: VersionRange::BINARY.max.into() };
+        let transport = SimTransport { gateway: relay, outbox: self.outbox.clone() };
         self.executor.spawn(relay, async move {
             let result = Box::new(flotilla_kv::relay(&transport, &*clock, to, request).await);
             transport.outbox.push(TaskOutput::Relayed { relay, gateway, call, result });

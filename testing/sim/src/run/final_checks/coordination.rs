@@ -7,7 +7,6 @@ use flotilla_kv::WatchStats;
 use flotilla_types::{RangeId, Timestamp};
 
 use super::recovery::{eventually, leaders, ranges};
-use crate::node::Host;
 use crate::run::Run;
 use crate::workload::coordination::{Phase, watched_keyspace};
 
@@ -27,8 +26,6 @@ fn highest_clock(run: &Run) -> Timestamp {
 
 /// Checks that every watcher reaches the present, and that all clients return.
 pub(crate) fn watchers_catch_up(run: &mut Run) {
-    // Sessions expire only if the leader of the system range knows the cluster version.
-    run.world.hosts.values_mut().for_each(Host::learn_version);
     let end = highest_clock(run);
     wait_for(run, |run| {
         let mut positions = run.coordination.watcher_positions().into_iter();

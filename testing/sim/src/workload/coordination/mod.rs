@@ -1,8 +1,8 @@
 //! The workload of watches, sessions, locks, queues and topics.
 //!
-//! Each client runs one short task after another, on random gateways that know the current cluster version. What the
-//! clients observe is compared with [`Versions`], the history of the stores' engines. A violation starts with the
-//! name of its invariant (docs/design/simulation.md, "Checks"). `checks::coordination` has the steps after healing.
+//! Each client runs one short task after another, on random gateways. What the clients observe is compared with
+//! [`Versions`], the history of the stores' engines. A violation starts with the name of its invariant
+//! (docs/design/simulation.md, "Checks"). `checks::coordination` has the steps after healing.
 
 mod locks;
 mod messaging;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_coordination::{CoordinationError, Coordinator, Name};
 use flotilla_kv::{KvError, Router, WatchConfig, WatchCursor};
-use flotilla_types::{ClusterVersion, Key, KeySpan, StoreId, Timestamp, keys};
+use flotilla_types::{Key, KeySpan, StoreId, Timestamp, keys};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -240,10 +240,10 @@ impl CoordinationWorkload {
         }
     }
 
-    /// Chooses a random gateway. Returns `None` if that one cannot serve the workload.
+    /// Chooses a random gateway. Returns `None` if all nodes are down.
     fn connect(&self, world: &mut World, role: Role) -> Option<Client> {
         let (store, seed) = (*world.up().choose(&mut world.random)?, world.random.random());
-        let node = world.node(store).filter(|node| node.router.cluster_version() >= ClusterVersion::COORDINATION)?;
+        let node = world.node(store)?;
         Some(Client {
             role,
             store,
