@@ -54,17 +54,6 @@ async fn cleanly_ended_stream_is_not_ambiguous() {
 }
 
 #[tokio::test]
-async fn node_without_streams_gets_unary_rpcs() {
-    let cluster = Cluster::start(1).await;
-    cluster.world().without_streams = true;
-    let client = cluster.client().await;
-    count(&client, 20).await;
-    assert_eq!(counted(&client).await, 20);
-    let world = cluster.world();
-    assert_eq!((world.count("increment"), world.messages.len()), (20, 0));
-}
-
-#[tokio::test]
 async fn large_operations_bypass_the_stream() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;

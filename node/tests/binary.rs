@@ -43,13 +43,6 @@ async fn invalid_options_are_rejected_before_touching_the_disk() {
 }
 
 #[tokio::test]
-async fn removed_option_in_the_environment_names_its_setting() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Process::node(dir.path()).env("FLOTILLA_GC_TTL", "25h");
-    assert_start_fails(node, 2, "`flotilla settings set gc.ttl 25h`").await;
-}
-
-#[tokio::test]
 async fn directory_with_foreign_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), "beach").unwrap();

@@ -19,9 +19,7 @@
 mod files;
 #[cfg(test)]
 mod tests;
-mod v1;
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -196,10 +194,6 @@ impl EngineLog {
             if cleaned.count < self.cleaned_max && is_empty {
                 cleaned.count += 1;
                 out.add_command(range.0, Command::Clean);
-                if let Some(head) = head {
-                    // Format v1 stored the head in the group that is being cleaned, so write it in the current format.
-                    out.put(head_group(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
-                }
             }
         }
         Ok(())
@@ -307,11 +301,9 @@ fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
         scanned.map_err(read_error)?;
         failure.map_or(Ok(()), Err)?;
     }
-    for range in groups.into_iter().filter(is_range).map(RangeId) {
-        if let Entry::Vacant(missing) = memory.heads.entry(range) {
-            let head = v1::head(engine, range).map_err(|error| damaged(range, &error.to_string()))?;
-            missing.insert(Box::new(head));
-        }
+    let mut ranges = groups.into_iter().filter(is_range).map(RangeId);
+    if let Some(range) = ranges.find(|range| !memory.heads.contains_key(range)) {
+        return Err(damaged(range, "its head is missing"));
     }
     for (range, head) in &mut memory.heads {
         // raft-engine may forget a truncation and resurrect entries from an older file. Ignore them: they end at or

@@ -49,7 +49,6 @@ pub(crate) struct Run {
     /// Mean number of puts per Raft log entry.
     pub(crate) writes_per_proposal: Option<f64>,
     /// Mean time from a request's arrival at the gateway to its response, in microseconds.
-    #[serde(default)]
     pub(crate) request_us: Option<f64>,
     /// Mean duration of each step of the write path.
     #[serde(skip_deserializing)]

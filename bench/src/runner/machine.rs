@@ -25,7 +25,6 @@ pub(crate) struct Environment {
     /// Version of `flotilla-bench`.
     version: String,
     /// `git describe` of the measured code, from `FLOTILLA_REVISION`, which the Makefile sets.
-    #[serde(default)]
     revision: Option<String>,
     /// The programs that are known to be unoptimised builds. The `flotilla` of an existing cluster is not examined.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -33,7 +32,6 @@ pub(crate) struct Environment {
     /// The command line of `flotilla-bench`.
     command: Vec<String>,
     /// The options that define the workload. Two reports are comparable only if these are equal.
-    #[serde(default)]
     pub(crate) options: Value,
     /// Start time, in seconds since the Unix epoch.
     started_at: u64,

@@ -265,11 +265,9 @@ pub(crate) fn histogram(digits: u8) -> Histogram<u64> {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct SecondStats {
     pub(crate) operations: u64,
-    #[serde(default)]
     pub(crate) p50_us: u64,
     pub(crate) p99_us: u64,
     /// The longest interval without a success that ended in this second.
-    #[serde(default)]
     pub(crate) pause_ms: u64,
 }
 

@@ -97,10 +97,6 @@ pub(crate) struct Node {
     pub(crate) stream: SharedStream,
     /// Limits the operations in flight to this node.
     pub(crate) window: Window,
-    /// Whether operations are sent over `stream`. Starts as `Options::streams` and becomes false if the node does not
-    /// implement `Kv.Stream`. A node failure restores the initial value, because the node may restart with a newer
-    /// version.
-    has_streams: AtomicBool,
     endpoint: Endpoint,
     /// One for each channel. They outlive the channels, because they remember why a connection was rejected.
     connectors: Vec<Connector>,
@@ -135,7 +131,6 @@ impl Node {
             address: address.to_owned(),
             stream: SharedStream::default(),
             window: Window::new(options),
-            has_streams: AtomicBool::new(options.streams),
             endpoint,
             connectors,
             connections,
@@ -183,16 +178,6 @@ impl Node {
         *connections = Arc::clone(earlier);
         drop(connections);
         self.stream.retire();
-    }
-
-    /// Returns whether operations may use the shared stream.
-    pub(crate) fn has_streams(&self) -> bool {
-        self.has_streams.load(Ordering::Relaxed)
-    }
-
-    /// Records that the node does not implement `Kv.Stream`.
-    pub(crate) fn disable_streams(&self) {
-        self.has_streams.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the circuit breaker admits a request.
@@ -343,6 +328,11 @@ impl Pool {
         self.options.message_bytes_max
     }
 
+    /// Returns whether operations may use the nodes' shared streams.
+    pub(crate) const fn uses_streams(&self) -> bool {
+        self.options.streams
+    }
+
     /// Returns the first seed node.
     pub(crate) fn first(&self) -> Arc<Node> {
         self.first.clone()
@@ -452,7 +442,6 @@ impl Pool {
 
     /// Opens the node's circuit breaker.
     pub(crate) fn mark_failed(&self, node: &Node) {
-        node.has_streams.store(self.options.streams, Ordering::Relaxed);
         let failures = node.failures.fetch_add(1, Ordering::Relaxed).min(8);
         let pause = (EXCLUSION_MIN * (1 << failures)).min(EXCLUSION_MAX);
         node.excluded_until_ms.store(self.now_ms() + milliseconds(pause), Ordering::Relaxed);

@@ -480,7 +480,7 @@ async fn attempt_within_window(
 
 /// Makes one attempt over the node's shared stream.
 ///
-/// Falls back to a unary RPC if the operation is large (it would delay the others), if the node does not support
+/// Falls back to a unary RPC if the operation is large (it would delay the others), if the options disable
 /// streams, or if `avoid_stream` is set. The flag is set when the stream fails with a permanent error, such as an
 /// oversized response. That error may belong to any operation on the stream, so each retries separately.
 async fn attempt_operation(
@@ -491,7 +491,7 @@ async fn attempt_operation(
     avoid_stream: &AtomicBool,
 ) -> Result<Reply, Failure> {
     let (bytes, bytes_max) = (operation.encoded_len(), pool.message_bytes_max());
-    if node.has_streams() && !avoid_stream.load(Ordering::Relaxed) && bytes <= STREAM_OPERATION_BYTES_MAX {
+    if pool.uses_streams() && !avoid_stream.load(Ordering::Relaxed) && bytes <= STREAM_OPERATION_BYTES_MAX {
         let (response, progress) = node.stream.send(operation.clone(), timeout, || {
             let request = pool.request(());
             // The pool owns the stream, so a strong reference would keep both alive forever.
@@ -508,7 +508,6 @@ async fn attempt_operation(
         match progress.timeout(with_grace(timeout), response).await {
             Some(Ok(Ok(Reply::Failure(failure)))) => return Err(Failure::from_stream(failure, &node.address)),
             Some(Ok(Ok(reply))) => return Ok(reply),
-            Some(Ok(Err(error))) if error.status.code() == Code::Unimplemented => node.disable_streams(),
             Some(Ok(Err(StreamError { status, maybe_started }))) => {
                 let failure = Failure::from_status(&status, &node.address);
                 if failure.next != Next::GiveUp {

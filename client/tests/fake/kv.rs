@@ -217,9 +217,6 @@ impl Kv for Node {
         &self,
         request: Request<tonic::Streaming<v1::StreamRequest>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        if self.world.lock().unwrap().without_streams {
-            return Err(Status::unimplemented("an older version"));
-        }
         Ok(Response::new(stream::serve(self.clone(), request.into_inner())))
     }
 

@@ -68,8 +68,6 @@ pub struct World {
     pub ended: HashMap<Bytes, Option<v1::Timestamp>>,
     /// Makes `Outcome` return `FORGOTTEN` for every transaction.
     pub outcomes_forgotten: bool,
-    /// Makes `Kv.Stream` return `UNIMPLEMENTED`.
-    pub without_streams: bool,
     /// A log of stream messages, as `(node, number of operations)`.
     pub messages: Vec<(usize, usize)>,
     /// The node that leads all ranges. The other nodes send it as a leader hint.

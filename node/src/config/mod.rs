@@ -147,33 +147,6 @@ pub struct StartArgs {
     /// Logging and profiling.
     #[command(flatten)]
     pub process: ProcessArgs,
-    #[command(flatten)]
-    removed: RemovedArgs,
-}
-
-// Options that have become cluster settings. They are still parsed, so that they and their environment variables cause
-// an error: a node that ignored FLOTILLA_GC_TTL could delete versions that its operator meant to keep.
-#[derive(Debug, Clone, Args)]
-struct RemovedArgs {
-    #[arg(long, env = "FLOTILLA_GC_TTL", hide = true)]
-    gc_ttl: Option<String>,
-    #[arg(long, env = "FLOTILLA_DEAD_AFTER", hide = true)]
-    dead_after: Option<String>,
-    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", hide = true)]
-    consistency_check_interval: Option<String>,
-}
-
-impl RemovedArgs {
-    fn reject(self) -> Result<(), ConfigError> {
-        let options = [
-            ("gc-ttl", "gc.ttl", self.gc_ttl),
-            ("dead-after", "placement.dead_after", self.dead_after),
-            ("consistency-check-interval", "consistency_check.interval", self.consistency_check_interval),
-        ];
-        options.into_iter().try_for_each(|(option, setting, value)| {
-            value.map_or(Ok(()), |value| Err(ConfigError::Removed { option, setting, value }))
-        })
-    }
 }
 
 /// Values of `--sched-policy`.
@@ -312,21 +285,6 @@ pub enum ConfigError {
         minimum = MAX_OFFSET_MIN
     )]
     MaxOffset(Duration),
-    /// The option has become a cluster setting.
-    #[error(
-        "--{option} (FLOTILLA_{variable}) has been replaced by the cluster setting {setting}: remove the option, and \
-         run `flotilla settings set {setting} {value}`, or `flotilla init --set {setting}={value}` for a new cluster; \
-         before you upgrade a cluster, read \"Upgrading\" in docs/reference/settings.md",
-        variable = .option.to_uppercase().replace('-', "_")
-    )]
-    Removed {
-        /// Name of the option, without the leading dashes.
-        option: &'static str,
-        /// Name of the cluster setting.
-        setting: &'static str,
-        /// The value that was given.
-        value: String,
-    },
     /// The memory options cannot be satisfied.
     #[error(transparent)]
     Memory(#[from] MemoryError),
@@ -374,7 +332,6 @@ impl TryFrom<StartArgs> for NodeConfig {
 
     fn try_from(args: StartArgs) -> Result<Self, ConfigError> {
         let (certs_dir, connections) = args.listener.into_parts()?;
-        args.removed.reject()?;
         let memory = args.memory.node_budget(args.cache)?;
         let pool = ReadPoolConfig::default();
         let markers = FaultMarkers::new(args.store.clone(), args.fault.fault_marker_dir.clone());
@@ -574,15 +531,6 @@ mod tests {
         let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap();
         assert_eq!(joined.join, ["a:1", "b:2"]);
         assert_eq!(joined.locality.to_string(), "region=eu,dc=1");
-    }
-
-    #[test]
-    fn removed_options_name_an_existing_setting() {
-        for option in ["gc-ttl", "dead-after", "consistency-check-interval"] {
-            let error = parse(&format!("--insecure --{option} 25h")).unwrap_err();
-            let ConfigError::Removed { setting, value, .. } = error else { panic!("{error}") };
-            flotilla_system::settings::Assignment::set(setting, &value).unwrap();
-        }
     }
 
     #[test]

@@ -101,7 +101,6 @@ pub(crate) struct View {
     /// The text of the `SELECT`. Its names are resolved through `sources`.
     pub(crate) query: String,
     pub(crate) sources: Vec<ViewSource>,
-    #[serde(default)]
     pub(crate) literals: ViewLiterals,
 }
 

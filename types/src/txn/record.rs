@@ -200,7 +200,7 @@ impl TxnDedupRecord {
     pub fn encode(&self) -> Bytes {
         let (kind, at) = match self.outcome {
             Outcome::Committed { at } => (1, at),
-            Outcome::Aborted => (3, Timestamp::ZERO),
+            Outcome::Aborted => (2, Timestamp::ZERO),
         };
         let record = RecordWriter::new(DEDUP_VERSION).u8(kind).timestamp(at).bytes(&self.txn.0);
         let succeeded = self.succeeded.map_or(2, u8::from);
@@ -218,8 +218,7 @@ impl TxnDedupRecord {
         let (kind, at) = (record.u8()?, record.timestamp()?);
         let outcome = match kind {
             1 => Outcome::Committed { at },
-            // Kind 2 is the older encoding of an abort, without `aborted_by`.
-            2 | 3 => Outcome::Aborted,
+            2 => Outcome::Aborted,
             _ => return record.reject("unknown outcome tag"),
         };
         let txn = read_id(&mut record)?;
@@ -230,7 +229,7 @@ impl TxnDedupRecord {
             2 => None,
             _ => return record.reject("invalid comparison result"),
         };
-        let aborted_by = if kind == 3 { AbortedBy::read(&mut record)? } else { None };
+        let aborted_by = if outcome == Outcome::Aborted { AbortedBy::read(&mut record)? } else { None };
         record.end()?;
         Ok(Self { outcome, txn, end, ignored, succeeded, aborted_by })
     }

@@ -159,7 +159,6 @@ pub struct Job {
     /// The number of adoptions so far. It is the fencing token: an owner may write only while the epoch is its own.
     pub epoch: u64,
     /// Whether the job has begun work that it cannot undo.
-    #[serde(default)]
     pub cancel_forbidden: bool,
 }
 
@@ -338,7 +337,7 @@ mod tests {
     fn stored_records_stay_readable() {
         let stored = r#"{"id":7,"kind":"test","description":"a test","payload":[1,2],"state":"running",
             "checkpoint":null,"progress":{"fraction":0.0,"status":""},"created":1,"started":2,"finished":null,
-            "error":null,"lease":{"node":1,"expires":10},"epoch":1}"#;
+            "error":null,"lease":{"node":1,"expires":10},"epoch":1,"cancel_forbidden":false}"#;
         assert_eq!(serde_json::from_str::<Job>(stored).unwrap(), running());
     }
 }

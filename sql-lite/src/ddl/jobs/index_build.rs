@@ -67,14 +67,12 @@ struct Progress {
     /// The key of the primary index at which the backfill continues. `None` before the first row and after the last.
     resume: Option<Key>,
     /// The number of rows before `resume`.
-    #[serde(default)]
     rows: u64,
     /// Why the build failed. The job record's own error is only a string, but the waiting `CREATE INDEX` has to report
     /// the SQLSTATE and the other fields too.
     failure: Option<Failure>,
     /// Whether the index turned out to be public when the job tried to remove it. A concurrent `TRUNCATE` or table
     /// rewrite completes an index even if its build has failed.
-    #[serde(default)]
     is_public: bool,
 }
 
