@@ -36,6 +36,7 @@ mod id;
 mod key;
 mod limits;
 mod locality;
+mod member;
 mod protection;
 mod record;
 mod report;
@@ -60,6 +61,7 @@ pub use id::{
 pub use key::{Key, KeySpan, Keyspace, SpanError, keys};
 pub use limits::Limits;
 pub use locality::{Locality, LocalityError, Tier};
+pub use member::{Contact, Member};
 pub use protection::{Protection, Protections};
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_system::registry::Registry;
 use flotilla_types::{ClusterId, StoreId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -19,7 +20,6 @@ use tonic::Status;
 
 use super::Cluster;
 use super::joining::{request_root, trusted_members};
-use super::registry::Registry;
 use crate::peer::Peers;
 
 /// Interval between reads of the registry. A node that joins needs about as long to receive its first replica.

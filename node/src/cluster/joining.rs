@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, ClusterVersion, StoreId, nanoseconds};
+use flotilla_types::{ClusterId, ClusterVersion, Contact, Member, StoreId, nanoseconds};
 use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
@@ -21,7 +21,6 @@ use super::Registrar;
 use crate::listener::Dialer;
 use crate::lock::lock;
 use crate::peer::directory::Directory;
-use crate::peer::member::{Contact, Member};
 use crate::peer::{Fence, Peers, connect, malformed};
 use crate::store::FreshDir;
 
@@ -367,9 +366,10 @@ mod tests {
     use flotilla_types::StoreUuid;
 
     use super::*;
+    use crate::peer::samples::local_contact;
 
     fn member(store: u8, port: u16) -> Member {
-        Member { store: StoreId(u64::from(store)), uuid: StoreUuid([store; 16]), contact: Contact::local(port) }
+        Member { store: StoreId(u64::from(store)), uuid: StoreUuid([store; 16]), contact: local_contact(port) }
     }
 
     #[test]

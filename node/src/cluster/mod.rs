@@ -1,11 +1,11 @@
 //! Cluster membership, and the background work that spans nodes or ranges (docs/design/cluster.md).
 //!
 //! - `joining` bootstraps a cluster or joins one.
-//! - `registry` is the authoritative list of nodes, a single record in the system range. Each node caches it in its
-//!   peer directory, and rereads it periodically and when an unknown node connects.
+//! - `Registrar` maintains the [`Registry`], the authoritative list of nodes. Each node caches it in its peer
+//!   directory, and rereads it periodically and when an unknown node connects.
 //! - `gateway` finds the cluster and follows its members on behalf of a gateway, which runs none of the rest.
 //! - `catch_up` decides when a node that has just started has caught up.
-//! - `versions` follows and finalizes the cluster version, which is stored in the registry.
+//! - `version_host` gives [`Versions`] access to the store directory and the peers.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
 //! - `recovery` makes ranges available again that have lost their quorum for good.
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
@@ -22,10 +22,9 @@ mod monitor;
 mod protections;
 mod range_worker;
 mod recovery;
-mod registry;
 #[cfg(test)]
 mod tests;
-mod versions;
+mod version_host;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,10 +34,12 @@ use std::time::Duration;
 use flotilla_kv::{KvError, Router};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::ChunkedHash;
-use flotilla_system::RangeIds;
 use flotilla_system::events::Event;
 use flotilla_system::placement::{PlacementHandle, Runner};
-use flotilla_types::{CheckId, ClusterId, PeerStatus, RangeId, ReplicaId, StoreId, StoreUuid};
+use flotilla_system::registry::{Registry, VersionState};
+use flotilla_system::versions::{VersionReport, Versions};
+use flotilla_system::{RangeIds, SystemError};
+use flotilla_types::{CheckId, ClusterId, Contact, Member, PeerStatus, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -52,10 +53,8 @@ pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, beco
 pub use self::range_worker::RangeWorker;
 pub use self::recovery::Recovery;
 pub(crate) use self::recovery::RecoveryFailure;
-pub use self::registry::{Registry, RegistryError, VersionState};
-pub use self::versions::{MemberVersions, VersionStatus, Versions};
+use self::version_host::NodeVersionHost;
 use crate::peer::convert::hash_from_wire;
-use crate::peer::member::{Contact, Member};
 use crate::peer::{ClusterHandler, Peers, check_offset, malformed, rejection};
 use crate::store::StoreHandle;
 use crate::system::{NodeLifecycle, System};
@@ -157,7 +156,9 @@ impl Cluster {
         tasks: &mut JoinSet<()>,
     ) -> (Arc<Self>, Runner) {
         let (store, store_dir) = store.unzip();
-        let versions = Versions::new(router, peers, store.map(StoreHandle::store).zip(store_dir));
+        let version_host =
+            NodeVersionHost { peers: Arc::clone(peers), store: store.map(StoreHandle::store).zip(store_dir) };
+        let versions = Arc::new(Versions::new(router.clone(), Arc::new(version_host)));
         let system = System::start(router, store, tasks);
         let host = Arc::new(NodeHost::new(id, store.cloned(), Arc::clone(peers)));
         let ids = Arc::new(RangeIds::default());
@@ -385,7 +386,7 @@ impl Registrar {
         }
     }
 
-    async fn refresh(&self) -> Result<(), RegistryError> {
+    async fn refresh(&self) -> Result<(), SystemError> {
         let deadline = self.cluster.router.clock().mono() + REQUEST_TIMEOUT;
         let registry = if self.cluster.registry_current.load(Ordering::Relaxed) {
             Registry::read(&self.cluster.router, deadline).await?
@@ -455,12 +456,11 @@ impl ClusterHandler for Registrar {
                 self.register_local(registry);
             }
             self.restore(registry);
-            // Checked in the same compare-and-swap, so that an old binary cannot join during a finalization.
-            registry.versions.admit(contact.versions).map(|()| registry.register(uuid, &contact))
+            registry.join(uuid, &contact)
         };
         let (registry, store) = Registry::update(&self.cluster.router, deadline, register)
             .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
+            .map_err(|error| Status::unavailable(format!("cannot update the node registry: {error}")))?;
         let store = store.map_err(Status::failed_precondition)?;
         tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
         // A node repeats its request if the response was lost.
@@ -479,6 +479,8 @@ impl ClusterHandler for Registrar {
     }
 
     async fn version(&self) -> Result<wire::VersionResponse, Status> {
-        self.cluster.versions.report().await.map_err(|error| Status::unavailable(error.to_string()))
+        let report = self.cluster.versions.report().await;
+        let VersionReport { supported, saved } = report.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(wire::VersionResponse { version_min: supported.min.0, version_max: supported.max.0, saved: saved.0 })
     }
 }

@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use flotilla_kv::TxnConfig;
+use flotilla_proto::convert::port;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
@@ -37,7 +38,6 @@ pub use self::requests::RequestArgs;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 pub use self::single_node::SingleNodeArgs;
 use crate::listener::ConnectionLimits;
-use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
 use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
 

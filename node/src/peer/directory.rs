@@ -12,12 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{Generation, Locality, RangeDescriptor, StoreId, StoreUuid, VersionRange};
+use flotilla_types::{Contact, Generation, Locality, Member, RangeDescriptor, StoreId, StoreUuid, VersionRange};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::member::{Contact, Member};
 use crate::lock::lock;
 
 const FILE: &str = "peers.json";
@@ -468,9 +467,10 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::fixture::range_on;
+    use crate::peer::samples::local_contact;
 
     fn member(store: u16, uuid: u8) -> Member {
-        Member { store: StoreId(store.into()), uuid: StoreUuid([uuid; 16]), contact: Contact::local(store) }
+        Member { store: StoreId(store.into()), uuid: StoreUuid([uuid; 16]), contact: local_contact(store) }
     }
 
     fn root(generation: u64) -> RangeDescriptor {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use flotilla_kv::Clock as _;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{ClusterId, Locality, StoreId, StoreUuid, Timestamp, nanoseconds};
+use flotilla_types::{ClusterId, Contact, Locality, StoreId, StoreUuid, Timestamp, nanoseconds};
 use futures::{Stream, StreamExt as _, stream};
 use metrics::{Gauge, gauge};
 use tokio::sync::watch;
@@ -26,7 +26,6 @@ use tonic::{Status, Streaming};
 
 use super::handshake::LocalNode;
 use super::link::Link;
-use super::member::Contact;
 use super::metrics::{LocalityMetrics, PeerMetrics};
 use super::{Peers, connection};
 use crate::clock::NodeClock;

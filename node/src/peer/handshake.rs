@@ -9,12 +9,11 @@ use std::time::Duration;
 use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{ClusterId, ClusterVersion, StoreId, StoreUuid, VersionRange, nanoseconds};
+use flotilla_types::{ClusterId, ClusterVersion, Contact, Member, StoreId, StoreUuid, VersionRange, nanoseconds};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::directory::{Directory, HandshakeError};
-use super::member::{Contact, Member};
 use crate::lock::lock;
 use crate::store::Identity;
 
@@ -159,7 +158,7 @@ impl LocalNode {
     /// Returns store `n` of a test cluster, listening on a loopback port.
     pub(super) fn local(n: u8, port: u16) -> Self {
         let identity = Identity { cluster: ClusterId([1; 16]), uuid: StoreUuid([n; 16]), store: StoreId(u64::from(n)) };
-        let (contact, recovered) = (Contact::local(port), LogSeq(0));
+        let (contact, recovered) = (super::samples::local_contact(port), LogSeq(0));
         Self { identity, boot: 1, nonce: 1, recovered, contact, max_offset: Duration::ZERO }
     }
 }

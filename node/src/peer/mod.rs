@@ -24,11 +24,12 @@ mod gateway;
 mod handshake;
 mod link;
 mod listener;
-pub mod member;
 mod metrics;
 mod outbox;
 mod raft;
 mod reachability;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod samples;
 mod service;
 mod signals;
 mod snapshot;
@@ -47,8 +48,8 @@ use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_types::{
-    ClusterId, ClusterVersion, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, StoreId, Timestamp, VersionRange, rounded,
+    ClusterId, ClusterVersion, Contact, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::{FutureExt as _, stream};
@@ -62,7 +63,6 @@ use self::directory::Directory;
 use self::handshake::{LocalNode, RejectionLog};
 use self::link::{HeartbeatItem, Link, RaftItem};
 pub use self::listener::serve;
-use self::member::Contact;
 use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::raft::fuzz;

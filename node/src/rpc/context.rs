@@ -11,6 +11,7 @@ use flotilla_range::raftstore::RangeStatus;
 use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
+use flotilla_system::versions::Versions;
 use flotilla_types::{
     CheckId, ClusterId, Locality, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
 };
@@ -21,7 +22,7 @@ use tonic::transport::Channel;
 
 use crate::auth::Throttle;
 use crate::backup::NodeBackups;
-use crate::cluster::{Recovery, Versions};
+use crate::cluster::Recovery;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// The names and values of configuration fields.

@@ -14,6 +14,7 @@ use flotilla_range::raftstore::RangeStatus;
 use flotilla_sql_lite::Engine;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
+use flotilla_system::versions::Versions;
 use flotilla_types::{
     CheckId, ClusterId, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
 };
@@ -24,7 +25,7 @@ use tonic::transport::Channel;
 use crate::auth::Throttle;
 use crate::backup::NodeBackups;
 use crate::clock::NodeClock;
-use crate::cluster::{Cluster, InitHandler, InitRejected, Recovery, Versions};
+use crate::cluster::{Cluster, InitHandler, InitRejected, Recovery};
 use crate::listener::CertificateStatus;
 use crate::rpc::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{NodeId, VersionRange};
+use flotilla_types::{Contact, NodeId, VersionRange};
 use futures::future::BoxFuture;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -29,7 +29,6 @@ use crate::config::GatewayConfig;
 use crate::listener::{FileBudget, Sockets, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
-use crate::peer::member::Contact;
 use crate::pg::{self, SqlConfig};
 use crate::rpc::NodeContext;
 

@@ -13,7 +13,7 @@ use flotilla_storage::rocks::RocksOptions;
 use flotilla_system::jobs::{JobRunner, RunnerConfig};
 use flotilla_system::nodes;
 use flotilla_system::settings::{self, Assignment};
-use flotilla_types::{Key, StoreId};
+use flotilla_types::{Contact, Key, StoreId};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +25,6 @@ use crate::clock::NodeClock;
 use crate::cluster::{Cluster, ClusterConfig, Membership, RangeWorker};
 use crate::config::NodeConfig;
 use crate::peer::directory::Directory;
-use crate::peer::member::Contact;
 use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
 use crate::sql_threads::SqlThreads;
@@ -197,14 +196,14 @@ mod tests {
     use flotilla_types::{ClusterId, StoreUuid};
 
     use super::*;
-    use crate::peer::member::Member as Peer;
+    use crate::peer::samples::local_contact;
     use crate::store::Opened;
 
     #[test]
     fn peers_are_saved_before_joined_store_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let Opened::Fresh(fresh) = StoreDir::open(dir.path()).unwrap() else { panic!("not a fresh directory") };
-        let first = Peer { store: FIRST_STORE, uuid: StoreUuid([1; 16]), contact: Contact::local(1) };
+        let first = flotilla_types::Member { store: FIRST_STORE, uuid: StoreUuid([1; 16]), contact: local_contact(1) };
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![first.clone()]);
         drop(create_store(fresh, Membership::Join(ClusterId([7; 16]), StoreId(2)), &[], &directory).unwrap());

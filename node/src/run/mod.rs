@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
-use flotilla_types::ClusterId;
+use flotilla_types::{ClusterId, Contact};
 use futures::future::{BoxFuture, OptionFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
@@ -46,7 +46,6 @@ use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_
 use crate::config::{ConfigError, MemoryBudget, NodeConfig};
 use crate::listener::{FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::peer::directory::{Directory, DirectoryError, Removed};
-use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
 use crate::pg::{self, SqlConfig};
 use crate::rpc::{self, ServeError};

@@ -10,6 +10,7 @@ mod error;
 mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod member;
 mod reply;
 mod report;
 mod request;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Timestamp};
 use thiserror::Error;
 
+pub use self::member::port;
 use crate::{internal, v1};
 
 /// A message from the network could not be converted into a domain type.

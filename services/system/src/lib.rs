@@ -6,6 +6,8 @@
 //! - [`auth`] stores the users, roles and grants.
 //! - [`events`] is the event log.
 //! - [`jobs`] runs long operations that survive the failure of a node.
+//! - [`registry`] lists the members and their addresses.
+//! - [`versions`] follows the cluster version and finalizes upgrades.
 //! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
 //! - [`policies`] stores the placement policies.
 //! - [`placement`] runs the placement driver and executes its actions.
@@ -30,7 +32,9 @@ pub mod nodes;
 pub mod placement;
 pub mod policies;
 pub mod records;
+pub mod registry;
 pub mod settings;
+pub mod versions;
 
 pub use error::SystemError;
 pub use ids::{IdAllocator, RangeIds};

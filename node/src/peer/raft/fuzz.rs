@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use bytes::{Bytes, BytesMut};
 use flotilla_proto::internal as wire;
 use flotilla_proto::internal::forwarded_reply::Result as ForwardedResult;
-use flotilla_types::{Command, RangeError, RangeId, RangeRequest, Read, ReadAt, StoreId, VersionRange, keys};
+use flotilla_types::{Command, Contact, RangeError, RangeId, RangeRequest, Read, ReadAt, StoreId, VersionRange, keys};
 use prost::Message;
 use tokio_util::codec::{Decoder as _, Encoder as _};
 use tonic::Status;
@@ -19,7 +19,6 @@ use super::client::result_from_wire;
 use crate::peer::convert;
 use crate::peer::directory::Directory;
 use crate::peer::handshake::{Fence, LocalNode, rejection_from_wire, rejection_to_wire};
-use crate::peer::member::Contact;
 
 /// The bytes that a server receives after the preface.
 const FRAMES: u8 = 0;

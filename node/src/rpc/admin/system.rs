@@ -8,11 +8,11 @@ use flotilla_system::SystemError;
 use flotilla_system::events::{self, Event, EventFilter};
 use flotilla_system::jobs::{Control, Job, JobId, JobState};
 use flotilla_system::settings::{self, Assignment, Change, Overrides, SETTINGS, Setting};
+use flotilla_system::versions::{MemberVersions, VersionStatus};
 use flotilla_types::{NodeId, RangeId};
 use tonic::{Request, Response, Status};
 
 use crate::auth::audit;
-use crate::cluster::{MemberVersions, VersionStatus};
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, system_status};
 use crate::system::System;

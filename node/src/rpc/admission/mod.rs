@@ -24,6 +24,7 @@ use flotilla_coordination::Coordinator;
 use flotilla_kv::{Router, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
+use flotilla_system::versions::Versions;
 use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -40,7 +41,6 @@ use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
 use crate::auth::Principal;
-use crate::cluster::Versions;
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);

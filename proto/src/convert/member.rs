@@ -1,52 +1,9 @@
-//! The description of a cluster member, and its protobuf conversions.
+//! Conversions of cluster members and their addresses.
 
-use flotilla_proto::convert::WireError;
-use flotilla_proto::internal as wire;
-use flotilla_types::{Locality, StoreId, StoreUuid, VersionRange};
+use flotilla_types::{Contact, Locality, Member, StoreId, StoreUuid, VersionRange};
 
-/// The addresses, locality and version that a node advertises.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Contact {
-    /// The `host:port` for other nodes.
-    pub peer_address: String,
-    /// The `host:port` for clients.
-    pub client_address: String,
-    /// The `host:port` of the HTTP endpoints.
-    pub http_address: String,
-    /// The node's position in the hierarchy of failure domains.
-    pub locality: Locality,
-    /// The node's software version.
-    pub version: String,
-    /// The cluster versions that the node's binary supports.
-    pub versions: VersionRange,
-}
-
-#[cfg(any(test, feature = "fuzzing"))]
-impl Contact {
-    /// Returns a loopback contact with `port` as the peer port, and the other ports derived from it.
-    pub(crate) fn local(port: u16) -> Self {
-        let address = |offset: u16| format!("127.0.0.1:{}", port.wrapping_add(offset));
-        Self {
-            peer_address: address(0),
-            client_address: address(1000),
-            http_address: address(2000),
-            locality: "region=eu,dc=eu-1".parse().expect("the locality is valid"),
-            version: "1".to_owned(),
-            versions: VersionRange::BINARY,
-        }
-    }
-}
-
-/// A node that has joined the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The id of the node's store, which also identifies the node.
-    pub store: StoreId,
-    /// The UUID of the node's store directory.
-    pub uuid: StoreUuid,
-    /// The node's addresses and locality.
-    pub contact: Contact,
-}
+use super::WireError;
+use crate::internal as wire;
 
 impl From<&Contact> for wire::Contact {
     fn from(contact: &Contact) -> Self {
@@ -63,7 +20,8 @@ impl From<&Contact> for wire::Contact {
 }
 
 /// Returns the port of a `host:port` address, or `None` if the address is malformed.
-pub(crate) fn port(address: &str) -> Option<u16> {
+#[must_use]
+pub fn port(address: &str) -> Option<u16> {
     // The length limit fits any valid host name and bounds untrusted input.
     let plain = address.len() <= 300 && !address.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/');
     // An address that starts with a colon has no host, or is an IPv6 address without brackets.

@@ -11,35 +11,62 @@
 //! No older binary can therefore receive a new format. Each step can be repeated, so an interrupted finalization is
 //! completed by running it again, through any node.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
-use flotilla_system::SystemError;
-use flotilla_system::events::{Event, EventLog};
-use flotilla_types::{ClusterVersion, StoreId, VersionRange};
-use futures::future::join_all;
+use flotilla_types::{ClusterVersion, Member, StoreId, VersionRange};
+use futures::future::{BoxFuture, join_all};
+use futures::lock::Mutex;
 use metrics::gauge;
 
-use super::registry::{Registry, RegistryError, VersionState};
-use crate::peer::Peers;
-use crate::peer::member::Member;
-use crate::store::save_version;
+use crate::SystemError;
+use crate::events::{Event, EventLog};
+use crate::registry::{Registry, VersionState};
 
 /// Timeout for one member to report its versions. It includes a read of the registry and an fsync.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The binary, the disk and the peers of the process that runs [`Versions`]. Errors are messages for display.
+pub trait VersionHost: Send + Sync {
+    /// Returns the id of this node's store, or `None` on a gateway.
+    fn store(&self) -> Option<StoreId>;
+
+    /// Returns the versions that this binary supports.
+    fn supported(&self) -> VersionRange;
+
+    /// Returns the minimum version. On a node, it is durable.
+    fn minimum(&self) -> ClusterVersion;
+
+    /// Saves a higher minimum version durably, if there is a store, and then rejects peers that do not support it.
+    fn raise_minimum(&self, minimum: ClusterVersion) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Returns whether `store` has been removed from the cluster.
+    fn is_removed(&self, store: StoreId) -> bool;
+
+    /// Records the addresses of the registry's `members`, and returns the members with their newest known contacts.
+    fn learn(&self, members: Vec<Member>) -> Vec<Member>;
+
+    /// Calls [`Versions::report`] on another member, and waits for at most [`REPORT_TIMEOUT`].
+    fn request_report(&self, store: StoreId) -> BoxFuture<'_, Result<VersionReport, String>>;
+}
+
+/// The versions that a running member reports.
+#[derive(Debug, Clone, Copy)]
+pub struct VersionReport {
+    /// The versions that its binary supports.
+    pub supported: VersionRange,
+    /// The minimum version in its store directory.
+    pub saved: ClusterVersion,
+}
 
 /// This process's access to the cluster version.
 pub struct Versions {
     /// Also holds the newest version that is known to be active.
     router: Router,
-    peers: Arc<Peers>,
-    /// The id and directory of this node's store, or `None` on a gateway.
-    store: Option<(StoreId, PathBuf)>,
+    host: Arc<dyn VersionHost>,
     /// Held while a minimum is saved, so that an older one cannot overwrite a newer one.
-    saving: tokio::sync::Mutex<()>,
+    saving: Mutex<()>,
 }
 
 /// The cluster version and the members' binaries.
@@ -61,10 +88,11 @@ pub struct MemberVersions {
 }
 
 impl Versions {
-    pub(super) fn new(router: &Router, peers: &Arc<Peers>, store: Option<(StoreId, PathBuf)>) -> Arc<Self> {
-        gauge!("flotilla_binary_version").set(peers.supported_versions().max.0);
-        let saving = tokio::sync::Mutex::default();
-        Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, saving })
+    /// Creates the only instance of a process.
+    #[must_use]
+    pub fn new(router: Router, host: Arc<dyn VersionHost>) -> Self {
+        gauge!("flotilla_binary_version").set(host.supported().max.0);
+        Self { router, host, saving: Mutex::default() }
     }
 
     /// Returns the cluster version, and requests the versions of every member.
@@ -110,32 +138,30 @@ impl Versions {
         Ok((target, true))
     }
 
-    /// Reads the registry, adopts its versions, and reports this node's. Serves the `Version` RPC of the peer port.
-    pub(super) async fn report(&self) -> Result<wire::VersionResponse, SystemError> {
+    /// Reads the registry, adopts its versions, and reports this node's. Serves [`VersionHost::request_report`].
+    ///
+    /// # Errors
+    /// Fails if the registry cannot be read, or like [`Self::adopt`].
+    pub async fn report(&self) -> Result<VersionReport, SystemError> {
         self.read(self.router.clock().mono() + REPORT_TIMEOUT).await?;
-        let VersionRange { min, max } = self.peers.supported_versions();
-        Ok(wire::VersionResponse { version_min: min.0, version_max: max.0, saved: self.peers.minimum_version().0 })
+        Ok(VersionReport { supported: self.host.supported(), saved: self.host.minimum() })
     }
 
     /// Adopts the versions of a registry that was just read. A node first saves the minimum in its store directory.
     ///
     /// # Errors
     /// Fails if this binary does not support the minimum version, or if the disk fails.
-    pub(super) async fn adopt(&self, state: VersionState) -> Result<(), RegistryError> {
-        let (minimum, supported) = (state.minimum, self.peers.supported_versions());
+    pub async fn adopt(&self, state: VersionState) -> Result<(), SystemError> {
+        let (minimum, supported) = (state.minimum, self.host.supported());
         if minimum > supported.max {
-            return Err(RegistryError::Version(format!(
+            return Err(SystemError::Rejected(format!(
                 "the cluster requires version {minimum}, but this binary supports {supported}; install a newer one"
             )));
         }
         let _saving = self.saving.lock().await;
-        if minimum > self.peers.minimum_version() {
-            if let Some((_, dir)) = self.store.clone() {
-                let saved = tokio::task::spawn_blocking(move || save_version(&dir, minimum)).await;
-                let saved = saved.map_err(|error| error.to_string()).and_then(|done| done.map_err(|e| e.to_string()));
-                saved.map_err(|error| RegistryError::Version(format!("cannot save the cluster version: {error}")))?;
-            }
-            self.peers.require_version(minimum);
+        if minimum > self.host.minimum() {
+            let saved = self.host.raise_minimum(minimum).await;
+            saved.map_err(|error| SystemError::Rejected(format!("cannot save the cluster version: {error}")))?;
         }
         self.router.raise_cluster_version(state.active);
         gauge!("flotilla_cluster_version").set(self.router.cluster_version().0);
@@ -146,45 +172,34 @@ impl Versions {
         let mut registry = Registry::read(&self.router, deadline).await?;
         if registry.members.is_empty() {
             // This node has created the cluster, and is about to register with this version.
-            registry.versions = VersionState::at(self.peers.minimum_version());
+            registry.versions = VersionState::at(self.host.minimum());
         }
         self.adopt(registry.versions).await?;
         Ok(registry)
     }
 
     fn is_current(&self, member: &Member) -> bool {
-        !self.peers.directory.is_removed(member.store)
+        !self.host.is_removed(member.store)
     }
 
     /// Makes every member read the registry and save its minimum version, and collects their reports.
     async fn poll_members(&self, registry: Registry) -> VersionStatus {
-        self.peers.directory.learn(registry.members.clone());
-        let members = registry.members.into_iter().filter(|member| self.is_current(member));
+        let members = self.host.learn(registry.members).into_iter().filter(|member| self.is_current(member));
         let members = join_all(members.map(|mut member| async move {
-            member.contact = self.peers.directory.contact(member.store).unwrap_or(member.contact);
             let saved = self.poll(member.store).await.map(|report| {
-                member.contact.versions = VersionRange::new(report.version_min, report.version_max);
-                ClusterVersion(report.saved)
+                member.contact.versions = report.supported;
+                report.saved
             });
             MemberVersions { member, saved }
         }));
         VersionStatus { state: registry.versions, members: members.await }
     }
 
-    async fn poll(&self, store: StoreId) -> Result<wire::VersionResponse, String> {
-        if self.store.as_ref().is_some_and(|(local, _)| *local == store) {
+    async fn poll(&self, store: StoreId) -> Result<VersionReport, String> {
+        if self.host.store() == Some(store) {
             return self.report().await.map_err(|error| error.to_string());
         }
-        // The RPC does not verify which store responds. Only a live heartbeat connection, whose handshake does, shows
-        // that the address still belongs to this member.
-        if !self.peers.is_up(store) {
-            return Err("not connected".to_owned());
-        }
-        let call = |mut client: PeerClient<_>| async move { client.version(wire::VersionRequest {}).await };
-        match self.peers.call(store, REPORT_TIMEOUT, call).await {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status) => Err(status.message().to_owned()),
-        }
+        self.host.request_report(store).await
     }
 }
 
@@ -229,29 +244,17 @@ impl VersionStatus {
     }
 }
 
-impl From<RegistryError> for SystemError {
-    fn from(error: RegistryError) -> Self {
-        match error {
-            RegistryError::Kv(error) => Self::Kv(error),
-            RegistryError::Version(message) => Self::Rejected(message),
-            RegistryError::Record(_) | RegistryError::Member(_) => {
-                Self::Corrupt { key: super::registry::key(), message: error.to_string() }
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use flotilla_types::StoreUuid;
+    use flotilla_types::{Contact, StoreUuid};
 
     use super::*;
-    use crate::peer::member::Contact;
+    use crate::registry::tests::contact;
 
     /// Builds a status from each member's newest supported version and its saved minimum, if it responded.
     fn status(active: u32, members: &[(u32, Option<u32>)]) -> VersionStatus {
         let members = members.iter().zip(1..).map(|((max, saved), id)| {
-            let contact = Contact { versions: VersionRange::new(1, *max), ..Contact::local(1) };
+            let contact = Contact { versions: VersionRange::new(1, *max), ..contact(1) };
             let member = Member { store: StoreId(id), uuid: StoreUuid([0; 16]), contact };
             MemberVersions { member, saved: saved.map(ClusterVersion).ok_or_else(|| "timed out".to_owned()) }
         });

@@ -4,19 +4,19 @@
 //! The record is updated by compare-and-swap, so each store ID is assigned exactly once and every reader sees a
 //! consistent list.
 
-use bytes::Bytes;
-use flotilla_kv::{KvError, Router};
-use flotilla_proto::internal as wire;
-use flotilla_types::{
-    ClusterVersion, Key, RecordError, RecordReader, RecordWriter, StoreId, VersionRange, Write, WriteResult, keys,
-};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use thiserror::Error;
 
-use crate::peer::member::Member;
+use bytes::Bytes;
+use flotilla_kv::{KvError, Router};
+use flotilla_types::{
+    ClusterVersion, Contact, Key, Locality, Member, RecordError, RecordReader, RecordWriter, StoreId, StoreUuid,
+    VersionRange, Write, WriteResult, keys,
+};
 
-const FORMAT: u8 = 2;
+use crate::SystemError;
+
+const FORMAT: u8 = 1;
 
 /// The nodes of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -46,7 +46,7 @@ impl VersionState {
     }
 
     /// Verifies that a node whose binary supports `supported` may join, or returns the reason why not.
-    pub(super) fn admit(self, supported: VersionRange) -> Result<(), String> {
+    fn admit(self, supported: VersionRange) -> Result<(), String> {
         let problem = |version, advice| {
             Err(format!("the cluster is at version {version}, but the joining binary supports {supported}; {advice}"))
         };
@@ -60,56 +60,35 @@ impl VersionState {
     }
 }
 
-/// The registry could not be read or updated.
-#[derive(Debug, Error)]
-pub enum RegistryError {
-    /// The request to the system range failed.
-    #[error("cannot access the node registry: {0}")]
-    Kv(#[from] KvError),
-    /// The stored record is corrupt.
-    #[error("the node registry is corrupt: {0}")]
-    Record(#[from] RecordError),
-    /// A member entry in the record is malformed.
-    #[error("the node registry is corrupt: {0}")]
-    Member(String),
-    /// This node cannot adopt the cluster version in the record.
-    #[error("{0}")]
-    Version(String),
-}
-
-pub(super) fn key() -> Key {
+fn key() -> Key {
     keys::system("registry")
 }
 
 impl Registry {
     fn encode(&self) -> Bytes {
-        use prost::Message as _;
         let VersionState { active, minimum } = self.versions;
         let record = RecordWriter::new(FORMAT).u32(active.0).u32(minimum.0);
         let mut record = record.u64(self.next).u32(self.members.len() as u32);
         for member in &self.members {
-            record = record.bytes(&wire::Member::from(member).encode_to_vec());
+            record = write_member(record, member);
         }
         record.finish().into()
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, RegistryError> {
-        use prost::Message as _;
+    fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("registry", FORMAT, bytes)?;
         let versions = VersionState { active: ClusterVersion(record.u32()?), minimum: ClusterVersion(record.u32()?) };
         let next = record.u64()?;
         let mut members = Vec::new();
         for _ in 0..record.u32()? {
-            let member = wire::Member::decode(record.bytes()?);
-            let member = member.map_err(|error| RegistryError::Member(error.to_string()))?;
-            members.push(Member::try_from(member).map_err(|error| RegistryError::Member(error.to_string()))?);
+            members.push(read_member(&mut record)?);
         }
         record.end()?;
         Ok(Self { members, next, versions })
     }
 
     /// Adds a node, or updates its addresses, and returns its store ID. The same `uuid` always gets the same ID.
-    pub fn register(&mut self, uuid: flotilla_types::StoreUuid, contact: &crate::peer::member::Contact) -> StoreId {
+    pub fn register(&mut self, uuid: StoreUuid, contact: &Contact) -> StoreId {
         if let Some(member) = self.members.iter_mut().find(|member| member.uuid == uuid) {
             member.contact = contact.clone();
             return member.store;
@@ -120,9 +99,19 @@ impl Registry {
         store
     }
 
+    /// Registers a node that asks to join. Its versions are checked in the same update of the record, so that an old
+    /// binary cannot join during a finalization.
+    ///
+    /// # Errors
+    /// Returns the reason if the node's binary is too old or too new.
+    pub fn join(&mut self, uuid: StoreUuid, contact: &Contact) -> Result<StoreId, String> {
+        self.versions.admit(contact.versions)?;
+        Ok(self.register(uuid, contact))
+    }
+
     /// Adds the `known` members that are missing, and skips their IDs and those in `removed`. Also raises the minimum
     /// version. This changes the stored registry only if a recovery from a lost quorum has rolled it back.
-    pub(super) fn restore(&mut self, known: Vec<Member>, removed: &BTreeSet<StoreId>, minimum: ClusterVersion) {
+    pub fn restore(&mut self, known: Vec<Member>, removed: &BTreeSet<StoreId>, minimum: ClusterVersion) {
         for member in known {
             if let Err(at) = self.members.binary_search_by_key(&member.store, |member| member.store) {
                 self.members.insert(at, member);
@@ -137,7 +126,7 @@ impl Registry {
     ///
     /// # Errors
     /// Fails if the system range is unavailable or the record is corrupt.
-    pub async fn read(router: &Router, deadline: Duration) -> Result<Self, RegistryError> {
+    pub async fn read(router: &Router, deadline: Duration) -> Result<Self, SystemError> {
         Ok(read(router, deadline).await?.0)
     }
 
@@ -150,7 +139,7 @@ impl Registry {
         router: &Router,
         deadline: Duration,
         mut change: impl FnMut(&mut Self) -> T,
-    ) -> Result<(Self, T), RegistryError> {
+    ) -> Result<(Self, T), SystemError> {
         loop {
             let (mut registry, expected) = read(router, deadline).await?;
             let before = registry.clone();
@@ -173,24 +162,66 @@ impl Registry {
     }
 }
 
-async fn read(router: &Router, deadline: Duration) -> Result<(Registry, Option<Bytes>), RegistryError> {
+async fn read(router: &Router, deadline: Duration) -> Result<(Registry, Option<Bytes>), SystemError> {
     let row = router.get(key(), deadline).await?.row;
     match row {
-        Some(row) => Ok((Registry::decode(&row.value)?, Some(row.value))),
+        Some(row) => {
+            let corrupt = |error: RecordError| SystemError::Corrupt { key: key(), message: error.to_string() };
+            Ok((Registry::decode(&row.value).map_err(corrupt)?, Some(row.value)))
+        }
         None => Ok((Registry::default(), None)),
     }
 }
 
+fn write_member(record: RecordWriter, Member { store, uuid, contact }: &Member) -> RecordWriter {
+    let Contact { peer_address, client_address, http_address, locality, version, versions } = contact;
+    let mut record = record.u64(store.0).bytes(&uuid.0);
+    for text in [peer_address, client_address, http_address, &locality.to_string(), version] {
+        record = record.bytes(text.as_bytes());
+    }
+    record.u32(versions.min.0).u32(versions.max.0)
+}
+
+fn read_member(record: &mut RecordReader<'_>) -> Result<Member, RecordError> {
+    let store = StoreId(record.u64()?);
+    let uuid = StoreUuid::try_from(record.bytes()?).or_else(|_| record.reject("invalid store UUID"))?;
+    let contact = Contact {
+        peer_address: read_text(record)?,
+        client_address: read_text(record)?,
+        http_address: read_text(record)?,
+        locality: match read_text(record)?.as_str() {
+            "" => Locality::default(),
+            text => text.parse().or_else(|_| record.reject("invalid locality"))?,
+        },
+        version: read_text(record)?,
+        versions: VersionRange::new(record.u32()?, record.u32()?),
+    };
+    Ok(Member { store, uuid, contact })
+}
+
+fn read_text(record: &mut RecordReader<'_>) -> Result<String, RecordError> {
+    String::from_utf8(record.bytes()?.to_vec()).or_else(|_| record.reject("invalid UTF-8"))
+}
+
 #[cfg(test)]
-mod tests {
-    use flotilla_types::StoreUuid;
+pub(crate) mod tests {
 
     use super::*;
-    use crate::peer::member::Contact;
+
+    pub(crate) fn contact(node: u8) -> Contact {
+        Contact {
+            peer_address: format!("node{node}:1"),
+            client_address: format!("node{node}:2"),
+            http_address: format!("node{node}:3"),
+            locality: "region=eu,dc=eu-1".parse().unwrap(),
+            version: "0.1.0".to_owned(),
+            versions: VersionRange::new(1, 2),
+        }
+    }
 
     #[test]
     fn rolled_back_registry_reuses_no_store_id() {
-        let (contact, uuid) = (Contact::local(1), |n| StoreUuid([n; 16]));
+        let (contact, uuid) = (contact(1), |n| StoreUuid([n; 16]));
         let mut registry = Registry::default();
         registry.register(uuid(1), &contact);
         let known = vec![Member { store: StoreId(3), uuid: uuid(3), contact: contact.clone() }];
@@ -201,12 +232,12 @@ mod tests {
     #[test]
     fn store_ids_are_stable_and_never_reused() {
         let mut registry = Registry::default();
-        let first = registry.register(StoreUuid([1; 16]), &Contact::local(1));
-        let second = registry.register(StoreUuid([2; 16]), &Contact::local(2));
+        let first = registry.register(StoreUuid([1; 16]), &contact(1));
+        let second = registry.register(StoreUuid([2; 16]), &contact(2));
         assert_eq!((first, second), (StoreId(1), StoreId(2)));
-        assert_eq!(registry.register(StoreUuid([1; 16]), &Contact::local(9)), first);
+        assert_eq!(registry.register(StoreUuid([1; 16]), &contact(9)), first);
         registry.members.retain(|member| member.store != second);
-        let third = registry.register(StoreUuid([3; 16]), &Contact::local(3));
+        let third = registry.register(StoreUuid([3; 16]), &contact(3));
         assert_eq!(third, StoreId(3), "the ID of a removed node is not reused");
         assert_eq!(Registry::decode(&registry.encode()).unwrap(), registry);
     }
@@ -222,7 +253,7 @@ mod tests {
     #[test]
     fn truncated_record_is_rejected() {
         let mut registry = Registry::default();
-        registry.register(StoreUuid([1; 16]), &Contact::local(1));
+        registry.register(StoreUuid([1; 16]), &contact(1));
         let bytes = registry.encode();
         assert!((0..bytes.len()).all(|length| Registry::decode(&bytes[..length]).is_err()));
     }
