@@ -7,6 +7,7 @@ mod backup;
 mod checker;
 mod commit_faults;
 mod coordination;
+mod finalization;
 mod follower_reads;
 mod guards;
 mod historical_reads;
