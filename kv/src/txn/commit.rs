@@ -22,7 +22,7 @@ use flotilla_types::{
 use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
 use super::refresh::refresh_failed;
-use super::{Phase, REQUEST_BYTES_MAX, Txn, metrics};
+use super::{REQUEST_BYTES_MAX, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::Mutation;
 use crate::{KvError, RetryReason, Router, TxnHandle};
@@ -87,7 +87,7 @@ impl Txn {
         match committed {
             Err(error) => {
                 let error = self.explain_fence_conflict(error, deadline).await;
-                self.record_cause(&error);
+                self.state.record_cause(&error);
                 Err(self.explain_abort(error).await)
             }
             done => done,
@@ -116,13 +116,15 @@ impl Txn {
 
     /// Commits a transaction whose fences have been checked.
     pub(super) async fn commit_now(&mut self, deadline: Duration) -> Result<Committed, KvError> {
-        if self.phase == Phase::Failed {
+        if self.state.has_failed() {
             return Err(KvError::TxnFailed);
         }
         let at = match self.meta.clone() {
             None => {
+                let read = self.timestamps()?.read;
+                self.state.commit_read_only();
                 metrics::count_commit("read_only");
-                self.timestamps()?.read
+                read
             }
             Some(meta) => match self.commit_record(&meta, deadline).await {
                 Err(error) if !matches!(error, KvError::CommitUnknown { .. }) => {
@@ -131,14 +133,13 @@ impl Txn {
                 done => done?,
             },
         };
-        self.phase = Phase::Ended;
         self.await_clock(at, deadline).await?;
         Ok(Committed { at })
     }
 
     /// Rolls the transaction back. Its locks are released in the background.
     pub async fn rollback(mut self) {
-        self.phase = Phase::Ended;
+        self.state.abandon();
         self.abort("rollback");
     }
 
@@ -189,7 +190,7 @@ impl Txn {
             self.raise_write_timestamp(checked_at.map_or(now, |checked_at| checked_at.min(now)));
         }
         if let Some(at) = self.commit_in_one_phase(meta, &layer.writes, deadline).await? {
-            self.heartbeat.stop();
+            self.mark_committed();
             metrics::count_commit("one_phase");
             return Ok(Some(at));
         }
@@ -219,13 +220,13 @@ impl Txn {
             let timestamps = self.timestamps()?;
             self.allow_commit_at(timestamps.write.max(timestamps.read), deadline).await?;
             commit.commit_max = self.guards.commit_max();
-            let was_sent = std::mem::replace(&mut self.commit_sent, true);
+            self.state.send_commit();
             match self.send_one_phase(meta, commit.clone(), deadline).await {
                 Ok(Outcome::Committed { at }) => return Ok(Some(at)),
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
                 Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
                     // Every duplicate of the request fails too, so the record need not confirm this.
-                    self.commit_sent = was_sent;
+                    self.state.reject_commit();
                     metrics::count_refresh(false);
                     return Err(refresh_failed(key, other));
                 }
@@ -306,10 +307,10 @@ impl Txn {
         }
         for attempt in 0..COMMIT_ATTEMPTS_MAX {
             let at = self.prepare_commit(deadline).await?;
-            self.commit_sent = true;
+            self.state.send_commit();
             match self.end(meta, EndKind::Commit(at), deadline).await {
                 Ok(Outcome::Committed { at }) => {
-                    self.heartbeat.stop();
+                    self.mark_committed();
                     return Ok(at);
                 }
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
@@ -323,7 +324,6 @@ impl Txn {
                     }
                 }
                 Err(Failed::Kv(KvError::Ambiguous { message }) | Failed::TooOld(message)) => {
-                    self.phase = Phase::Ended;
                     return Err(self.commit_unknown(meta, message));
                 }
                 Err(failed) => return Err(failed.into()),
@@ -370,18 +370,17 @@ impl Txn {
     }
 
     /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
-    pub(super) fn commit_unknown(&self, meta: &TxnMeta, message: String) -> KvError {
+    pub(super) fn commit_unknown(&mut self, meta: &TxnMeta, message: String) -> KvError {
+        self.state.abandon();
         metrics::count_abort(None, "unknown");
-        self.abandon();
+        self.abort_in_background();
         KvError::CommitUnknown { handle: Box::new(TxnHandle::from(meta)), message }
     }
 
-    /// Records `error` as the cause of the abort, for metrics. A rollback to a savepoint clears it.
-    pub(super) fn record_cause(&mut self, error: &KvError) {
-        // `TxnFailed` only follows from an earlier error, which is the real cause.
-        if *error != KvError::TxnFailed {
-            self.cause = Some(error.into());
-        }
+    /// Ends a transaction whose record is committed, explicitly or implicitly.
+    pub(super) fn mark_committed(&mut self) {
+        self.state.commit();
+        self.heartbeat.stop();
     }
 
     /// Adds the cause from the record to a `TxnAborted` error, and passes other errors through. Also releases the
@@ -389,7 +388,7 @@ impl Txn {
     pub(super) async fn explain_abort(&self, error: KvError) -> KvError {
         let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
         self.heartbeat.mark_aborted();
-        self.abandon();
+        self.abort_in_background();
         if meta.is_one_shot() {
             // A one-shot is retried automatically, so the details are not needed.
             return error;
@@ -412,21 +411,21 @@ impl Txn {
     /// Counts the abort and rolls back in the background. `default_reason` is the metric label if there was no error.
     pub(super) fn abort(&self, default_reason: &'static str) {
         if self.timestamps.is_some() {
-            metrics::count_abort(self.cause, default_reason);
+            metrics::count_abort(self.state.cause(), default_reason);
         }
-        self.abandon();
+        self.abort_in_background();
     }
 
     /// Stops the heartbeats and aborts the record in the background. Does nothing if they were already stopped.
-    fn abandon(&self) {
+    fn abort_in_background(&self) {
         if self.heartbeat.stop() {
             return;
         }
-        let sending = self.sending.as_ref();
-        if let Some(meta) = self.meta.as_ref().or(sending.map(|(meta, _)| meta)) {
-            let locks: Vec<_> = self.heartbeat.locks().iter().chain(sending.map(|(_, key)| key)).cloned().collect();
+        let in_flight = self.state.lock_in_flight();
+        if let Some(meta) = self.meta.as_ref().or(in_flight.map(|(meta, _)| meta)) {
+            let locks: Vec<_> = self.heartbeat.locks().iter().chain(in_flight.map(|(_, key)| key)).cloned().collect();
             // A short transaction that has only buffered writes has left nothing in any range.
-            if !locks.is_empty() || self.commit_sent || self.heartbeat.was_sent() {
+            if !locks.is_empty() || self.state.has_sent_commit() || self.heartbeat.was_sent() {
                 self.router.abandon(meta.clone(), self.ignored.clone(), locks);
             }
         }

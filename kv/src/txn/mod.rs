@@ -10,6 +10,7 @@
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
+//! | `state` | checks the transitions from the first operation to the outcome |
 //! | `commit` | commits or rolls back |
 //! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
 //! | `parallel` | writes intents with one request per range, and stages the record along with them |
@@ -36,6 +37,7 @@ mod parallel;
 mod push;
 mod refresh;
 mod skip_locked;
+mod state;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +48,7 @@ use flotilla_types::{
     Fence, Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
 };
 use guards::Guards;
-use metrics::Cause;
+use state::CommitState;
 
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::heartbeat::Heartbeat;
@@ -106,15 +108,6 @@ pub struct Savepoint {
     depth: usize,
 }
 
-/// The lifecycle state of a transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Active,
-    /// An operation failed, so only a rollback, complete or to a savepoint, is allowed.
-    Failed,
-    Ended,
-}
-
 /// An interactive transaction. Dropping it without a commit rolls it back.
 pub struct Txn {
     router: Router,
@@ -122,9 +115,7 @@ pub struct Txn {
     id: TxnId,
     /// The deduplication id; see [`TxnMeta::commit_id`].
     commit_id: RequestId,
-    phase: Phase,
-    /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
-    cause: Option<Cause>,
+    state: CommitState,
     /// The read and commit timestamps. `None` until the first operation, which also adds the transaction to the
     /// registry.
     timestamps: Option<Timestamps>,
@@ -154,17 +145,6 @@ pub struct Txn {
     heartbeat: Arc<Heartbeat>,
     /// The exclusive locks and intents that ranges have confirmed. An unreplicated lock may have been lost since.
     held: BTreeMap<Key, Strength>,
-    /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
-    sending: Option<(TxnMeta, Key)>,
-    /// Whether a request to stage the record (parallel commit) was sent. If so, the transaction may be implicitly
-    /// committed, whatever the response was.
-    staging_sent: bool,
-    /// Whether a commit request was sent. A duplicate of it can succeed even after a rejection, so from then on only
-    /// the record knows the outcome.
-    commit_sent: bool,
-    /// Whether a write or a locking read ended with an unknown outcome. If its key was already locked, the lock may now
-    /// have a higher timestamp than the coordinator knows.
-    has_ambiguous_op: bool,
     /// For a conditional transaction, whether all its comparisons were true, and hence which branch it runs. `None` if
     /// there are no comparisons. This is unrelated to whether the transaction commits.
     succeeded: Option<bool>,
@@ -298,8 +278,7 @@ impl Router {
             options,
             id,
             commit_id,
-            phase: Phase::Active,
-            cause: None,
+            state: CommitState::default(),
             timestamps: None,
             meta: None,
             seq: Seq::default(),
@@ -316,10 +295,6 @@ impl Router {
             anchor: None,
             heartbeat: Arc::default(),
             held: BTreeMap::new(),
-            sending: None,
-            staging_sent: false,
-            commit_sent: false,
-            has_ambiguous_op: false,
             succeeded: None,
         }
     }
@@ -347,7 +322,7 @@ impl Txn {
     /// Returns whether the transaction can take another step without a rollback.
     #[must_use]
     pub fn is_usable(&self) -> bool {
-        self.phase == Phase::Active
+        self.state.is_active()
     }
 
     /// Creates a savepoint.
@@ -356,7 +331,7 @@ impl Txn {
     /// Fails if an earlier operation failed. That operation may have written after all, so it must be rolled back
     /// first.
     pub fn savepoint(&mut self) -> Result<Savepoint, KvError> {
-        self.check_active()?;
+        self.state.check_active()?;
         self.savepoints.push(self.seq);
         Ok(Savepoint { seq: self.seq, depth: self.savepoints.len() - 1 })
     }
@@ -372,13 +347,13 @@ impl Txn {
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
     /// Returns `RetryTxn` if a write had an unknown outcome, and `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
-        if !self.has_savepoint(savepoint) || self.phase == Phase::Ended {
+        if !self.has_savepoint(savepoint) {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
         }
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        if self.has_ambiguous_op {
+        if self.state.has_ambiguous_op() {
             // The ambiguous operation may have raised the timestamp of an existing lock above the commit timestamp.
             // Lock resolution assumes that such a lock was left by a delayed duplicate request and discards it, which
             // would also lose the earlier write to that key.
@@ -397,7 +372,7 @@ impl Txn {
             }
             from = end.next();
         }
-        (self.phase, self.cause) = (Phase::Active, None);
+        self.state.recover();
         Ok(())
     }
 
@@ -504,8 +479,8 @@ impl Call {
 
 impl Drop for Txn {
     fn drop(&mut self) {
-        if self.phase != Phase::Ended {
-            self.phase = Phase::Ended;
+        if !self.state.has_ended() {
+            self.state.abandon();
             self.abort("dropped");
         }
         if self.timestamps.is_some() {

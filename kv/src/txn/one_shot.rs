@@ -196,7 +196,7 @@ impl Router {
             fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
             let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
             if let Err(error) = &done {
-                txn.record_cause(error);
+                txn.state.record_cause(error);
             }
             let error = match done {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,

@@ -17,7 +17,7 @@ use flotilla_types::{
 };
 use futures::future::{Either, select};
 
-use super::{AsOf, Call, Phase, Timestamps, Txn};
+use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
 use crate::router::send::{Action, Failed, Target};
@@ -137,7 +137,7 @@ impl Txn {
     /// See [`KvError`].
     pub async fn scan(&mut self, request: ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         not_empty(&request.span)?;
-        self.check_active()?;
+        self.state.check_active()?;
         self.try_scan(&request, wait, deadline).await.inspect_err(|error| self.fail(error))
     }
 
@@ -179,7 +179,7 @@ impl Txn {
     /// uncertainty ends once the read timestamp reaches it.
     fn restart_reads(&mut self) -> Result<(), KvError> {
         let now = self.router.shared.clock.now()?;
-        (self.phase, self.cause) = (Phase::Active, None);
+        self.state.recover();
         self.reads = super::Reads::default();
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.read = timestamps.read.max(now);
@@ -316,17 +316,9 @@ impl Txn {
         self.step_at(&Target::Key(first.clone()), first, call, build).await
     }
 
-    pub(super) fn check_active(&self) -> Result<(), KvError> {
-        match self.phase {
-            Phase::Active => Ok(()),
-            Phase::Failed => Err(KvError::TxnFailed),
-            Phase::Ended => Err(KvError::Invalid { message: "the transaction has ended".to_owned() }),
-        }
-    }
-
     /// Checks that the transaction can take another step. `locks` is set if the step writes or locks keys.
     pub(super) fn check_usable(&mut self, locks: bool) -> Result<(), KvError> {
-        self.check_active()?;
+        self.state.check_active()?;
         let read = self.timestamps()?.read;
         self.check_age(read)?;
         if locks && self.options.as_of.is_some() {
@@ -339,7 +331,7 @@ impl Txn {
     /// Records the failure of a step, unless that has been done, and adds the cause to `TxnAborted`.
     pub(super) async fn end_step<T>(&mut self, done: Result<T, KvError>) -> Result<T, KvError> {
         let error = match done {
-            Err(error) if self.phase == Phase::Active => self.explain_abort(error).await,
+            Err(error) if self.state.is_active() => self.explain_abort(error).await,
             done => return done,
         };
         self.fail(&error);
@@ -349,8 +341,7 @@ impl Txn {
     /// Records the failure of an operation. After most errors, only a rollback is allowed.
     fn fail(&mut self, error: &KvError) {
         if !leaves_usable(error) {
-            self.phase = Phase::Failed;
-            self.record_cause(error);
+            self.state.fail(error);
         }
     }
 
@@ -363,11 +354,11 @@ impl Txn {
         call: Call,
         build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        self.check_active()?;
+        self.state.check_active()?;
         let before = self.seq;
         let done = self.try_step(target, first, call, build).await;
         let done = self.end_step(done).await;
-        if done.is_err() && call.locks && self.phase == Phase::Active && self.seq > before {
+        if done.is_err() && call.locks && self.state.is_active() && self.seq > before {
             // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
             self.ignore(SeqRange { from: self.seq, to: self.seq });
             self.heartbeat.locks().insert(first.clone());
@@ -401,7 +392,7 @@ impl Txn {
                 self.anchor_at(header.meta.anchor.clone());
             }
             // If the caller drops this future, the rollback must also release the lock that this request acquires.
-            self.sending = call.locks.then(|| (header.meta.clone(), first.clone()));
+            self.state.send_op(call.locks.then(|| (header.meta.clone(), first.clone())));
             let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
             let sent = router.send(target, call.deadline, |owner| match build(owner) {
                 Some(op) => Action::Send(Command::Txn { header: Box::new(header.clone()), op }),
@@ -423,7 +414,7 @@ impl Txn {
                 heartbeat.unless_aborted(sent).await
             };
             let Some(sent) = sent else { return Err(self.aborted()) };
-            self.sending = None;
+            self.state.finish_op();
             let newer = match sent {
                 Ok((reply, _)) => {
                     self.heartbeat_if_locked(&header.meta, &reply);
@@ -463,7 +454,9 @@ impl Txn {
         match failed {
             Failed::Uncertain(_) | Failed::Rejected(TxnRejection::WriteTooOld { .. }) => failed.newer(),
             failed => {
-                self.has_ambiguous_op |= is_ambiguous(&failed);
+                if is_ambiguous(&failed) {
+                    self.state.record_ambiguous_op();
+                }
                 Err(step_error(failed, key))
             }
         }
@@ -558,7 +551,7 @@ impl Txn {
 
     /// Records that a request with an unknown outcome may have locked `key`.
     fn track_ambiguous_lock(&mut self, meta: &TxnMeta, key: &Key) {
-        self.has_ambiguous_op = true;
+        self.state.record_ambiguous_op();
         self.start_heartbeat(meta.clone());
         self.heartbeat.locks().insert(key.clone());
     }

@@ -18,7 +18,7 @@ use futures::future::{OptionFuture, join_all, join3};
 
 use super::heartbeat::spans;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
-use super::{Phase, REQUEST_BYTES_MAX, Txn};
+use super::{REQUEST_BYTES_MAX, Txn};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::{Mutation, write_bytes};
 use crate::{KvError, Router};
@@ -159,8 +159,7 @@ impl Txn {
     /// Returns the request that stages the record: the transaction commits at the header's write timestamp if all
     /// `writes` are present.
     fn staging_request(&mut self, header: &TxnHeader, writes: &Writes) -> RecordOp {
-        assert!(!self.staging_sent, "transaction {} must not stage its record twice", self.id);
-        self.staging_sent = true;
+        self.state.send_staging();
         let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
         let (kind, lock_spans) =
             (EndKind::Stage(Staged { at: header.write, in_flight }), spans(&self.heartbeat.locks()));
@@ -211,7 +210,9 @@ impl Txn {
                 Err(Err(error)) => {
                     // If the range has split, a request for a larger group may have included these keys and lost its
                     // response.
-                    self.has_ambiguous_op |= self.has_intent(first) && !matches!(error, KvError::Invalid { .. });
+                    if self.has_intent(first) && !matches!(error, KvError::Invalid { .. }) {
+                        self.state.record_ambiguous_op();
+                    }
                     failure = Some(more_severe(failure, error));
                 }
             }
@@ -287,8 +288,7 @@ impl Txn {
 
     /// Ends a transaction that is implicitly committed, and marks its record as committed in the background.
     pub(super) fn finish_parallel_commit(&mut self, at: Timestamp) {
-        self.phase = Phase::Ended;
-        self.heartbeat.stop();
+        self.mark_committed();
         super::metrics::count_commit("parallel");
         if let Some(meta) = &self.meta {
             let locks = self.heartbeat.locks().iter().cloned().collect();
@@ -303,19 +303,18 @@ impl Txn {
         error: KvError,
         deadline: Duration,
     ) -> Result<Timestamp, KvError> {
-        let Some(meta) = self.meta.clone().filter(|_| self.staging_sent || self.commit_sent) else { return Err(error) };
+        let Some(meta) = self.meta.clone().filter(|_| self.state.may_have_committed()) else { return Err(error) };
         // The failure may have been the deadline itself, so allow some extra time.
         let until = deadline.max(self.router.shared.clock.mono() + GRACE);
-        let ended = self.end(&meta, EndKind::Abort, until).await;
-        self.phase = Phase::Ended;
-        match ended {
+        match self.end(&meta, EndKind::Abort, until).await {
             Ok(Outcome::Aborted) => {
-                self.record_cause(&error);
+                self.state.confirm_abort();
+                self.state.record_cause(&error);
                 self.abort("error");
                 Err(error)
             }
             Ok(Outcome::Committed { at }) => {
-                self.heartbeat.stop();
+                self.mark_committed();
                 self.await_clock(at, until).await?;
                 Ok(at)
             }

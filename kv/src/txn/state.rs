@@ -1,0 +1,232 @@
+//! The coordinator's state machine: which steps a transaction may take, and whether it may have committed.
+//!
+//! ```text
+//!            send_commit, send_staging                 commit
+//!   Active ───────────────────────────► Committing ─────────────► Committed
+//!    │  ▲                                │   │  │    confirm_abort
+//!    │  │ recover                        │   │  └───────────────► Aborted
+//!    │  │                                │   │       abandon
+//!    │ fail        reject_commit         │   └──────────────────► Unknown
+//!    ▼  │          (of the only request) │
+//!   Failed ◄─────────────────────────────┘
+//! ```
+//!
+//! In addition, `abandon` leads from `Active` and `Failed` to `Aborted`, and `commit_read_only` from `Active` to
+//! `Committed`. Any other transition is a bug in the coordinator, and panics. A client that uses a transaction in the
+//! wrong state gets an error from [`CommitState::check_active`] instead.
+
+use flotilla_types::{Key, TxnMeta};
+
+use super::metrics::Cause;
+use crate::KvError;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Phase {
+    #[default]
+    Active,
+    /// An operation failed, so only a rollback, complete or to a savepoint, is allowed.
+    Failed,
+    /// A request to commit or stage the record was sent. A duplicate of it can succeed even after a rejection, so only
+    /// the record knows the outcome.
+    Committing,
+    Committed,
+    Aborted,
+    /// The coordinator stopped committing without learning the outcome.
+    Unknown,
+}
+
+/// The progress of a transaction towards its outcome, and the requests whose effects the coordinator does not know.
+#[derive(Debug, Default)]
+pub(super) struct CommitState {
+    phase: Phase,
+    /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
+    cause: Option<Cause>,
+    /// The number of commit and staging requests that were sent, without those that can never succeed.
+    commit_requests: u32,
+    /// Whether one of these requests stages the record (parallel commit).
+    staging_sent: bool,
+    /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
+    lock_in_flight: Option<(TxnMeta, Key)>,
+    /// Whether a write or a locking read ended with an unknown outcome. If its key was already locked, the lock may now
+    /// have a higher timestamp than the coordinator knows.
+    has_ambiguous_op: bool,
+}
+
+impl CommitState {
+    pub(super) fn is_active(&self) -> bool {
+        self.phase == Phase::Active
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.phase == Phase::Failed
+    }
+
+    pub(super) const fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Committed | Phase::Aborted | Phase::Unknown)
+    }
+
+    /// Returns whether the transaction has committed, or may have. If so, it must not be reported as failed.
+    pub(super) const fn may_have_committed(&self) -> bool {
+        matches!(self.phase, Phase::Committing | Phase::Committed | Phase::Unknown)
+    }
+
+    /// Returns whether a commit or staging request may have created the transaction record.
+    pub(super) const fn has_sent_commit(&self) -> bool {
+        self.commit_requests > 0
+    }
+
+    pub(super) const fn has_ambiguous_op(&self) -> bool {
+        self.has_ambiguous_op
+    }
+
+    pub(super) const fn lock_in_flight(&self) -> Option<&(TxnMeta, Key)> {
+        self.lock_in_flight.as_ref()
+    }
+
+    pub(super) const fn cause(&self) -> Option<Cause> {
+        self.cause
+    }
+
+    /// Returns an error unless the transaction can take another step.
+    pub(super) fn check_active(&self) -> Result<(), KvError> {
+        match self.phase {
+            Phase::Active => Ok(()),
+            Phase::Failed => Err(KvError::TxnFailed),
+            _ => Err(KvError::Invalid { message: "the transaction has ended".to_owned() }),
+        }
+    }
+
+    /// Records that an operation is about to be sent. `lock` is `None` if it locks nothing.
+    pub(super) fn send_op(&mut self, lock: Option<(TxnMeta, Key)>) {
+        self.transition("send an operation", &[Phase::Active], Phase::Active);
+        self.lock_in_flight = lock;
+    }
+
+    /// Records that the operation has a result. The caller tracks its lock from here on.
+    pub(super) fn finish_op(&mut self) {
+        self.lock_in_flight = None;
+    }
+
+    /// Records that a write or a locking read ended with an unknown outcome.
+    pub(super) fn record_ambiguous_op(&mut self) {
+        self.transition("lose a response", &[Phase::Active, Phase::Committing], self.phase);
+        self.has_ambiguous_op = true;
+    }
+
+    /// Records `error` as the cause of the abort, for metrics.
+    pub(super) fn record_cause(&mut self, error: &KvError) {
+        // `TxnFailed` only follows from an earlier error, which is the real cause.
+        if *error != KvError::TxnFailed {
+            self.cause = Some(error.into());
+        }
+    }
+
+    /// Records an error after which only a rollback is allowed. No error can revoke a commit that has been sent.
+    pub(super) fn fail(&mut self, error: &KvError) {
+        if self.phase != Phase::Committing {
+            self.transition("fail", &[Phase::Active, Phase::Failed], Phase::Failed);
+        }
+        self.record_cause(error);
+    }
+
+    /// Makes the transaction usable again, after the effects of any failed operation have been undone.
+    pub(super) fn recover(&mut self) {
+        self.transition("recover", &[Phase::Active, Phase::Failed], Phase::Active);
+        self.cause = None;
+    }
+
+    /// Records that a commit request is about to be sent.
+    pub(super) fn send_commit(&mut self) {
+        self.transition("send a commit", &[Phase::Active, Phase::Committing], Phase::Committing);
+        self.commit_requests += 1;
+    }
+
+    /// Records that a staging request is about to be sent. There can be only one: a node that recovers the transaction
+    /// decides by the writes that the record lists, so that list must not change.
+    pub(super) fn send_staging(&mut self) {
+        assert!(!self.staging_sent, "a transaction cannot stage its record twice");
+        self.send_commit();
+        self.staging_sent = true;
+    }
+
+    /// Records that the last commit request was rejected, and that every duplicate of it will be rejected too.
+    pub(super) fn reject_commit(&mut self) {
+        let next = if self.commit_requests > 1 { Phase::Committing } else { Phase::Failed };
+        self.transition("have its commit rejected", &[Phase::Committing], next);
+        self.commit_requests -= 1;
+    }
+
+    /// Ends a transaction whose record is committed, explicitly or implicitly.
+    pub(super) fn commit(&mut self) {
+        self.transition("commit", &[Phase::Committing], Phase::Committed);
+    }
+
+    /// Ends a transaction that has no record, and therefore commits without a request.
+    pub(super) fn commit_read_only(&mut self) {
+        self.transition("commit without a record", &[Phase::Active], Phase::Committed);
+    }
+
+    /// Ends a transaction whose record was found to be aborted after a commit had been sent.
+    pub(super) fn confirm_abort(&mut self) {
+        self.transition("confirm an abort", &[Phase::Committing], Phase::Aborted);
+    }
+
+    /// Ends the transaction without a response from its record. That is an abort only if no commit has been sent.
+    pub(super) fn abandon(&mut self) {
+        let next = if self.may_have_committed() { Phase::Unknown } else { Phase::Aborted };
+        self.transition("be abandoned", &[Phase::Active, Phase::Failed, Phase::Committing], next);
+    }
+
+    fn transition(&mut self, action: &str, from: &[Phase], to: Phase) {
+        let phase = self.phase;
+        assert!(from.contains(&phase), "a transaction cannot {action} in phase {phase:?}, only in {from:?}");
+        self.phase = to;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CommitState as State;
+    use super::*;
+
+    type Step = fn(&mut State);
+
+    const FAIL: Step = |state| state.fail(&KvError::TxnFailed);
+
+    fn after(steps: &[Step]) -> State {
+        let mut state = State::default();
+        steps.iter().for_each(|step| step(&mut state));
+        state
+    }
+
+    #[test]
+    fn sent_commit_may_succeed_until_the_record_is_aborted() {
+        for send in [State::send_commit, State::send_staging] {
+            assert!(after(&[send, FAIL]).may_have_committed());
+            assert!(after(&[send, State::abandon]).may_have_committed());
+            assert!(after(&[send, State::send_commit, State::reject_commit]).may_have_committed());
+            assert!(!after(&[send, State::confirm_abort]).may_have_committed());
+        }
+        assert!(!after(&[State::send_commit, State::reject_commit, State::abandon]).may_have_committed());
+    }
+
+    #[test]
+    fn illegal_transitions_panic() {
+        let cases: &[(&[Step], Step)] = &[
+            (&[], State::commit),
+            (&[], State::reject_commit),
+            (&[FAIL], State::send_commit),
+            (&[FAIL], State::commit_read_only),
+            (&[State::send_staging], State::send_staging),
+            (&[State::send_staging], |state| state.send_op(None)),
+            (&[State::send_commit, FAIL], State::recover),
+            (&[State::send_commit, State::commit], State::abandon),
+            (&[State::send_commit, State::confirm_abort], State::commit),
+            (&[State::abandon], State::send_commit),
+        ];
+        for (index, (legal, illegal)) in cases.iter().enumerate() {
+            let mut state = after(legal);
+            assert!(std::panic::catch_unwind(move || illegal(&mut state)).is_err(), "case {index} did not panic");
+        }
+    }
+}
