@@ -22,7 +22,7 @@ use flotilla_types::{
 use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
 use super::refresh::refresh_failed;
-use super::{REQUEST_BYTES_MAX, Txn, metrics};
+use super::{REQUEST_BYTES_MAX, Timestamps, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::Mutation;
 use crate::{KvError, RetryReason, Router, TxnHandle};
@@ -86,6 +86,8 @@ impl Txn {
         };
         match committed {
             Err(error) => {
+                let is_definite = self.meta.is_some() && !matches!(error, KvError::CommitUnknown { .. });
+                assert!(!(is_definite && self.state.may_have_committed()), "{:?} was reported as {error}", self.state);
                 let error = self.explain_fence_conflict(error, deadline).await;
                 self.state.record_cause(&error);
                 Err(self.explain_abort(error).await)
@@ -121,6 +123,7 @@ impl Txn {
         }
         let at = match self.meta.clone() {
             None => {
+                assert!(self.buffer.is_empty(), "transaction {} has buffered writes but no record", self.id);
                 let read = self.timestamps()?.read;
                 self.state.commit_read_only();
                 metrics::count_commit("read_only");
@@ -161,13 +164,25 @@ impl Txn {
             return Err(self.aborted());
         }
         let timestamps = self.timestamps()?;
-        let at = timestamps.write.max(timestamps.read);
+        let at = timestamps.write;
         self.check_age(at)?;
         if self.is_serializable() {
             self.refresh_to(at, deadline).await?;
         }
         self.allow_commit_at(at, deadline).await?;
         Ok(at)
+    }
+
+    /// Asserts the conditions for committing or staging the record at `at`, which its range cannot check.
+    pub(super) fn assert_may_commit_at(&self, at: Timestamp) {
+        let Timestamps { read, write, .. } = self.timestamps.expect("a transaction with a record has timestamps");
+        assert!(write <= at, "a commit at {at} would be below an intent or a push at {write}");
+        if self.is_serializable() && !self.reads.spans.is_empty() {
+            assert_eq!(read, at, "serializable reads must be refreshed to the commit timestamp");
+        }
+        if let Some(max) = self.guards.commit_max() {
+            assert!(at <= max, "a commit at {at} would be above a guard or the commit deadline at {max}");
+        }
     }
 
     pub(super) fn raise_write_timestamp(&mut self, to: Timestamp) {
@@ -218,7 +233,7 @@ impl Txn {
                 self.prepare_commit(deadline).await?;
             }
             let timestamps = self.timestamps()?;
-            self.allow_commit_at(timestamps.write.max(timestamps.read), deadline).await?;
+            self.allow_commit_at(timestamps.write, deadline).await?;
             commit.commit_max = self.guards.commit_max();
             self.state.send_commit();
             match self.send_one_phase(meta, commit.clone(), deadline).await {
@@ -307,6 +322,7 @@ impl Txn {
         }
         for attempt in 0..COMMIT_ATTEMPTS_MAX {
             let at = self.prepare_commit(deadline).await?;
+            self.assert_may_commit_at(at);
             self.state.send_commit();
             match self.end(meta, EndKind::Commit(at), deadline).await {
                 Ok(Outcome::Committed { at }) => {

@@ -173,6 +173,15 @@ struct Timestamps {
     limit: Timestamp,
 }
 
+impl Timestamps {
+    /// Moves the read timestamp up to at least `to`. The other timestamps stay at or above it.
+    fn forward_read(&mut self, to: Timestamp) {
+        self.read = self.read.max(to);
+        self.write = self.write.max(self.read);
+        self.limit = self.limit.max(self.read);
+    }
+}
+
 /// The spans that the transaction has read. They must be refreshed if it commits above its read timestamp.
 #[derive(Debug, Clone, Default)]
 struct Reads {
@@ -378,6 +387,7 @@ impl Txn {
 
     /// Records that the buffered writes up to `written` have become intents with the current sequence number.
     fn record_flushed_layer(&mut self, written: Seq) {
+        assert!(written < self.seq, "writes up to {written:?} were flushed under the older {:?}", self.seq);
         self.flushed.push(FlushedLayer { written, sent: self.seq });
         let savepoints = &self.savepoints;
         self.flushed.retain(|layer| {
@@ -388,6 +398,8 @@ impl Txn {
 
     /// Marks a range of sequence numbers as rolled back. It replaces all ranges that start within it or after it.
     fn ignore(&mut self, rolled_back: SeqRange) {
+        let (SeqRange { from, to }, seq) = (rolled_back, self.seq);
+        assert!(from <= to && to <= seq, "cannot roll back {rolled_back:?}: the last operation was {seq:?}");
         self.ignored.retain(|range| range.from < rolled_back.from);
         match self.ignored.last_mut() {
             Some(last) if last.to.next() >= rolled_back.from => last.to = last.to.max(rolled_back.to),
@@ -404,7 +416,8 @@ impl Txn {
 
     /// Returns the transaction's timestamps. The first call reads the clock and registers the transaction.
     fn timestamps(&mut self) -> Result<Timestamps, KvError> {
-        if let Some(timestamps) = self.timestamps {
+        if let Some(timestamps @ Timestamps { started, read, write, limit }) = self.timestamps {
+            assert!(started <= read && read <= write.min(limit), "timestamps are out of order: {timestamps:?}");
             return Ok(timestamps);
         }
         let (now, limit) = (self.router.shared.clock.now()?, self.router.max_cluster_time()?);
@@ -441,7 +454,8 @@ impl Txn {
 
     /// Sets the key of the transaction record, which otherwise defaults to the first key locked.
     fn anchor_at(&mut self, key: Key) {
-        self.anchor = Some(key);
+        let chosen = self.anchor.get_or_insert_with(|| key.clone());
+        assert_eq!(*chosen, key, "the anchor of transaction {} must not change", self.id);
     }
 
     fn is_serializable(&self) -> bool {

@@ -112,7 +112,7 @@ impl Txn {
                     Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
                 })
                 .await;
-            if let Err(KvError::Locked(_) | KvError::Invalid { .. }) = piece {
+            if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.seq > before {
                 // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
                 self.ignore(SeqRange { from: before.next(), to: self.seq });
             }
@@ -182,9 +182,7 @@ impl Txn {
         self.state.recover();
         self.reads = super::Reads::default();
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.read = timestamps.read.max(now);
-            timestamps.write = timestamps.write.max(timestamps.read);
-            timestamps.limit = timestamps.limit.max(timestamps.read);
+            timestamps.forward_read(now);
         }
         Ok(())
     }
@@ -492,8 +490,7 @@ impl Txn {
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.read = timestamps.read.max(now);
-            timestamps.write = timestamps.write.max(timestamps.read);
+            timestamps.forward_read(now);
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             self.reads = super::Reads::default();
         }
@@ -520,8 +517,8 @@ impl Txn {
         Ok(TxnHeader {
             meta,
             read,
-            write: write.max(read),
-            limit: limit.max(read),
+            write,
+            limit,
             seq,
             ignored: self.ignored.clone(),
             keep_from,
@@ -536,8 +533,8 @@ impl Txn {
     pub(super) fn handle_reply(&mut self, reply: RangeReply) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         let Reply::Txn { result, locked } = reply.reply else { return Err(self.unexpected_reply()) };
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.read = timestamps.read.max(reply.timestamp);
-            timestamps.write = timestamps.write.max(timestamps.read).max(locked.unwrap_or_default());
+            timestamps.forward_read(reply.timestamp);
+            timestamps.write = timestamps.write.max(locked.unwrap_or_default());
         }
         Ok((result, locked))
     }
@@ -569,7 +566,8 @@ impl Txn {
     /// Sets the transaction's metadata, which never changes afterwards, and starts heartbeating. Does nothing if the
     /// metadata is already set.
     pub(super) fn start_heartbeat(&mut self, meta: TxnMeta) {
-        if self.meta.is_some() {
+        if let Some(current) = &self.meta {
+            assert_eq!(*current, meta, "all locks of a transaction must point to the same record");
             return;
         }
         self.meta = Some(meta.clone());

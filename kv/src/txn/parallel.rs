@@ -79,6 +79,7 @@ impl Router {
         keys_max: usize,
         deadline: Duration,
     ) -> Vec<Range<usize>> {
+        assert!(keys.is_sorted_by(|a, b| a.0 < b.0), "the {} keys of a batch must be sorted and distinct", keys.len());
         let (mut groups, mut bytes, mut end) = (Vec::<Range<usize>>::new(), 0, Key::MIN);
         for (index, (key, size)) in keys.iter().enumerate() {
             // Each lock stores a copy of the anchor key.
@@ -159,6 +160,7 @@ impl Txn {
     /// Returns the request that stages the record: the transaction commits at the header's write timestamp if all
     /// `writes` are present.
     fn staging_request(&mut self, header: &TxnHeader, writes: &Writes) -> RecordOp {
+        self.assert_may_commit_at(header.write);
         self.state.send_staging();
         let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
         let (kind, lock_spans) =

@@ -54,9 +54,7 @@ impl Txn {
             metrics::count_refresh(true);
         }
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.read = to;
-            timestamps.write = timestamps.write.max(to);
-            timestamps.limit = timestamps.limit.max(to);
+            timestamps.forward_read(to);
         }
         Ok(())
     }
@@ -76,6 +74,7 @@ pub(super) async fn refresh(
     to: Timestamp,
     deadline: Duration,
 ) -> Result<(), KvError> {
+    assert!(header.read <= to, "cannot refresh backwards from {} to {to}", header.read);
     while rest.start < rest.end {
         let mut done = rest.end.clone();
         let build = |owner: &RangeDescriptor| {

@@ -119,6 +119,10 @@ impl Watch {
             match self.try_next().await {
                 Ok(Some(batch)) => {
                     assert!(batch.cursor > self.cursor, "a watch moved from {:?} to {:?}", self.cursor, batch.cursor);
+                    let times = batch.events.iter().map(|event| event.change.timestamp);
+                    let (from, to) = (self.cursor.timestamp, batch.cursor.timestamp);
+                    let is_ordered = [from].into_iter().chain(times).chain([to]).is_sorted();
+                    assert!(is_ordered, "the changes from {from} to {to} are out of order, or outside that interval");
                     self.cursor = batch.cursor.clone();
                     return Ok(batch);
                 }

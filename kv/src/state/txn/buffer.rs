@@ -154,6 +154,8 @@ impl WriteBuffer {
         for (key, value) in writes {
             // Copy the key and the value, which may be slices that keep a much larger receive buffer alive.
             let earlier = self.writes.entry(key.detached()).or_insert_with(|| Vec::with_capacity(1));
+            let newest = earlier.last().map(|(written, _)| *written);
+            assert!(newest < Some(seq), "a write with {seq:?} was buffered after one with {newest:?}");
             let kept = earlier.partition_point(|(written, _)| Some(*written) <= savepoint);
             freed += earlier.drain(kept..).map(|(_, value)| cost(key, value.as_ref())).sum::<usize>();
             earlier.push((seq, value.as_deref().map(Bytes::copy_from_slice)));

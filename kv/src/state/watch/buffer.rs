@@ -38,6 +38,7 @@ impl ChangeBuffer {
             self.bytes -= first.remove().memory_bytes();
         }
         if self.changes.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty change buffer still accounts for memory");
             // An emptied map keeps its last node allocated.
             self.changes = BTreeMap::new();
         }
