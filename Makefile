@@ -1,9 +1,14 @@
-# Every target first installs the system packages that it needs. All targets share one target directory, so that RocksDB
-# is compiled only once (docs/design/adr/0002-one-profile.md).
+# Every target first installs the system packages that it needs. All targets share one target directory, so that the
+# dependencies are compiled only once (docs/design/adr/0002-one-profile.md).
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/flotilla/target
-# Cargo rebuilds RocksDB whenever these values change, even if they name the same compiler.
+# Cargo rebuilds the C libraries whenever these values change, even if they name the same compiler.
 export CC := ccache cc
 export CXX := ccache c++
+
+# The version of librocksdb-sys ends with that of RocksDB, as in 0.19.0+11.8.1.
+ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/ { n; s/.*+\(.*\)"/\1/p }' Cargo.lock)
+ROCKSDB_PREFIX := $(HOME)/.cache/flotilla/rocksdb-$(ROCKSDB_VERSION)
+export ROCKSDB_LIB_DIR := $(ROCKSDB_PREFIX)/lib
 
 NODES ?= 6
 SEEDS ?= 1000
@@ -11,7 +16,7 @@ FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test test-scenarios
+.PHONY: help demo dev test test-scenarios rocksdb
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-backup e2e-console e2e-recover
@@ -20,11 +25,13 @@ define HELP
 Usage: make TARGET [VARIABLE=value ...]
 
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
-  test               Run the tests and a short end-to-end run.
+  dev                Build the unoptimised bin/dev/flotilla, which the demo and the tests run.
+  test               Run the tests and a short end-to-end run.  ONLY=NAME runs just the tests whose names contain NAME.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy and the dependency rules.
-  build              Build bin/flotilla and bin/flotilla-bench.
-  dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
+  build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
+  dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
+                     Debian package bin/flotilla_*.deb.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
@@ -65,10 +72,9 @@ endef
 help:
 	@$(info $(HELP)):
 
-link = mkdir -p bin && ln -sf $(CARGO_TARGET_DIR)/$(1)/flotilla $(CARGO_TARGET_DIR)/$(1)/flotilla-bench bin/
-
-demo: build
-	@bin/flotilla demo --nodes $(NODES)
+# Copies the programs $(2) of the profile $(1) into the folder $(3). A symbolic link would not do, because Cargo puts
+# optimised and unoptimised programs at the same path.
+install = install -D -t $(3) $(2:%=$(CARGO_TARGET_DIR)/$(1)/%)
 
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
@@ -79,51 +85,65 @@ OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
 set = $(2:%=--config profile.release.package.flotilla-%.$(1))
 # With a single codegen unit, LLVM optimises each function once instead of twice.
 # Arithmetic on SQL values must not wrap silently, so the tests of sql-lite panic if it does.
-TEST_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) $(call set,overflow-checks=true,sql-lite) \
+DEV_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) $(call set,overflow-checks=true,sql-lite) \
 	$(call set,opt-level=1,$(OPTIMISED_CRATES)) $(call set,codegen-units=1,$(OPTIMISED_CRATES))
+
+demo: dev
+	@bin/dev/flotilla demo --nodes $(NODES)
+
+# Every target passes --workspace. With -p, Cargo would enable fewer features, and compile many crates a second time.
+dev: rocksdb
+	cargo build $(DEV_PROFILE) --workspace --bin flotilla
+	@$(call install,release,flotilla,bin/dev)
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
 test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
-# `cargo test` also builds the binaries. Depending on `build` would compile many crates twice, with different features.
-test: packages
-	scripts/run-tests $(TEST_PROFILE) --workspace
-	@$(call link,release)
-	@testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
+# `cargo test` also builds the programs.
+test: rocksdb
+ifdef ONLY
+	cargo test $(DEV_PROFILE) --workspace --tests -- $(ONLY)
+else
+	scripts/run-tests $(DEV_PROFILE) --workspace
+	@$(call install,release,flotilla flotilla-bench,bin/dev)
+	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
+endif
 
-test-scenarios: packages
-	cargo test $(TEST_PROFILE) --workspace --no-run
-	cargo test $(TEST_PROFILE) --workspace --test versus -- --ignored
+test-scenarios: rocksdb
+	cargo test $(DEV_PROFILE) --workspace --no-run
+	cargo test $(DEV_PROFILE) --workspace --test versus -- --ignored
 	@echo result failed=0
 
-lint: packages
+lint: rocksdb
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --release --workspace --all-targets -- -D warnings
-	cargo test $(TEST_PROFILE) -p flotilla-lints
+	cargo test $(DEV_PROFILE) -p flotilla-lints
 
-build: packages
-	cargo build --release -p flotilla-node -p flotilla-bench -p flotilla-sim
-	@$(call link,release)
+build: rocksdb
+	cargo build --release --workspace --bin flotilla --bin flotilla-bench
+	@$(call install,release,flotilla flotilla-bench,bin)
 
 dist: dist-binaries
 	@deploy/debian/build bin bin
 
+# Without ROCKSDB_LIB_DIR, librocksdb-sys compiles RocksDB and links it statically.
 dist-binaries: packages
-	CARGO_INCREMENTAL=0 cargo build --profile dist -p flotilla-node -p flotilla-bench
-	@$(call link,dist)
+	env -u ROCKSDB_LIB_DIR CARGO_INCREMENTAL=0 cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
+	@$(call install,dist,flotilla flotilla-bench,bin)
 
 image: dist-binaries
 	@deploy/docker/build bin $(IMAGE) $(BASE)
 
-sim: build
+sim: rocksdb
+	cargo build --release --workspace --bin flotilla-sim
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS) $(ARGS)
 
-fuzz: packages
+fuzz: rocksdb
 	@scripts/fuzz $(SECONDS) $(TARGET)
 
-random-sql: packages
-	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test $(TEST_PROFILE) --workspace --tests -- --nocapture \
+random-sql: rocksdb
+	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test $(DEV_PROFILE) --workspace --tests -- --nocapture \
 		fuzz::tests::random functions::tests::random sql::random
 
 # The scenarios are described in docs/design/testing.md.
@@ -163,7 +183,11 @@ endif
 sqllogictest: build
 	@testing/e2e/run sql/logictest $(CORPUS) $(ARGS)
 
-e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd: e2e-%: build
+e2e-monitoring: build
+	@testing/e2e/run deploy/monitoring $(ARGS)
+
+# These run the programs in containers, which do not have this machine's RocksDB.
+e2e-compose e2e-kubernetes e2e-systemd: e2e-%: dist-binaries
 	@testing/e2e/run deploy/$* $(ARGS)
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
@@ -171,8 +195,11 @@ bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/n
 bench: dist-binaries
 	@bin/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
 
-instruction-count: packages
+instruction-count: rocksdb
 	@scripts/instruction-count $(ARGS)
+
+rocksdb: packages
+	@scripts/install-rocksdb $(ROCKSDB_VERSION) $(ROCKSDB_PREFIX)
 
 # What testing/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
 ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
