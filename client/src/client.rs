@@ -256,9 +256,10 @@ impl Client {
     /// Calls an RPC of the Kv service with retries.
     pub(crate) async fn kv<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(KvClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(KvClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         Ok(self.kv_completed(safety, message, method).await?.response)
     }
@@ -271,9 +272,10 @@ impl Client {
         method: F,
     ) -> Result<Completed<T>, Error>
     where
-        M: Clone,
-        F: Fn(KvClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(KvClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let policy = self.policy(safety, self.shared.options.attempt_timeout);
         let bytes_max = self.shared.options.message_bytes_max;
@@ -284,9 +286,10 @@ impl Client {
     /// Calls an RPC of the Admin service with retries.
     pub(crate) async fn admin<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(AdminClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(AdminClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let bytes_max = self.shared.options.message_bytes_max;
         self.administer(safety, message, |channel, request| method(admin_client(channel, bytes_max), request)).await
@@ -295,9 +298,10 @@ impl Client {
     /// Calls an RPC of the Placement service with retries.
     pub(crate) async fn placement<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(PlacementClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(PlacementClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let bytes_max = self.shared.options.message_bytes_max;
         let stub = |channel| PlacementClient::new(channel).max_decoding_message_size(bytes_max);
@@ -308,9 +312,10 @@ impl Client {
     /// attempt on a node that responds may use the whole timeout.
     pub(crate) async fn administer<M, T, F, Fut>(&self, safety: RetrySafety, message: M, attempt: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(Channel, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(Channel, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let attempt_timeout =
             if safety == RetrySafety::Idempotent { self.shared.options.attempt_timeout } else { self.timeout };

@@ -60,10 +60,10 @@ impl Router {
         key: &Key,
         deadline: Duration,
         overload_retries: u32,
-        mut build: impl FnMut(&RangeDescriptor) -> Result<Admin, KvError>,
+        mut build: impl FnMut(&RangeDescriptor) -> Result<Admin, KvError> + Send,
     ) -> Result<(Vec<RangeDescriptor>, Arc<RangeDescriptor>), KvError> {
         let mut transferee = None;
-        let action = |owner: &RangeDescriptor| match build(owner) {
+        let mut action = |owner: &RangeDescriptor| match build(owner) {
             Ok(admin) => {
                 if let Admin::TransferLeader { to } = admin {
                     transferee = Some(to);
@@ -72,7 +72,7 @@ impl Router {
             }
             Err(error) => Action::Reject(error),
         };
-        let (reply, used) = self.send_with(&Target::Key(key.clone()), deadline, overload_retries, action).await?;
+        let (reply, used) = self.send_with(&Target::Key(key.clone()), deadline, overload_retries, &mut action).await?;
         if let Some(to) = transferee {
             self.shared.replicas.record_leader(used.range, to);
         }

@@ -86,7 +86,7 @@ impl Router {
         job: u64,
         key: &Key,
         deadline: Duration,
-        build: impl Fn(&Key) -> RestoreOp,
+        build: impl Fn(&Key) -> RestoreOp + Sync,
     ) -> Result<(Reply, Key), KvError> {
         let build = |owner: &RangeDescriptor| Action::Send(Command::Restore { job, op: build(&owner.span.end) });
         let (response, owner) = self.send(&Target::Key(key.clone()), deadline, build).await?;

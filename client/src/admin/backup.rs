@@ -157,9 +157,10 @@ impl Client {
     /// Calls an RPC of the Backups service with retries.
     async fn backup_rpc<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(BackupsClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(BackupsClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let bytes_max = self.shared.options.message_bytes_max;
         let stub = |channel| BackupsClient::new(channel).max_decoding_message_size(bytes_max);

@@ -83,9 +83,10 @@ impl Client {
     /// Calls an RPC of the Nodes service with retries.
     async fn lifecycle<M, T, F, Fut>(&self, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(NodesClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(NodesClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         self.administer(Idempotent, message, |channel, request| method(NodesClient::new(channel), request)).await
     }

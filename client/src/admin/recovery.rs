@@ -45,9 +45,10 @@ impl Client {
     /// Calls an RPC of the Recovery service with retries. An attempt waits for all nodes, so it gets the whole timeout.
     async fn recovery<M, T, F, Fut>(&self, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(RecoveryClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(RecoveryClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let policy = self.policy(RetrySafety::Idempotent, self.timeout());
         let stub = |channel| RecoveryClient::new(channel).max_decoding_message_size(PLAN_BYTES_MAX);

@@ -134,9 +134,10 @@ impl Client {
     /// Calls an RPC of the System service with retries.
     async fn system<M, T, F, Fut>(&self, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(SystemClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(SystemClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         let bytes_max = self.shared.options.message_bytes_max;
         let stub = |channel| SystemClient::new(channel).max_decoding_message_size(bytes_max);

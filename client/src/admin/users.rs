@@ -174,9 +174,9 @@ impl Client {
     /// Sends the change that `request` builds from a request id, and returns whether it had an effect.
     async fn change<M, F, Fut>(&self, request: impl FnOnce(Option<Bytes>) -> M, method: F) -> Result<bool, Error>
     where
-        M: Clone,
-        F: Fn(AuthClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<v1::AuthChange>, Status>>,
+        M: Clone + Sync,
+        F: Fn(AuthClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<v1::AuthChange>, Status>> + Send,
     {
         let id = self.request_id().await?;
         let request = request(Some(Bytes::copy_from_slice(&id.0)));
@@ -186,9 +186,10 @@ impl Client {
     /// Calls an RPC of the Auth service with retries.
     async fn auth<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
-        M: Clone,
-        F: Fn(AuthClient<Channel>, Request<M>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        M: Clone + Sync,
+        F: Fn(AuthClient<Channel>, Request<M>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send,
+        T: Send + 'static,
     {
         self.administer(safety, message, |channel, request| method(AuthClient::new(channel), request)).await
     }

@@ -50,7 +50,7 @@ impl WaitLimit {
 
 impl Client {
     /// Sends a request that has no id and does not wait.
-    pub(super) async fn call<M: Clone, T>(
+    pub(super) async fn call<M: Clone + Sync, T: Send + 'static>(
         &self,
         safety: RetrySafety,
         message: M,
@@ -63,9 +63,9 @@ impl Client {
     }
 
     /// Sends a write that is applied at most once. `message` builds it from its request id.
-    pub(super) async fn call_once<M, T>(
+    pub(super) async fn call_once<M, T: Send + 'static>(
         &self,
-        message: impl Fn(Option<Bytes>) -> M,
+        message: impl Fn(Option<Bytes>) -> M + Sync,
         method: Method<M, T>,
     ) -> Result<T, Error> {
         let mut renewed = false;
@@ -82,7 +82,7 @@ impl Client {
     /// Like [`Self::call_once`], for a write that returns only its commit timestamp.
     pub(super) async fn commit_once<M>(
         &self,
-        message: impl Fn(Option<Bytes>) -> M,
+        message: impl Fn(Option<Bytes>) -> M + Sync,
         method: Method<M, v1::CommitResponse>,
     ) -> Result<Timestamp, Error> {
         Ok(self.observe_timestamp(self.call_once(message, method).await?.timestamp.as_ref()))
@@ -93,11 +93,11 @@ impl Client {
     ///
     /// The wait is added to the timeouts, and the request is not hedged. A node that hangs is still recognized, because
     /// it does not respond to health checks.
-    pub(super) async fn call_until<M, T>(
+    pub(super) async fn call_until<M, T: Send + 'static>(
         &self,
         safety: RetrySafety,
         wait: WaitLimit,
-        message: impl Fn(u64) -> M,
+        message: impl Fn(u64) -> M + Sync,
         method: Method<M, T>,
         is_done: fn(&T) -> bool,
     ) -> Result<T, Error> {
@@ -117,10 +117,10 @@ impl Client {
         }
     }
 
-    async fn call_with_policy<M, T>(
+    async fn call_with_policy<M, T: Send + 'static>(
         &self,
         policy: RetryPolicy,
-        message: impl Fn() -> M,
+        message: impl Fn() -> M + Sync,
         method: Method<M, T>,
     ) -> Result<T, Error> {
         let options = &self.shared.options;
@@ -128,7 +128,7 @@ impl Client {
             limit_only_execution(&mut request);
             method(channel, options.message_bytes_max, request.map(|()| message()))
         };
-        let outcome = Box::pin(retry::call(&self.shared.pool, options, policy, (), attempt)).await;
+        let outcome = retry::call(&self.shared.pool, options, policy, (), attempt).await;
         Ok(self.check_clock_drift(outcome)?.response)
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct ResumingStream<M, T> {
     stalled: Option<(Instant, Duration)>,
 }
 
-impl<M: Clone, T> ResumingStream<M, T> {
+impl<M: Clone + Sync, T: Send + 'static> ResumingStream<M, T> {
     pub(super) fn new(client: &Client, request: M, idle_max: Duration, method: Method<M, Streaming<T>>) -> Self {
         let backoff = Backoff::new(&client.shared.options);
         Self {
@@ -85,8 +85,7 @@ impl<M: Clone, T> ResumingStream<M, T> {
             Opened::read(method(channel, options.message_bytes_max, request))
         };
         let policy = self.client.policy(RetrySafety::Idempotent, options.attempt_timeout);
-        // Boxed, so that the retry loop does not enlarge the future of every idle watch.
-        let opened = Box::pin(call(&pool, options, policy, self.request.clone(), attempt)).await?;
+        let opened = call(&pool, options, policy, self.request.clone(), attempt).await?;
         let (first, stream) = ServerStream::new(pool, opened);
         self.stream = Some(stream);
         Ok(first)

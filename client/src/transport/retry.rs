@@ -21,6 +21,7 @@
 //! An operation that exceeds a node's concurrency window (window.rs) is not sent, and is handled as if the node had
 //! rejected it with `OVERLOADED`.
 
+use std::any::Any;
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -34,6 +35,7 @@ use flotilla_proto::v1::RangeLeader;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::RequestId;
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use tonic::{Code, Request, Response, Status};
 
 use super::failure::{Failure, Next};
@@ -125,11 +127,33 @@ pub(crate) async fn call<M, T, F, Fut>(
     method: F,
 ) -> Result<Completed<T>, Error>
 where
-    M: Clone,
-    F: Fn(Channel, Request<M>) -> Fut,
-    Fut: Future<Output = Result<Response<T>, Status>>,
+    M: Clone + Sync,
+    F: Fn(Channel, Request<M>) -> Fut + Sync,
+    Fut: Future<Output = Result<Response<T>, Status>> + Send,
+    T: Send + 'static,
 {
-    retry(pool, options, policy, None, |node, timeout| attempt_rpc(pool, node, timeout, message.clone(), &method)).await
+    let method = |channel, request: Request<()>| {
+        let response = method(channel, request.map(|()| message.clone()));
+        response.map_ok(|response| response.map(|body| Box::new(body) as AnyResponse)).boxed()
+    };
+    let Completed { response, ambiguous, node, connections } = call_erased(pool, options, policy, &method).await?;
+    let response = *response.downcast().expect("every attempt returns the response type of `method`");
+    Ok(Completed { response, ambiguous, node, connections })
+}
+
+/// The response message of any RPC.
+type AnyResponse = Box<dyn Any + Send>;
+/// One attempt of any RPC.
+type AnyAttempt<'a> = BoxFuture<'a, Result<Response<AnyResponse>, Status>>;
+
+/// Implements [`call`] without type parameters, so that the retry loop is not compiled again for every RPC.
+fn call_erased<'a>(
+    pool: &'a Pool,
+    options: &'a Options,
+    policy: RetryPolicy,
+    method: &'a (dyn Fn(Channel, Request<()>) -> AnyAttempt<'a> + Sync),
+) -> BoxFuture<'a, Result<Completed<AnyResponse>, Error>> {
+    Box::pin(retry(pool, options, policy, None, move |node, timeout| attempt_rpc(pool, node, timeout, (), method)))
 }
 
 /// Executes an operation with retries, over the shared stream where possible.
@@ -437,7 +461,7 @@ async fn attempt_rpc<M, T, F, Fut>(
     node: Arc<Node>,
     timeout: Duration,
     message: M,
-    method: &F,
+    method: F,
 ) -> Result<T, Failure>
 where
     F: Fn(Channel, Request<M>) -> Fut,
@@ -528,7 +552,7 @@ async fn attempt_operation(
         }
         call_unary(kv_client(channel, bytes_max), request)
     };
-    let result = attempt_rpc(pool, Arc::clone(node), timeout, operation.clone(), &method).await;
+    let result = attempt_rpc(pool, Arc::clone(node), timeout, operation.clone(), method).await;
     // The request was within the size limit, so a size error refers to the response. The write may have been applied.
     let may_return_values = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
     result.map_err(|failure| {

@@ -301,9 +301,9 @@ impl Router {
         &self,
         target: &Target,
         deadline: Duration,
-        build: impl FnMut(&RangeDescriptor) -> Action,
+        mut build: impl FnMut(&RangeDescriptor) -> Action + Send,
     ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
-        self.send_with(target, deadline, OVERLOAD_RETRIES, build).await
+        self.send_with(target, deadline, OVERLOAD_RETRIES, &mut build).await
     }
 
     /// Sends a command like [`Self::send`], but retries only `overload_retries` responses that say `Overloaded`.
@@ -312,7 +312,7 @@ impl Router {
         target: &Target,
         deadline: Duration,
         overload_retries: u32,
-        mut build: impl FnMut(&RangeDescriptor) -> Action,
+        build: &mut (dyn FnMut(&RangeDescriptor) -> Action + Send),
     ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
         let shared = &self.shared;
         let mut attempts = Attempts::new(self.backoff(), overload_retries);

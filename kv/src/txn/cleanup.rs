@@ -99,7 +99,7 @@ impl Router {
         &self,
         anchor: &Key,
         until: Duration,
-        mut end: impl FnMut(&RangeDescriptor) -> EndTxn,
+        mut end: impl FnMut(&RangeDescriptor) -> EndTxn + Send,
     ) -> Option<Outcome> {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
         while self.shared.clock.mono() < until {

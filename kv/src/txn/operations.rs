@@ -309,7 +309,7 @@ impl Txn {
         &mut self,
         first: &Key,
         call: Call,
-        build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        build: impl FnMut(&RangeDescriptor) -> Option<TxnOp> + Send,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.step_at(&Target::Key(first.clone()), first, call, build).await
     }
@@ -350,11 +350,11 @@ impl Txn {
         target: &Target,
         first: &Key,
         call: Call,
-        build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp> + Send,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.state.check_active()?;
         let before = self.seq;
-        let done = self.try_step(target, first, call, build).await;
+        let done = self.try_step(target, first, call, &mut build).await;
         let done = self.end_step(done).await;
         if done.is_err() && call.locks && self.state.is_active() && self.seq > before {
             // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
@@ -369,7 +369,7 @@ impl Txn {
         target: &Target,
         first: &Key,
         call: Call,
-        mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        build: &mut (dyn FnMut(&RangeDescriptor) -> Option<TxnOp> + Send),
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.check_usable(call.locks)?;
         let snapshot_per_statement = self.has_snapshot_per_step() && !call.keeps_snapshot;
