@@ -1,5 +1,5 @@
-# Every target first installs the system packages that it needs. All targets share one target directory, so that the
-# dependencies are compiled only once (docs/design/adr/0002-one-profile.md).
+# Every target first installs the system packages that it needs. The profiles and the choice of RocksDB are explained in
+# docs/design/adr/0002-build-profiles.md.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/flotilla/target
 # Cargo rebuilds the C libraries whenever these values change, even if they name the same compiler.
 export CC := ccache cc
@@ -72,29 +72,16 @@ endef
 help:
 	@$(info $(HELP)):
 
-# Copies the programs $(2) of the profile $(1) into the folder $(3). A symbolic link would not do, because Cargo puts
-# optimised and unoptimised programs at the same path.
-install = install -D -t $(3) $(2:%=$(CARGO_TARGET_DIR)/$(1)/%)
-
-# Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
-# need some optimisation. Dependencies stay as they are, and are shared with the other targets.
-CRATES := $(filter-out fuzz,$(notdir $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml */*/Cargo.toml))))
-IO_CRATES := backup coordination sql-lite node client cli bench proto security lints
-OPTIMISED_CRATES := $(filter-out $(IO_CRATES),$(CRATES))
-# Expands to the options that apply the profile setting $(1) to the crates $(2).
-set = $(2:%=--config profile.release.package.flotilla-%.$(1))
-# With a single codegen unit, LLVM optimises each function once instead of twice.
-# Arithmetic on SQL values must not wrap silently, so the tests of sql-lite panic if it does.
-DEV_PROFILE := --release $(call set,opt-level=0,$(IO_CRATES)) $(call set,overflow-checks=true,sql-lite) \
-	$(call set,opt-level=1,$(OPTIMISED_CRATES)) $(call set,codegen-units=1,$(OPTIMISED_CRATES))
+# Links the programs $(2) from Cargo's output folder $(1) into the folder $(3).
+link = mkdir -p $(3) && ln -sf $(2:%=$(abspath $(CARGO_TARGET_DIR))/$(1)/%) $(3)/
 
 demo: dev
 	@bin/dev/flotilla demo --nodes $(NODES)
 
 # Every target passes --workspace. With -p, Cargo would enable fewer features, and compile many crates a second time.
 dev: rocksdb
-	cargo build $(DEV_PROFILE) --workspace --bin flotilla
-	@$(call install,release,flotilla,bin/dev)
+	cargo build --workspace --bin flotilla
+	@$(call link,debug,flotilla,bin/dev)
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
 test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
@@ -102,27 +89,27 @@ test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $
 # `cargo test` also builds the programs.
 test: rocksdb
 ifdef ONLY
-	cargo test $(DEV_PROFILE) --workspace --tests -- $(ONLY)
+	cargo test --workspace --tests -- $(ONLY)
 else
-	scripts/run-tests $(DEV_PROFILE) --workspace
-	@$(call install,release,flotilla flotilla-bench,bin/dev)
+	scripts/run-tests --workspace
+	@$(call link,debug,flotilla flotilla-bench,bin/dev)
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 endif
 
 test-scenarios: rocksdb
-	cargo test $(DEV_PROFILE) --workspace --no-run
-	cargo test $(DEV_PROFILE) --workspace --test versus -- --ignored
+	cargo test --workspace --no-run
+	cargo test --workspace --test versus -- --ignored
 	@echo result failed=0
 
 lint: rocksdb
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
-	cargo clippy --release --workspace --all-targets -- -D warnings
-	cargo test $(DEV_PROFILE) -p flotilla-lints
+	cargo clippy --workspace --all-targets -- -D warnings
+	cargo test -p flotilla-lints
 
 build: rocksdb
 	cargo build --release --workspace --bin flotilla --bin flotilla-bench
-	@$(call install,release,flotilla flotilla-bench,bin)
+	@$(call link,release,flotilla flotilla-bench,bin)
 
 dist: dist-binaries
 	@deploy/debian/build bin bin
@@ -130,7 +117,7 @@ dist: dist-binaries
 # Without ROCKSDB_LIB_DIR, librocksdb-sys compiles RocksDB and links it statically.
 dist-binaries: packages
 	env -u ROCKSDB_LIB_DIR CARGO_INCREMENTAL=0 cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
-	@$(call install,dist,flotilla flotilla-bench,bin)
+	@$(call link,dist,flotilla flotilla-bench,bin)
 
 image: dist-binaries
 	@deploy/docker/build bin $(IMAGE) $(BASE)
@@ -143,7 +130,7 @@ fuzz: rocksdb
 	@scripts/fuzz $(SECONDS) $(TARGET)
 
 random-sql: rocksdb
-	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test $(DEV_PROFILE) --workspace --tests -- --nocapture \
+	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test --workspace --tests -- --nocapture \
 		fuzz::tests::random functions::tests::random sql::random
 
 # The scenarios are described in docs/design/testing.md.

@@ -1,4 +1,4 @@
-//! The build script of every crate that links RocksDB or builds a program (docs/design/adr/0002-one-profile.md).
+//! The build script of every crate that links RocksDB or builds a program (docs/design/adr/0002-build-profiles.md).
 
 use std::env;
 
@@ -14,7 +14,7 @@ fn main() {
     // keeps: LZ4 uses xxHash only for its frame format, libpg_query only for fingerprints, and Flotilla uses neither.
     println!("cargo::rustc-link-arg=-Wl,--allow-multiple-definition");
 
-    // `debug_assertions` cannot tell the builds apart, because development builds also use the release profile.
+    // `debug_assertions` cannot tell the builds apart, because it is off in every profile.
     println!("cargo::rustc-check-cfg=cfg(unoptimised)");
     if matches!(env::var("OPT_LEVEL").as_deref(), Ok("0" | "1")) {
         println!("cargo::rustc-cfg=unoptimised");
