@@ -108,7 +108,7 @@ async fn pass<M>(
     client: &Client,
     safety: RetrySafety,
     wait: Duration,
-    request: impl Fn(u64) -> M,
+    request: impl Fn(u64) -> M + Sync,
     method: Method<M, v1::BarrierResponse>,
 ) -> Result<bool, Error> {
     Ok(client.call_until(safety, WaitLimit::new(wait), request, method, |response| response.passed).await?.passed)
