@@ -16,7 +16,7 @@ FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo dev test test-scenarios rocksdb
+.PHONY: help demo dev test test-scenarios rocksdb shell
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-backup e2e-console e2e-recover
@@ -26,9 +26,10 @@ Usage: make TARGET [VARIABLE=value ...]
 
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
   dev                Build the unoptimised bin/dev/flotilla, which the demo and the tests run.
-  test               Run the tests and a short end-to-end run.  ONLY=NAME runs just the tests whose names contain NAME.
+  test               Run the tests and a short end-to-end run.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy and the dependency rules.
+  shell              Start a shell in which cargo shares RocksDB and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
   dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
                      Debian package bin/flotilla_*.deb.
@@ -88,13 +89,9 @@ test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $
 
 # `cargo test` also builds the programs.
 test: rocksdb
-ifdef ONLY
-	cargo test --workspace --tests -- $(ONLY)
-else
 	scripts/run-tests --workspace
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
-endif
 
 test-scenarios: rocksdb
 	cargo test --workspace --no-run
@@ -106,6 +103,9 @@ lint: rocksdb
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo test -p flotilla-lints
+
+shell: rocksdb
+	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
 
 build: rocksdb
 	cargo build --release --workspace --bin flotilla --bin flotilla-bench
