@@ -10,7 +10,7 @@
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
-//! | `state` | checks the transitions from the first operation to the outcome |
+//! | `commit_state` | checks the transitions from the first operation to the outcome |
 //! | `commit` | commits or rolls back |
 //! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
 //! | `parallel` | writes intents with one request per range, and stages the record along with them |
@@ -24,6 +24,7 @@
 
 mod cleanup;
 mod commit;
+mod commit_state;
 mod deadlock;
 mod fences;
 mod get_many;
@@ -37,18 +38,17 @@ mod parallel;
 mod push;
 mod refresh;
 mod skip_locked;
-mod state;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use commit_state::CommitState;
 use flotilla_types::{
     Fence, Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
 };
 use guards::Guards;
-use state::CommitState;
 
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::heartbeat::Heartbeat;
