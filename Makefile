@@ -102,7 +102,7 @@ lint: rocksdb
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
-	cargo test -p flotilla-lints
+	cargo test --workspace --test lints
 
 shell: rocksdb
 	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
