@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, Reply, StoreId};
+use futures::future::BoxFuture;
 
 use crate::router::send::{Action, OVERLOAD_RETRIES, Target};
 use crate::{KvError, Router};
@@ -35,22 +36,25 @@ impl Router {
     /// - `Unavailable` if the addressing records assign `start` to another range, as they briefly do after a split.
     ///
     /// See [`KvError`] for the rest.
-    pub async fn send_admin(
-        &self,
+    pub fn send_admin<'a>(
+        &'a self,
         range: RangeId,
-        start: &Key,
+        start: &'a Key,
         admin: Admin,
         deadline: Duration,
-    ) -> Result<Vec<RangeDescriptor>, KvError> {
-        let build = |owner: &RangeDescriptor| {
-            if owner.range == range {
-                return Ok(admin.clone());
-            }
-            let message = format!("the addressing records assign key {start} to {} and not to {range}", owner.range);
-            Err(KvError::Unavailable { range: Some(range), message })
-        };
-        let overload_retries = 0;
-        Ok(self.run_admin(start, deadline, overload_retries, build).await?.0)
+    ) -> BoxFuture<'a, Result<Vec<RangeDescriptor>, KvError>> {
+        Box::pin(async move {
+            let build = |owner: &RangeDescriptor| {
+                if owner.range == range {
+                    return Ok(admin.clone());
+                }
+                let message =
+                    format!("the addressing records assign key {start} to {} and not to {range}", owner.range);
+                Err(KvError::Unavailable { range: Some(range), message })
+            };
+            let overload_retries = 0;
+            Ok(self.run_admin(start, deadline, overload_retries, build).await?.0)
+        })
     }
 
     /// Sends the command that `build` creates for the range that contains `key`, and updates the caches with its
@@ -87,35 +91,42 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`].
-    pub async fn split(&self, key: &Key, right: RangeId, deadline: Duration) -> Result<Halves, KvError> {
-        let mut backoff = self.backoff();
-        loop {
-            let mut boundary = false;
-            let build = |owner: &RangeDescriptor| {
-                boundary = owner.span.start == *key;
-                let split = Admin::Split { generation: owner.generation, key: key.clone(), right };
-                if boundary { Err(is_boundary(key)) } else { Ok(split) }
-            };
-            let result = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await;
-            if boundary {
-                return self.halves(key, deadline).await;
-            }
-            match result {
-                Ok((halves, _)) => {
-                    let mut halves = halves.into_iter();
-                    return match (halves.next(), halves.next()) {
-                        (Some(left), Some(right)) => Ok(Halves { left, right }),
-                        _ => self.halves(key, deadline).await,
-                    };
+    pub fn split<'a>(
+        &'a self,
+        key: &'a Key,
+        right: RangeId,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Halves, KvError>> {
+        Box::pin(async move {
+            let mut backoff = self.backoff();
+            loop {
+                let mut boundary = false;
+                let build = |owner: &RangeDescriptor| {
+                    boundary = owner.span.start == *key;
+                    let split = Admin::Split { generation: owner.generation, key: key.clone(), right };
+                    if boundary { Err(is_boundary(key)) } else { Ok(split) }
+                };
+                let result = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await;
+                if boundary {
+                    return self.halves(key, deadline).await;
                 }
-                Err(KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. })
-                    if self.shared.clock.mono() < deadline =>
-                {
-                    self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
+                match result {
+                    Ok((halves, _)) => {
+                        let mut halves = halves.into_iter();
+                        return match (halves.next(), halves.next()) {
+                            (Some(left), Some(right)) => Ok(Halves { left, right }),
+                            _ => self.halves(key, deadline).await,
+                        };
+                    }
+                    Err(KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. })
+                        if self.shared.clock.mono() < deadline =>
+                    {
+                        self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
+                    }
+                    Err(error) => return Err(error),
                 }
-                Err(error) => return Err(error),
             }
-        }
+        })
     }
 
     /// Looks up the ranges on both sides of the range boundary `key`.
@@ -132,14 +143,16 @@ impl Router {
     ///
     /// # Errors
     /// Returns `Invalid` if the range has no replica on that store. See [`KvError`] for the rest.
-    pub async fn transfer(&self, key: &Key, to: StoreId, deadline: Duration) -> Result<(), KvError> {
-        let build = |owner: &RangeDescriptor| match owner.on_store(to) {
-            Some(_) => Ok(Admin::TransferLeader { to }),
-            None => Err(KvError::Invalid {
-                message: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
-            }),
-        };
-        self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await.map(drop)
+    pub fn transfer<'a>(&'a self, key: &'a Key, to: StoreId, deadline: Duration) -> BoxFuture<'a, Result<(), KvError>> {
+        Box::pin(async move {
+            let build = |owner: &RangeDescriptor| match owner.on_store(to) {
+                Some(_) => Ok(Admin::TransferLeader { to }),
+                None => Err(KvError::Invalid {
+                    message: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
+                }),
+            };
+            self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await.map(drop)
+        })
     }
 
     /// Changes the replicas of the range that contains `key`, one step at a time, until they match `target`. Returns
@@ -147,64 +160,66 @@ impl Router {
     ///
     /// # Errors
     /// Returns `DeadlineExceeded` or the last attempt's error if the target was not reached in time.
-    pub async fn change_replicas(
-        &self,
-        key: &Key,
+    pub fn change_replicas<'a>(
+        &'a self,
+        key: &'a Key,
         target: ConfTarget,
         deadline: Duration,
-    ) -> Result<RangeDescriptor, KvError> {
-        let mut backoff = self.backoff();
-        let mut last = None;
-        let mut confirmed = None;
-        loop {
-            let descriptor = self.find(&Target::Key(key.clone()), deadline).await?;
-            if matches(&descriptor, &target) {
-                // The cached descriptor may be long outdated. Trust a match only if the range confirmed it during this
-                // call or the addressing record has nothing newer.
-                let recorded = match confirmed {
-                    Some(generation) if descriptor.generation >= generation => None,
-                    _ => Some(self.owner(key, deadline).await?),
-                };
-                match recorded.filter(|recorded| recorded.generation > descriptor.generation) {
-                    Some(newer) => drop(self.shared.cache.insert(newer)),
-                    None => return Ok((*descriptor).clone()),
-                }
-                continue;
-            }
-            if self.shared.clock.mono() >= deadline {
-                let message = "the replica change is incomplete: retry to continue it".to_owned();
-                return Err(last.unwrap_or(KvError::DeadlineExceeded { message }));
-            }
-            let build = |owner: &RangeDescriptor| {
-                Ok(Admin::ChangeReplicas { generation: owner.generation, target: target.clone() })
-            };
-            match self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await {
-                Ok((learned, used)) => {
-                    confirmed = learned.iter().map(|now| now.generation).max().or(confirmed);
-                    let moved = learned.iter().any(|now| now.generation > used.generation);
-                    if moved {
-                        backoff = self.backoff();
-                        continue;
+    ) -> BoxFuture<'a, Result<RangeDescriptor, KvError>> {
+        Box::pin(async move {
+            let mut backoff = self.backoff();
+            let mut last = None;
+            let mut confirmed = None;
+            loop {
+                let descriptor = self.find(&Target::Key(key.clone()), deadline).await?;
+                if matches(&descriptor, &target) {
+                    // The cached descriptor may be long outdated. Trust a match only if the range confirmed it during this
+                    // call or the addressing record has nothing newer.
+                    let recorded = match confirmed {
+                        Some(generation) if descriptor.generation >= generation => None,
+                        _ => Some(self.owner(key, deadline).await?),
+                    };
+                    match recorded.filter(|recorded| recorded.generation > descriptor.generation) {
+                        Some(newer) => drop(self.shared.cache.insert(newer)),
+                        None => return Ok((*descriptor).clone()),
                     }
-                    // The command succeeded but the generation did not advance. Check the addressing record.
-                    self.shared.cache.evict(&used);
-                }
-                // The range is waiting for something, for example for a new replica to catch up.
-                Err(error @ KvError::Overloaded { retry_after, .. }) => {
-                    last = Some(error);
-                    self.pause(self.shared.rng.jitter(retry_after), deadline).await;
                     continue;
                 }
-                Err(
-                    error @ (KvError::GenerationMismatch { .. }
-                    | KvError::Ambiguous { .. }
-                    | KvError::Unavailable { .. }
-                    | KvError::DeadlineExceeded { .. }),
-                ) => last = Some(error),
-                Err(error) => return Err(error),
+                if self.shared.clock.mono() >= deadline {
+                    let message = "the replica change is incomplete: retry to continue it".to_owned();
+                    return Err(last.unwrap_or(KvError::DeadlineExceeded { message }));
+                }
+                let build = |owner: &RangeDescriptor| {
+                    Ok(Admin::ChangeReplicas { generation: owner.generation, target: target.clone() })
+                };
+                match self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await {
+                    Ok((learned, used)) => {
+                        confirmed = learned.iter().map(|now| now.generation).max().or(confirmed);
+                        let moved = learned.iter().any(|now| now.generation > used.generation);
+                        if moved {
+                            backoff = self.backoff();
+                            continue;
+                        }
+                        // The command succeeded but the generation did not advance. Check the addressing record.
+                        self.shared.cache.evict(&used);
+                    }
+                    // The range is waiting for something, for example for a new replica to catch up.
+                    Err(error @ KvError::Overloaded { retry_after, .. }) => {
+                        last = Some(error);
+                        self.pause(self.shared.rng.jitter(retry_after), deadline).await;
+                        continue;
+                    }
+                    Err(
+                        error @ (KvError::GenerationMismatch { .. }
+                        | KvError::Ambiguous { .. }
+                        | KvError::Unavailable { .. }
+                        | KvError::DeadlineExceeded { .. }),
+                    ) => last = Some(error),
+                    Err(error) => return Err(error),
+                }
+                self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
             }
-            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
-        }
+        })
     }
 
     /// Starts a consistency check: every replica of the range that contains `key` computes a checksum of its state at

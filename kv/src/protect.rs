@@ -16,6 +16,7 @@ use flotilla_types::{
     Command, Key, KeySpan, Protection, Protections, RangeDescriptor, Read, ReadAt, RequestId, Row, Timestamp, Write,
     WriteResult, keys,
 };
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::error::not_empty;
@@ -60,36 +61,38 @@ impl Router {
     /// # Errors
     /// Returns `BelowGcThreshold`, and protects nothing, if a range's GC threshold has already reached the timestamp.
     /// After `Ambiguous`, retry with the same id. See [`KvError`] for the rest.
-    pub async fn protect(&self, request: ProtectRequest, deadline: Duration) -> Result<Protection, KvError> {
-        check(&request)?;
-        let now = self.shared.clock.now()?;
-        let max_cluster_time = now.plus(self.shared.clock.max_offset());
-        let timestamp = match request.timestamp {
-            Some(timestamp) if timestamp > max_cluster_time => return Err(KvError::FutureTimestamp { timestamp }),
-            Some(timestamp) => timestamp,
-            None => {
-                // Every write acknowledged so far is at or below `max_cluster_time`. Wait until that is in the past.
-                self.wait_for(max_cluster_time, deadline).await?;
-                max_cluster_time
-            }
-        };
-        let expires = now.plus(request.lifetime);
-        let insert = |protections: &mut Protections| {
-            if let Some(known) = protections.list.iter().find(|known| known.id == request.id) {
-                let same = known.spans == request.spans && request.timestamp.is_none_or(|at| at == known.timestamp);
-                return if same {
-                    Ok(known.clone())
-                } else {
-                    Err(KvError::Invalid { message: id_conflict(request.id) })
-                };
-            }
-            let (id, spans, owner) = (request.id, request.spans.clone(), request.owner.clone());
-            let protection = Protection { id, spans, timestamp, expires, owner };
-            protections.list.push(protection.clone());
-            Ok(protection)
-        };
-        let (protection, recorded) = self.change_protections(deadline, insert).await?;
-        self.confirm_protection(protection, recorded, deadline).await
+    pub fn protect(&self, request: ProtectRequest, deadline: Duration) -> BoxFuture<'_, Result<Protection, KvError>> {
+        Box::pin(async move {
+            check(&request)?;
+            let now = self.shared.clock.now()?;
+            let max_cluster_time = now.plus(self.shared.clock.max_offset());
+            let timestamp = match request.timestamp {
+                Some(timestamp) if timestamp > max_cluster_time => return Err(KvError::FutureTimestamp { timestamp }),
+                Some(timestamp) => timestamp,
+                None => {
+                    // Every write acknowledged so far is at or below `max_cluster_time`. Wait until that is in the past.
+                    self.wait_for(max_cluster_time, deadline).await?;
+                    max_cluster_time
+                }
+            };
+            let expires = now.plus(request.lifetime);
+            let insert = |protections: &mut Protections| {
+                if let Some(known) = protections.list.iter().find(|known| known.id == request.id) {
+                    let same = known.spans == request.spans && request.timestamp.is_none_or(|at| at == known.timestamp);
+                    return if same {
+                        Ok(known.clone())
+                    } else {
+                        Err(KvError::Invalid { message: id_conflict(request.id) })
+                    };
+                }
+                let (id, spans, owner) = (request.id, request.spans.clone(), request.owner.clone());
+                let protection = Protection { id, spans, timestamp, expires, owner };
+                protections.list.push(protection.clone());
+                Ok(protection)
+            };
+            let (protection, recorded) = self.change_protections(deadline, insert).await?;
+            self.confirm_protection(protection, recorded, deadline).await
+        })
     }
 
     /// Extends a protection so that it expires no earlier than `lifetime` from now.
@@ -97,39 +100,43 @@ impl Router {
     /// # Errors
     /// Returns `NoSuchProtection` if it was released or has expired, and `BelowGcThreshold` if a range's GC threshold
     /// has already reached its timestamp. See [`KvError`] for the rest.
-    pub async fn renew_protection(
+    pub fn renew_protection(
         &self,
         id: RequestId,
         lifetime: Duration,
         deadline: Duration,
-    ) -> Result<Protection, KvError> {
-        check_lifetime(lifetime)?;
-        let expires = self.shared.clock.now()?.plus(lifetime);
-        let renew = |protections: &mut Protections| {
-            let known = protections.list.iter_mut().find(|known| known.id == id);
-            let known = known.ok_or(KvError::NoSuchProtection { id })?;
-            known.expires = known.expires.max(expires);
-            Ok(known.clone())
-        };
-        let (protection, recorded) = self.change_protections(deadline, renew).await?;
-        // Always collect the acknowledgements again: the original call may have failed before it got all of them.
-        self.confirm_protection(protection, recorded, deadline).await
+    ) -> BoxFuture<'_, Result<Protection, KvError>> {
+        Box::pin(async move {
+            check_lifetime(lifetime)?;
+            let expires = self.shared.clock.now()?.plus(lifetime);
+            let renew = |protections: &mut Protections| {
+                let known = protections.list.iter_mut().find(|known| known.id == id);
+                let known = known.ok_or(KvError::NoSuchProtection { id })?;
+                known.expires = known.expires.max(expires);
+                Ok(known.clone())
+            };
+            let (protection, recorded) = self.change_protections(deadline, renew).await?;
+            // Always collect the acknowledgements again: the original call may have failed before it got all of them.
+            self.confirm_protection(protection, recorded, deadline).await
+        })
     }
 
     /// Releases a protection. Returns whether it existed.
     ///
     /// # Errors
     /// See [`KvError`].
-    pub async fn unprotect(&self, id: RequestId, deadline: Duration) -> Result<bool, KvError> {
-        let mut found = false;
-        let release = |protections: &mut Protections| {
-            // Accumulate across attempts, because an ambiguous earlier attempt may have removed the protection.
-            found |= protections.list.iter().any(|known| known.id == id);
-            protections.list.retain(|known| known.id != id);
-            Ok(())
-        };
-        self.change_protections(deadline, release).await?;
-        Ok(found)
+    pub fn unprotect(&self, id: RequestId, deadline: Duration) -> BoxFuture<'_, Result<bool, KvError>> {
+        Box::pin(async move {
+            let mut found = false;
+            let release = |protections: &mut Protections| {
+                // Accumulate across attempts, because an ambiguous earlier attempt may have removed the protection.
+                found |= protections.list.iter().any(|known| known.id == id);
+                protections.list.retain(|known| known.id != id);
+                Ok(())
+            };
+            self.change_protections(deadline, release).await?;
+            Ok(found)
+        })
     }
 
     async fn read_protections(&self, deadline: Duration) -> Result<(Protections, Option<Row>), KvError> {

@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Read, ReadAt, Reply, Row, ScanResult, Timestamp};
+use futures::future::BoxFuture;
 
 use crate::error::not_empty;
 use crate::router::send::{Action, Failed, Target, scanned};
@@ -102,32 +103,34 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. A read is never ambiguous.
-    pub async fn scan(&self, request: ScanRequest, deadline: Duration) -> Result<ScanChunk, KvError> {
-        not_empty(&request.span)?;
-        if let Some(at) = request.at {
-            return self.chunk(&request, at, deadline).await;
-        }
-        let restarts = match self.scan_one_range(&request, deadline).await? {
-            Some(chunk) if request.ends_with(&chunk) => return Ok(chunk),
-            Some(_) => 0,
-            None => 1 + RESTARTS_MAX,
-        };
-        let began = self.shared.clock.now()?;
-        let limit = began.plus(self.shared.clock.max_offset());
-        let mut timestamp = began;
-        for _ in 0..restarts {
-            match self.read_ranges(&request, timestamp, limit, deadline).await {
-                Ok(chunk) if request.ends_with(&chunk) => return Ok(chunk),
-                // Restart as high as possible, to also get above writes made to the rest of the span since.
-                Err(Failed::Uncertain(existing)) if existing <= limit => {
-                    timestamp = existing.max(self.shared.clock.now()?).min(limit);
-                }
-                Ok(_) | Err(Failed::Uncertain(_)) => break,
-                Err(failed) => return Err(failed.into()),
+    pub fn scan(&self, request: ScanRequest, deadline: Duration) -> BoxFuture<'_, Result<ScanChunk, KvError>> {
+        Box::pin(async move {
+            not_empty(&request.span)?;
+            if let Some(at) = request.at {
+                return self.chunk(&request, at, deadline).await;
             }
-        }
-        self.wait_for(limit, deadline).await?;
-        self.chunk(&request, limit, deadline).await
+            let restarts = match self.scan_one_range(&request, deadline).await? {
+                Some(chunk) if request.ends_with(&chunk) => return Ok(chunk),
+                Some(_) => 0,
+                None => 1 + RESTARTS_MAX,
+            };
+            let began = self.shared.clock.now()?;
+            let limit = began.plus(self.shared.clock.max_offset());
+            let mut timestamp = began;
+            for _ in 0..restarts {
+                match self.read_ranges(&request, timestamp, limit, deadline).await {
+                    Ok(chunk) if request.ends_with(&chunk) => return Ok(chunk),
+                    // Restart as high as possible, to also get above writes made to the rest of the span since.
+                    Err(Failed::Uncertain(existing)) if existing <= limit => {
+                        timestamp = existing.max(self.shared.clock.now()?).min(limit);
+                    }
+                    Ok(_) | Err(Failed::Uncertain(_)) => break,
+                    Err(failed) => return Err(failed.into()),
+                }
+            }
+            self.wait_for(limit, deadline).await?;
+            self.chunk(&request, limit, deadline).await
+        })
     }
 
     /// Tries to read the first chunk with a single request at the leaseholder's clock. Returns `None` if the span

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Reply, RequestId, Timestamp, Write, WriteResult};
+use futures::future::BoxFuture;
 
 use crate::error::not_empty;
 use crate::router::send::{Action, Failed, Target};
@@ -43,11 +44,10 @@ impl Router {
         let Some(span) = write.span() else {
             return Err(KvError::Invalid { message: "the batch is empty: write at least one key".to_owned() });
         };
-        // Box the transactional path, or the future of every put would be as large as that of a transaction.
         if let Write::Batch { ops } = &write
             && !self.is_one_range(&span, deadline).await?
         {
-            return Ok((WriteResult::Done, Box::pin(self.batch_over_ranges(id, ops, deadline)).await?));
+            return Ok((WriteResult::Done, self.batch_over_ranges(id, ops, deadline).await?));
         }
         let build = |owner: &RangeDescriptor| {
             if owner.span.covers(&span) {
@@ -61,7 +61,7 @@ impl Router {
         if let Write::Batch { ops } = &write
             && crosses
         {
-            return Ok((WriteResult::Done, Box::pin(self.batch_over_ranges(id, ops, deadline)).await?));
+            return Ok((WriteResult::Done, self.batch_over_ranges(id, ops, deadline).await?));
         }
         let (reply, _) = sent?;
         Ok((write_result(reply.reply)?, reply.timestamp))
@@ -75,33 +75,35 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. The error describes only the piece that failed.
-    pub async fn delete_range(
+    pub fn delete_range(
         &self,
         id: RequestId,
         span: KeySpan,
         keys_max: u64,
         deadline: Duration,
-    ) -> Result<DeleteResult, KvError> {
-        not_empty(&span)?;
-        let began = self.shared.clock.mono();
-        let cutoff = began + (deadline.saturating_sub(began) / 2).min(PIECES_DURATION_MAX);
-        let mut removed = 0;
-        let mut result = DeleteResult { keys: None, resume: Some(span.start.clone()), timestamp: Timestamp::ZERO };
-        while let Some(start) = result.resume.take() {
-            let left = if keys_max == 0 { u64::MAX } else { keys_max - removed };
-            let out_of_time = result.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= cutoff;
-            if left == 0 || out_of_time {
-                result.resume = Some(start);
-                break;
+    ) -> BoxFuture<'_, Result<DeleteResult, KvError>> {
+        Box::pin(async move {
+            not_empty(&span)?;
+            let began = self.shared.clock.mono();
+            let cutoff = began + (deadline.saturating_sub(began) / 2).min(PIECES_DURATION_MAX);
+            let mut removed = 0;
+            let mut result = DeleteResult { keys: None, resume: Some(span.start.clone()), timestamp: Timestamp::ZERO };
+            while let Some(start) = result.resume.take() {
+                let left = if keys_max == 0 { u64::MAX } else { keys_max - removed };
+                let out_of_time = result.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= cutoff;
+                if left == 0 || out_of_time {
+                    result.resume = Some(start);
+                    break;
+                }
+                let rest = KeySpan { start, end: span.end.clone() };
+                let (keys, next, timestamp) = self.delete_piece(id, &rest, left.min(PIECE_KEYS), deadline).await?;
+                removed += keys;
+                result.keys = Some(removed);
+                result.timestamp = timestamp;
+                result.resume = Some(next).filter(|next| *next < span.end);
             }
-            let rest = KeySpan { start, end: span.end.clone() };
-            let (keys, next, timestamp) = self.delete_piece(id, &rest, left.min(PIECE_KEYS), deadline).await?;
-            removed += keys;
-            result.keys = Some(removed);
-            result.timestamp = timestamp;
-            result.resume = Some(next).filter(|next| *next < span.end);
-        }
-        Ok(result)
+            Ok(result)
+        })
     }
 
     /// Deletes one piece. Returns the number of keys deleted, the start of the next piece, and the timestamp.

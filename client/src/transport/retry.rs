@@ -157,20 +157,22 @@ fn call_erased<'a>(
 }
 
 /// Executes an operation with retries, over the shared stream where possible.
-pub(crate) async fn execute(
-    pool: &Arc<Pool>,
-    options: &Options,
+pub(crate) fn execute<'a>(
+    pool: &'a Arc<Pool>,
+    options: &'a Options,
     policy: RetryPolicy,
-    operation: &Operation,
-) -> Result<Completed<Reply>, Error> {
-    let avoid_stream = AtomicBool::new(false);
-    // A second copy in flight would make a failed comparison ambiguous, so only a silent node justifies one.
-    let compares = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
-    let policy = RetryPolicy { hedge_after: policy.hedge_after.filter(|_| !compares), ..policy };
-    retry(pool, options, policy, operation.key(), |node, timeout| {
-        attempt_within_window(pool, node, timeout, operation, &avoid_stream)
+    operation: &'a Operation,
+) -> BoxFuture<'a, Result<Completed<Reply>, Error>> {
+    Box::pin(async move {
+        let avoid_stream = AtomicBool::new(false);
+        // A second copy in flight would make a failed comparison ambiguous, so only a silent node justifies one.
+        let compares = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
+        let policy = RetryPolicy { hedge_after: policy.hedge_after.filter(|_| !compares), ..policy };
+        retry(pool, options, policy, operation.key(), |node, timeout| {
+            attempt_within_window(pool, node, timeout, operation, &avoid_stream)
+        })
+        .await
     })
-    .await
 }
 
 /// Runs `attempt` until it succeeds or must not be retried. Prefers the cached leader of the range that contains `key`.

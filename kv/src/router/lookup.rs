@@ -106,33 +106,40 @@ impl Router {
         Ok(parts)
     }
 
-    async fn list(&self, span: &KeySpan, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
-        let mut found: Vec<RangeDescriptor> = Vec::new();
-        let mut at = span.start.clone();
-        while at < span.end {
-            let page = match keys::meta_lookup(&at) {
-                None => vec![self.root(None, deadline).await?],
-                Some(records) => self.page(&records, PAGE_RECORDS, deadline).await?,
-            };
-            let before = at.clone();
-            for descriptor in page {
-                at = at.max(descriptor.span.end.clone());
-                if descriptor.span.start >= span.end {
-                    continue;
+    fn list<'a>(
+        &'a self,
+        span: &'a KeySpan,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Vec<RangeDescriptor>, KvError>> {
+        Box::pin(async move {
+            let mut found: Vec<RangeDescriptor> = Vec::new();
+            let mut at = span.start.clone();
+            while at < span.end {
+                let page = match keys::meta_lookup(&at) {
+                    None => vec![self.root(None, deadline).await?],
+                    Some(records) => self.page(&records, PAGE_RECORDS, deadline).await?,
+                };
+                let before = at.clone();
+                for descriptor in page {
+                    at = at.max(descriptor.span.end.clone());
+                    if descriptor.span.start >= span.end {
+                        continue;
+                    }
+                    match found.last_mut() {
+                        // Skip the stale record of a split parent, which sorts after the records of its parts.
+                        Some(last)
+                            if last.span.overlaps(&descriptor.span) && last.generation > descriptor.generation => {}
+                        Some(last) if last.span.overlaps(&descriptor.span) => *last = descriptor,
+                        _ => found.push(descriptor),
+                    }
                 }
-                match found.last_mut() {
-                    // Skip the stale record of a split parent, which sorts after the records of its parts.
-                    Some(last) if last.span.overlaps(&descriptor.span) && last.generation > descriptor.generation => {}
-                    Some(last) if last.span.overlaps(&descriptor.span) => *last = descriptor,
-                    _ => found.push(descriptor),
+                if at == before {
+                    let message = format!("no addressing record covers key {at}");
+                    return Err(KvError::Unavailable { range: None, message });
                 }
             }
-            if at == before {
-                let message = format!("no addressing record covers key {at}");
-                return Err(KvError::Unavailable { range: None, message });
-            }
-        }
-        Ok(found)
+            Ok(found)
+        })
     }
 
     /// Returns the descriptor of the range with the given id. Waits until its addressing record is written, so that a

@@ -30,7 +30,7 @@ use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
     RestoreOp, ScanResult, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
 };
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
 
 use super::relay::Route;
@@ -307,108 +307,110 @@ impl Router {
     }
 
     /// Sends a command like [`Self::send`], but retries only `overload_retries` responses that say `Overloaded`.
-    pub(crate) async fn send_with(
-        &self,
-        target: &Target,
+    pub(crate) fn send_with<'a>(
+        &'a self,
+        target: &'a Target,
         deadline: Duration,
         overload_retries: u32,
-        build: &mut (dyn FnMut(&RangeDescriptor) -> Action + Send),
-    ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
-        let shared = &self.shared;
-        let mut attempts = Attempts::new(self.backoff(), overload_retries);
-        let mut looked_up_again = false;
-        // A descriptor that may be stale and must be looked up again.
-        let mut suspect: Option<Arc<RangeDescriptor>> = None;
-        loop {
-            let began = shared.clock.mono();
-            if began >= deadline {
-                return Err(attempts.into_deadline_error().into());
-            }
-            let found = match suspect.take_if(|_| !looked_up_again) {
-                // Boxed, so that the rare lookup does not enlarge the future of every request.
-                Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
-                None => self.find_unless_suspect(target, suspect.as_ref(), deadline).await,
-            };
-            let descriptor = match found {
-                Ok(found) => {
-                    suspect = None;
-                    // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
-                    if shared.clock.mono().saturating_sub(began) >= shared.config.backoff_max {
-                        let electing = std::mem::take(&mut attempts.electing);
-                        attempts.tried.retain(|store| !electing.contains(store));
-                    }
-                    found
+        build: &'a mut (dyn FnMut(&RangeDescriptor) -> Action + Send),
+    ) -> BoxFuture<'a, Result<(RangeReply, Arc<RangeDescriptor>), Failed>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            let mut attempts = Attempts::new(self.backoff(), overload_retries);
+            let mut looked_up_again = false;
+            // A descriptor that may be stale and must be looked up again.
+            let mut suspect: Option<Arc<RangeDescriptor>> = None;
+            loop {
+                let began = shared.clock.mono();
+                if began >= deadline {
+                    return Err(attempts.into_deadline_error().into());
                 }
-                Err(error) => {
-                    let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
-                    attempts.last.get_or_insert(error);
+                let found = match suspect.take_if(|_| !looked_up_again) {
+                    // Boxed, so that the rare lookup does not enlarge the future of every request.
+                    Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
+                    None => self.find_unless_suspect(target, suspect.as_ref(), deadline).await,
+                };
+                let descriptor = match found {
+                    Ok(found) => {
+                        suspect = None;
+                        // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
+                        if shared.clock.mono().saturating_sub(began) >= shared.config.backoff_max {
+                            let electing = std::mem::take(&mut attempts.electing);
+                            attempts.tried.retain(|store| !electing.contains(store));
+                        }
+                        found
+                    }
+                    Err(error) => {
+                        let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
+                        attempts.last.get_or_insert(error);
+                        self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
+                        if unreachable && self.is_cut_off(None) {
+                            return Err(attempts.into_deadline_error().into());
+                        }
+                        continue;
+                    }
+                };
+                let command = match build(&descriptor) {
+                    Action::Send(command) => command,
+                    Action::Reject(error) if looked_up_again => match attempts.reject(error) {
+                        Next::Fail(failed) => return Err(failed),
+                        _ => continue,
+                    },
+                    Action::Reject(_) => {
+                        looked_up_again = true;
+                        suspect = Some(descriptor);
+                        continue;
+                    }
+                };
+                // The lookup may have taken the remaining time. A write that is sent now could only become ambiguous.
+                if shared.clock.mono() >= deadline {
+                    return Err(attempts.into_deadline_error().into());
+                }
+                let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
+                let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
+                let Some(store) = chosen else {
+                    // No replica is left to try. Unless an election explains that, the replicas may have moved.
+                    if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
+                        suspect = Some(Arc::clone(&descriptor));
+                    }
+                    // A store that its breaker has excluded may have become reachable through another node.
+                    let stores = descriptor.replicas.iter().map(|replica| replica.store);
+                    stores.filter(|store| !attempts.tried.contains(store)).for_each(|store| self.search_route(store));
+                    attempts.new_round();
+                    attempts.last.get_or_insert_with(|| KvError::Unavailable {
+                        range: Some(descriptor.range),
+                        message: "no replica of the range responds".to_owned(),
+                    });
                     self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                    if unreachable && self.is_cut_off(None) {
+                    if self.is_cut_off(Some(&descriptor)) {
                         return Err(attempts.into_deadline_error().into());
                     }
                     continue;
-                }
-            };
-            let command = match build(&descriptor) {
-                Action::Send(command) => command,
-                Action::Reject(error) if looked_up_again => match attempts.reject(error) {
-                    Next::Fail(failed) => return Err(failed),
-                    _ => continue,
-                },
-                Action::Reject(_) => {
-                    looked_up_again = true;
-                    suspect = Some(descriptor);
-                    continue;
-                }
-            };
-            // The lookup may have taken the remaining time. A write that is sent now could only become ambiguous.
-            if shared.clock.mono() >= deadline {
-                return Err(attempts.into_deadline_error().into());
-            }
-            let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
-            let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
-            let Some(store) = chosen else {
-                // No replica is left to try. Unless an election explains that, the replicas may have moved.
-                if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
-                    suspect = Some(Arc::clone(&descriptor));
-                }
-                // A store that its breaker has excluded may have become reachable through another node.
-                let stores = descriptor.replicas.iter().map(|replica| replica.store);
-                stores.filter(|store| !attempts.tried.contains(store)).for_each(|store| self.search_route(store));
-                attempts.new_round();
-                attempts.last.get_or_insert_with(|| KvError::Unavailable {
-                    range: Some(descriptor.range),
-                    message: "no replica of the range responds".to_owned(),
-                });
-                self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                if self.is_cut_off(Some(&descriptor)) {
-                    return Err(attempts.into_deadline_error().into());
-                }
-                continue;
-            };
-            let next = match self.attempt(store, &descriptor, &command, deadline, &mut attempts).await {
-                Ok(reply) => {
-                    shared.replicas.record_response(descriptor.range, store);
-                    if command.historical_timestamp().is_none() {
-                        shared.replicas.record_leader(descriptor.range, store);
-                    }
-                    // An unanswered attempt may still be in flight and find its condition satisfied.
-                    return match attempts.maybe_applied {
-                        Some(message) if duplicate_may_contradict(&command, &reply.reply) => {
-                            Err(KvError::Ambiguous { message }.into())
+                };
+                let next = match self.attempt(store, &descriptor, &command, deadline, &mut attempts).await {
+                    Ok(reply) => {
+                        shared.replicas.record_response(descriptor.range, store);
+                        if command.historical_timestamp().is_none() {
+                            shared.replicas.record_leader(descriptor.range, store);
                         }
-                        _ => Ok((reply, descriptor)),
-                    };
+                        // An unanswered attempt may still be in flight and find its condition satisfied.
+                        return match attempts.maybe_applied {
+                            Some(message) if duplicate_may_contradict(&command, &reply.reply) => {
+                                Err(KvError::Ambiguous { message }.into())
+                            }
+                            _ => Ok((reply, descriptor)),
+                        };
+                    }
+                    Err(error) => self.handle_failure(error, store, &descriptor, &command, &mut attempts),
+                };
+                match next {
+                    Next::Replica => attempts.tried.push(store),
+                    Next::Route => attempts.new_round(),
+                    Next::Pause(time) => self.pause(shared.rng.jitter(time * 2), deadline).await,
+                    Next::Fail(failed) => return Err(failed),
                 }
-                Err(error) => self.handle_failure(error, store, &descriptor, &command, &mut attempts),
-            };
-            match next {
-                Next::Replica => attempts.tried.push(store),
-                Next::Route => attempts.new_round(),
-                Next::Pause(time) => self.pause(shared.rng.jitter(time * 2), deadline).await,
-                Next::Fail(failed) => return Err(failed),
             }
-        }
+        })
     }
 
     /// Returns whether this node reaches no other node, and `range`, if given, needs one for its quorum. A request then

@@ -10,6 +10,7 @@ use flotilla_types::{
     Command, EndKind, EndTxn, Isolation, Key, KeySpan, Outcome, Priority, QueryTxn, RangeDescriptor, RangeReply,
     RecordOp, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnMeta, TxnState,
 };
+use futures::future::BoxFuture;
 
 use super::heartbeat::spans;
 use crate::backoff::Backoff;
@@ -122,35 +123,42 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. The call is idempotent and can be retried.
-    pub async fn outcome(&self, handle: &TxnHandle, deadline: Duration) -> Result<Option<Outcome>, KvError> {
-        let query = RecordOp::Query(QueryTxn { meta: meta_from_handle(handle), abort_if_open: true, waits_for: None });
-        loop {
-            let Reply::Queried { status, .. } = self.send_to_record(query.clone(), deadline).await? else {
-                return Err(KvError::Unavailable {
-                    range: None,
-                    message: "unexpected reply type for a transaction query".to_owned(),
-                });
-            };
-            match status {
-                None => return Ok(None),
-                Some(TxnState::Ended { outcome, .. }) => {
-                    // The transaction may have been strict, so perform the commit wait that its gateway would have.
-                    if let Outcome::Committed { at } = outcome
-                        && !self.await_clocks(at, true, deadline).await
-                    {
-                        return Err(KvError::DeadlineExceeded {
-                            message: "timed out waiting for all clocks to pass the commit".into(),
-                        });
+    pub fn outcome<'a>(
+        &'a self,
+        handle: &'a TxnHandle,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Option<Outcome>, KvError>> {
+        Box::pin(async move {
+            let query =
+                RecordOp::Query(QueryTxn { meta: meta_from_handle(handle), abort_if_open: true, waits_for: None });
+            loop {
+                let Reply::Queried { status, .. } = self.send_to_record(query.clone(), deadline).await? else {
+                    return Err(KvError::Unavailable {
+                        range: None,
+                        message: "unexpected reply type for a transaction query".to_owned(),
+                    });
+                };
+                match status {
+                    None => return Ok(None),
+                    Some(TxnState::Ended { outcome, .. }) => {
+                        // The transaction may have been strict, so perform the commit wait that its gateway would have.
+                        if let Outcome::Committed { at } = outcome
+                            && !self.await_clocks(at, true, deadline).await
+                        {
+                            return Err(KvError::DeadlineExceeded {
+                                message: "timed out waiting for all clocks to pass the commit".into(),
+                            });
+                        }
+                        return Ok(Some(outcome));
                     }
-                    return Ok(Some(outcome));
+                    // Recovery decides the staged record. The next iteration reads the result.
+                    Some(TxnState::Staging(staged)) => {
+                        self.recover(&meta_from_handle(handle), &staged, deadline).await?;
+                    }
+                    Some(TxnState::Open { .. }) => {}
                 }
-                // Recovery decides the staged record. The next iteration reads the result.
-                Some(TxnState::Staging(staged)) => {
-                    self.recover(&meta_from_handle(handle), &staged, deadline).await?;
-                }
-                Some(TxnState::Open { .. }) => {}
             }
-        }
+        })
     }
 
     /// Reads the state of a transaction's record without changing it.
@@ -175,40 +183,42 @@ impl Router {
     }
 
     /// Resolves a transaction's locks on the given keys, range by range.
-    pub(crate) async fn resolve_keys(
-        &self,
-        meta: &TxnMeta,
+    pub(crate) fn resolve_keys<'a>(
+        &'a self,
+        meta: &'a TxnMeta,
         outcome: Outcome,
-        ignored: &[SeqRange],
-        locks: &[Key],
+        ignored: &'a [SeqRange],
+        locks: &'a [Key],
         deadline: Duration,
-    ) -> Result<(), KvError> {
-        let mut sorted: Vec<&Key> = locks.iter().collect();
-        sorted.sort_unstable();
-        let mut rest = &sorted[..];
-        while let Some(first) = rest.first() {
-            let mut done = 1;
-            let build = |owner: &RangeDescriptor| {
-                let in_range: Vec<Key> = rest
-                    .iter()
-                    .take(KEYS_MAX)
-                    .take_while(|key| owner.span.contains(key))
-                    .map(|key| (*key).clone())
-                    .collect();
-                done = in_range.len().max(1);
-                Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(in_range)))
-            };
-            let (reply, _) = self.send(&Target::Key((*first).clone()), deadline, build).await?;
-            if let Reply::Resolved { resume: Some(next) } = reply.reply {
-                // The range stopped early because the values are large.
-                done = rest.partition_point(|key| **key < next).clamp(1, done);
+    ) -> BoxFuture<'a, Result<(), KvError>> {
+        Box::pin(async move {
+            let mut sorted: Vec<&Key> = locks.iter().collect();
+            sorted.sort_unstable();
+            let mut rest = &sorted[..];
+            while let Some(first) = rest.first() {
+                let mut done = 1;
+                let build = |owner: &RangeDescriptor| {
+                    let in_range: Vec<Key> = rest
+                        .iter()
+                        .take(KEYS_MAX)
+                        .take_while(|key| owner.span.contains(key))
+                        .map(|key| (*key).clone())
+                        .collect();
+                    done = in_range.len().max(1);
+                    Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(in_range)))
+                };
+                let (reply, _) = self.send(&Target::Key((*first).clone()), deadline, build).await?;
+                if let Reply::Resolved { resume: Some(next) } = reply.reply {
+                    // The range stopped early because the values are large.
+                    done = rest.partition_point(|key| **key < next).clamp(1, done);
+                }
+                rest = &rest[done..];
+                if rest.len() > KEYS_MAX {
+                    self.throttle(KEYS_MAX, deadline).await;
+                }
             }
-            rest = &rest[done..];
-            if rest.len() > KEYS_MAX {
-                self.throttle(KEYS_MAX, deadline).await;
-            }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Resolves all of a transaction's locks in a span, range by range and in bounded pieces.

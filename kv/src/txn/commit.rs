@@ -18,6 +18,7 @@ use flotilla_types::{
     AbortCause, Command, EndKind, EndTxn, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp, Reply,
     Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
+use futures::future::BoxFuture;
 
 use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
@@ -79,21 +80,27 @@ impl Txn {
     ///
     /// # Errors
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
-    pub async fn commit(mut self, deadline: Duration) -> Result<Committed, KvError> {
-        let committed = match self.check_fences(deadline).await {
-            Ok(()) => self.commit_now(deadline).await,
-            Err(error) => Err(error),
-        };
-        match committed {
-            Err(error) => {
-                let is_definite = self.meta.is_some() && !matches!(error, KvError::CommitUnknown { .. });
-                assert!(!(is_definite && self.state.may_have_committed()), "{:?} was reported as {error}", self.state);
-                let error = self.explain_fence_conflict(error, deadline).await;
-                self.state.record_cause(&error);
-                Err(self.explain_abort(error).await)
+    pub fn commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
+        Box::pin(async move {
+            let committed = match self.check_fences(deadline).await {
+                Ok(()) => self.commit_now(deadline).await,
+                Err(error) => Err(error),
+            };
+            match committed {
+                Err(error) => {
+                    let is_definite = self.meta.is_some() && !matches!(error, KvError::CommitUnknown { .. });
+                    assert!(
+                        !(is_definite && self.state.may_have_committed()),
+                        "{:?} was reported as {error}",
+                        self.state
+                    );
+                    let error = self.explain_fence_conflict(error, deadline).await;
+                    self.state.record_cause(&error);
+                    Err(self.explain_abort(error).await)
+                }
+                done => done,
             }
-            done => done,
-        }
+        })
     }
 
     /// Commits like [`Self::commit`], and looks up the outcome if the response is lost.
@@ -117,27 +124,29 @@ impl Txn {
     }
 
     /// Commits a transaction whose fences have been checked.
-    pub(super) async fn commit_now(&mut self, deadline: Duration) -> Result<Committed, KvError> {
-        if self.state.has_failed() {
-            return Err(KvError::TxnFailed);
-        }
-        let at = match self.meta.clone() {
-            None => {
-                assert!(self.buffer.is_empty(), "transaction {} has buffered writes but no record", self.id);
-                let read = self.timestamps()?.read;
-                self.state.commit_read_only();
-                metrics::count_commit("read_only");
-                read
+    pub(super) fn commit_now(&mut self, deadline: Duration) -> BoxFuture<'_, Result<Committed, KvError>> {
+        Box::pin(async move {
+            if self.state.has_failed() {
+                return Err(KvError::TxnFailed);
             }
-            Some(meta) => match self.commit_record(&meta, deadline).await {
-                Err(error) if !matches!(error, KvError::CommitUnknown { .. }) => {
-                    self.abort_or_confirm_commit(error, deadline).await?
+            let at = match self.meta.clone() {
+                None => {
+                    assert!(self.buffer.is_empty(), "transaction {} has buffered writes but no record", self.id);
+                    let read = self.timestamps()?.read;
+                    self.state.commit_read_only();
+                    metrics::count_commit("read_only");
+                    read
                 }
-                done => done?,
-            },
-        };
-        self.await_clock(at, deadline).await?;
-        Ok(Committed { at })
+                Some(meta) => match self.commit_record(&meta, deadline).await {
+                    Err(error) if !matches!(error, KvError::CommitUnknown { .. }) => {
+                        self.abort_or_confirm_commit(error, deadline).await?
+                    }
+                    done => done?,
+                },
+            };
+            self.await_clock(at, deadline).await?;
+            Ok(Committed { at })
+        })
     }
 
     /// Rolls the transaction back. Its locks are released in the background.
@@ -351,32 +360,39 @@ impl Txn {
 
     /// Commits or aborts the record. A local commit also resolves the locks. After any other commit, they are resolved
     /// in the background.
-    pub(super) async fn end(&mut self, meta: &TxnMeta, kind: EndKind, deadline: Duration) -> Result<Outcome, Failed> {
-        let locks: Vec<_> = self.heartbeat.locks().iter().cloned().collect();
-        let lock_spans = spans(&self.heartbeat.locks());
-        let covering = locks.first().zip(locks.last());
-        let covering = covering.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
-        let (may_be_local, mut local) = (self.may_be_local(), false);
-        let build = |owner: &RangeDescriptor| {
-            local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
-            let end = EndTxn {
-                succeeded: self.succeeded,
-                commit_max: self.guards.commit_max(),
-                ignored: self.ignored.clone(),
-                local: if local { locks.clone() } else { Vec::new() },
-                ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())
+    pub(super) fn end<'a>(
+        &'a mut self,
+        meta: &'a TxnMeta,
+        kind: EndKind,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Outcome, Failed>> {
+        Box::pin(async move {
+            let locks: Vec<_> = self.heartbeat.locks().iter().cloned().collect();
+            let lock_spans = spans(&self.heartbeat.locks());
+            let covering = locks.first().zip(locks.last());
+            let covering = covering.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
+            let (may_be_local, mut local) = (self.may_be_local(), false);
+            let build = |owner: &RangeDescriptor| {
+                local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
+                let end = EndTxn {
+                    succeeded: self.succeeded,
+                    commit_max: self.guards.commit_max(),
+                    ignored: self.ignored.clone(),
+                    local: if local { locks.clone() } else { Vec::new() },
+                    ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())
+                };
+                Action::Send(Command::Record(Box::new(RecordOp::End(end))))
             };
-            Action::Send(Command::Record(Box::new(RecordOp::End(end))))
-        };
-        let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
-        let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
-        if matches!(outcome, Outcome::Committed { .. }) {
-            metrics::count_commit(if local { "local" } else { "explicit" });
-            if !local {
-                self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), locks);
+            let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
+            let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
+            if matches!(outcome, Outcome::Committed { .. }) {
+                metrics::count_commit(if local { "local" } else { "explicit" });
+                if !local {
+                    self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), locks);
+                }
             }
-        }
-        Ok(outcome)
+            Ok(outcome)
+        })
     }
 
     /// Returns whether local commits are enabled and the transaction is small enough for one.
@@ -401,27 +417,29 @@ impl Txn {
 
     /// Adds the cause from the record to a `TxnAborted` error, and passes other errors through. Also releases the
     /// aborted transaction's locks immediately, because the client may be slow to roll back.
-    pub(super) async fn explain_abort(&self, error: KvError) -> KvError {
-        let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
-        self.heartbeat.mark_aborted();
-        self.abort_in_background();
-        if meta.is_one_shot() {
-            // A one-shot is retried automatically, so the details are not needed.
-            return error;
-        }
-        let deadline = self.router.shared.clock.mono() + EXPLAIN_TIMEOUT;
-        match self.router.peek_outcome(&TxnHandle::from(meta), deadline).await {
-            Ok(Some(TxnState::Ended { aborted_by: Some(by), .. })) => {
-                let aborter = by.pusher.map(|pusher| format!(" (aborted by {pusher})")).unwrap_or_default();
-                let message = match by.cause {
-                    AbortCause::HeartbeatExpired => format!("its heartbeats expired{aborter}"),
-                    AbortCause::Deadlock => format!("it was chosen as a deadlock victim{aborter}"),
-                    AbortCause::Priority => format!("a higher-priority request needed its locks{aborter}"),
-                };
-                KvError::TxnAborted { message, other: by.pusher }
+    pub(super) fn explain_abort(&self, error: KvError) -> BoxFuture<'_, KvError> {
+        Box::pin(async move {
+            let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
+            self.heartbeat.mark_aborted();
+            self.abort_in_background();
+            if meta.is_one_shot() {
+                // A one-shot is retried automatically, so the details are not needed.
+                return error;
             }
-            _ => error,
-        }
+            let deadline = self.router.shared.clock.mono() + EXPLAIN_TIMEOUT;
+            match self.router.peek_outcome(&TxnHandle::from(meta), deadline).await {
+                Ok(Some(TxnState::Ended { aborted_by: Some(by), .. })) => {
+                    let aborter = by.pusher.map(|pusher| format!(" (aborted by {pusher})")).unwrap_or_default();
+                    let message = match by.cause {
+                        AbortCause::HeartbeatExpired => format!("its heartbeats expired{aborter}"),
+                        AbortCause::Deadlock => format!("it was chosen as a deadlock victim{aborter}"),
+                        AbortCause::Priority => format!("a higher-priority request needed its locks{aborter}"),
+                    };
+                    KvError::TxnAborted { message, other: by.pusher }
+                }
+                _ => error,
+            }
+        })
     }
 
     /// Counts the abort and rolls back in the background. `default_reason` is the metric label if there was no error.

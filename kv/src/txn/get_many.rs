@@ -16,7 +16,7 @@ use flotilla_types::{
     Command, Key, KeySpan, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp, TxnHeader, TxnOp,
     TxnOpResult, Wait,
 };
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 
 use super::Txn;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
@@ -89,37 +89,39 @@ impl Txn {
 
     /// Returns the rows that exist among `keys`, including the transaction's own writes. The result may be incomplete
     /// if it exceeds `bytes_max`.
-    pub(super) async fn read_keys(
+    pub(super) fn read_keys(
         &mut self,
         keys: BTreeSet<Key>,
         lock: Option<Strength>,
         bytes_max: u64,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<BTreeMap<Key, Row>, KvError> {
-        self.check_usable(lock.is_some())?;
-        self.start_statement()?;
-        let (buffered, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.buffer_serves(key, lock));
-        let at = self.timestamps()?.write;
-        let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
-        let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
-        let Some(first) = stored.first() else { return Ok(rows) };
-        self.seq = self.seq.next();
-        if lock.is_some() {
-            // Track the keys before sending, because a lock may be acquired even if the response is lost.
-            self.require_record(first)?;
-            self.track_locks(stored.iter().cloned())?;
-            self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
-        }
-        for (key, read) in self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await? {
-            match read {
-                KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
-                KeyRead::Absent => {}
-                KeyRead::Skipped => continue,
+    ) -> BoxFuture<'_, Result<BTreeMap<Key, Row>, KvError>> {
+        Box::pin(async move {
+            self.check_usable(lock.is_some())?;
+            self.start_statement()?;
+            let (buffered, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.buffer_serves(key, lock));
+            let at = self.timestamps()?.write;
+            let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
+            let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
+            let Some(first) = stored.first() else { return Ok(rows) };
+            self.seq = self.seq.next();
+            if lock.is_some() {
+                // Track the keys before sending, because a lock may be acquired even if the response is lost.
+                self.require_record(first)?;
+                self.track_locks(stored.iter().cloned())?;
+                self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
             }
-            self.reads.insert(KeySpan::point(key));
-        }
-        Ok(rows)
+            for (key, read) in self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await? {
+                match read {
+                    KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
+                    KeyRead::Absent => {}
+                    KeyRead::Skipped => continue,
+                }
+                self.reads.insert(KeySpan::point(key));
+            }
+            Ok(rows)
+        })
     }
 
     /// Reads `keys`, which are sorted and distinct, until all of them have been read at the transaction's read

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{Key, KeySpan, Seq, Timestamp, TxnHeader, Wait};
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 
 use super::Txn;
 use super::refresh::{CONCURRENT_SPANS, refresh};
@@ -90,20 +90,22 @@ impl Txn {
         self.refresh_guards(at, deadline).await
     }
 
-    async fn refresh_guards(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        let expired = self.guards.spans.iter().filter(|(_, until)| **until < to);
-        let expired: Vec<_> = expired.map(|(span, until)| (span.clone(), *until)).collect();
-        for guards in expired.chunks(CONCURRENT_SPANS) {
-            let header = self.header(&guards[0].0.start, Seq::default(), Wait::Error)?;
-            let router = &self.router;
-            try_join_all(guards.iter().map(|(span, until)| {
-                // A guard may end above the uncertainty limit, and peers reject a header that reads above its limit.
-                let header = TxnHeader { read: *until, limit: header.limit.max(*until), ..header.clone() };
-                async move { refresh(router, &header, span.clone(), to, deadline).await }
-            }))
-            .await?;
-            self.guards.spans.extend(guards.iter().map(|(span, _)| (span.clone(), to)));
-        }
-        Ok(())
+    fn refresh_guards(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            let expired = self.guards.spans.iter().filter(|(_, until)| **until < to);
+            let expired: Vec<_> = expired.map(|(span, until)| (span.clone(), *until)).collect();
+            for guards in expired.chunks(CONCURRENT_SPANS) {
+                let header = self.header(&guards[0].0.start, Seq::default(), Wait::Error)?;
+                let router = &self.router;
+                try_join_all(guards.iter().map(|(span, until)| {
+                    // A guard may end above the uncertainty limit, and peers reject a header that reads above its limit.
+                    let header = TxnHeader { read: *until, limit: header.limit.max(*until), ..header.clone() };
+                    async move { refresh(router, &header, span.clone(), to, deadline).await }
+                }))
+                .await?;
+                self.guards.spans.extend(guards.iter().map(|(span, _)| (span.clone(), to)));
+            }
+            Ok(())
+        })
     }
 }

@@ -18,6 +18,7 @@ use flotilla_types::{
     BatchOp, Command, ConditionalOp, ConditionalTxn, Fence, Increment, Key, KeySpan, Outcome, RangeDescriptor, Reply,
     RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
 };
+use futures::future::BoxFuture;
 
 use super::parallel::Writes;
 use super::{Committed, Txn, TxnOptions};
@@ -70,18 +71,20 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`].
-    pub(crate) async fn batch_over_ranges(
-        &self,
+    pub(crate) fn batch_over_ranges<'a>(
+        &'a self,
         id: RequestId,
-        ops: &[BatchOp],
+        ops: &'a [BatchOp],
         deadline: Duration,
-    ) -> Result<Timestamp, KvError> {
-        let steps = ops.iter().map(|op| match op {
-            BatchOp::Put { key, value } => ConditionalOp::Write(key.clone(), Some(value.clone())),
-            BatchOp::Delete { key } => ConditionalOp::Write(key.clone(), None),
-        });
-        let conditional = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
-        Ok(self.over_ranges(id, &conditional, &[], deadline).await?.at)
+    ) -> BoxFuture<'a, Result<Timestamp, KvError>> {
+        Box::pin(async move {
+            let steps = ops.iter().map(|op| match op {
+                BatchOp::Put { key, value } => ConditionalOp::Write(key.clone(), Some(value.clone())),
+                BatchOp::Delete { key } => ConditionalOp::Write(key.clone(), None),
+            });
+            let conditional = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
+            Ok(self.over_ranges(id, &conditional, &[], deadline).await?.at)
+        })
     }
 
     /// Executes a conditional transaction atomically: the `success` branch if all comparisons succeed, and the
@@ -89,23 +92,27 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`].
-    pub async fn transact(
-        &self,
+    pub fn transact<'a>(
+        &'a self,
         id: RequestId,
-        conditional: &ConditionalTxn,
+        conditional: &'a ConditionalTxn,
         deadline: Duration,
-    ) -> Result<TxnResult, KvError> {
-        let write = Write::ConditionalTxn(Box::new(conditional.clone()));
-        let Some(span) = write.span() else {
-            return Err(KvError::Invalid { message: "the transaction is empty: include at least one key".to_owned() });
-        };
-        if self.shared.config.txn.one_phase && self.is_one_range(&span, deadline).await? {
-            match self.in_one_range(id, write, &span, deadline).await {
-                Err(KvError::CrossesRanges { .. }) => {}
-                done => return done,
+    ) -> BoxFuture<'a, Result<TxnResult, KvError>> {
+        Box::pin(async move {
+            let write = Write::ConditionalTxn(Box::new(conditional.clone()));
+            let Some(span) = write.span() else {
+                return Err(KvError::Invalid {
+                    message: "the transaction is empty: include at least one key".to_owned(),
+                });
+            };
+            if self.shared.config.txn.one_phase && self.is_one_range(&span, deadline).await? {
+                match self.in_one_range(id, write, &span, deadline).await {
+                    Err(KvError::CrossesRanges { .. }) => {}
+                    done => return done,
+                }
             }
-        }
-        self.over_ranges(id, conditional, &[], deadline).await
+            self.over_ranges(id, conditional, &[], deadline).await
+        })
     }
 
     /// Executes a conditional transaction like [`Self::transact`], but only if all `fences` hold when it commits.
@@ -113,17 +120,19 @@ impl Router {
     /// # Errors
     /// Returns `Fenced` if one does not, unless an earlier attempt of the request has committed. See [`KvError`] for
     /// the rest.
-    pub async fn transact_fenced(
-        &self,
+    pub fn transact_fenced<'a>(
+        &'a self,
         id: RequestId,
-        conditional: &ConditionalTxn,
-        fences: &[Fence],
+        conditional: &'a ConditionalTxn,
+        fences: &'a [Fence],
         deadline: Duration,
-    ) -> Result<TxnResult, KvError> {
-        if fences.is_empty() {
-            return self.transact(id, conditional, deadline).await;
-        }
-        self.over_ranges(id, conditional, fences, deadline).await
+    ) -> BoxFuture<'a, Result<TxnResult, KvError>> {
+        Box::pin(async move {
+            if fences.is_empty() {
+                return self.transact(id, conditional, deadline).await;
+            }
+            self.over_ranges(id, conditional, fences, deadline).await
+        })
     }
 
     /// Begins one attempt of the request `id`, as a SERIALIZABLE transaction. At most one of the attempts with the same
@@ -178,82 +187,88 @@ impl Router {
         Ok(TxnResult { succeeded: succeeded.unwrap_or(true), rows: rows.unwrap_or_default(), at: reply.timestamp })
     }
 
-    async fn over_ranges(
-        &self,
+    fn over_ranges<'a>(
+        &'a self,
         id: RequestId,
-        conditional: &ConditionalTxn,
-        fences: &[Fence],
+        conditional: &'a ConditionalTxn,
+        fences: &'a [Fence],
         deadline: Duration,
-    ) -> Result<TxnResult, KvError> {
-        let Some(anchor) = conditional.keys().min() else {
-            return Err(KvError::Invalid { message: "the transaction is empty: include at least one key".to_owned() });
-        };
-        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-        for attempt in 1.. {
-            let attempt_id = self.request_id()?;
-            let mut txn = self.begin_as(id, one_shot_options(), attempt_id.into());
-            txn.anchor_at(anchor.clone());
-            fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
-            let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
-            if let Err(error) = &done {
-                txn.state.record_cause(error);
-            }
-            let error = match done {
-                Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
-                Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
-                Err(KvError::AlreadyCommitted { at, succeeded }) => {
-                    return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
-                }
-                // The lock may have moved on after an earlier attempt committed.
-                Err(fenced @ KvError::Fenced(_)) => {
-                    let Some((at, succeeded)) = self.peek(id, anchor, deadline).await? else { return Err(fenced) };
-                    return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
-                }
-                done => return done,
+    ) -> BoxFuture<'a, Result<TxnResult, KvError>> {
+        Box::pin(async move {
+            let Some(anchor) = conditional.keys().min() else {
+                return Err(KvError::Invalid {
+                    message: "the transaction is empty: include at least one key".to_owned(),
+                });
             };
-            drop(txn);
-            if self.shared.clock.mono() >= deadline {
-                return Err(error);
+            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+            for attempt in 1.. {
+                let attempt_id = self.request_id()?;
+                let mut txn = self.begin_as(id, one_shot_options(), attempt_id.into());
+                txn.anchor_at(anchor.clone());
+                fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
+                let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
+                if let Err(error) = &done {
+                    txn.state.record_cause(error);
+                }
+                let error = match done {
+                    Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
+                    Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
+                    Err(KvError::AlreadyCommitted { at, succeeded }) => {
+                        return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
+                    }
+                    // The lock may have moved on after an earlier attempt committed.
+                    Err(fenced @ KvError::Fenced(_)) => {
+                        let Some((at, succeeded)) = self.peek(id, anchor, deadline).await? else { return Err(fenced) };
+                        return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
+                    }
+                    done => return done,
+                };
+                drop(txn);
+                if self.shared.clock.mono() >= deadline {
+                    return Err(error);
+                }
+                metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
+                self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
             }
-            metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
-            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
-        }
-        Err(KvError::DeadlineExceeded { message: "too many attempts".to_owned() })
+            Err(KvError::DeadlineExceeded { message: "too many attempts".to_owned() })
+        })
     }
 
     /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`, if all `fences` hold.
     ///
     /// # Errors
     /// Returns `TxnTooLarge` if that exceeds a transaction's lock limit. See [`KvError`] for the rest.
-    pub async fn delete_range_atomically(
-        &self,
+    pub fn delete_range_atomically<'a>(
+        &'a self,
         id: RequestId,
         span: KeySpan,
         keys_max: u64,
-        fences: &[Fence],
+        fences: &'a [Fence],
         deadline: Duration,
-    ) -> Result<DeleteResult, KvError> {
-        not_empty(&span)?;
-        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-        loop {
-            let error = match self.try_to_delete(id, &span, keys_max, fences, deadline).await {
-                Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
-                Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
-                // The record shows that an earlier attempt committed, but not how far it got. With a key limit, the
-                // caller resumes from the start of the span.
-                Err(KvError::AlreadyCommitted { at, .. }) => {
-                    self.await_commit(at, deadline).await?;
-                    let resume = (keys_max > 0).then_some(span.start);
-                    return Ok(DeleteResult { keys: None, resume, timestamp: at });
+    ) -> BoxFuture<'a, Result<DeleteResult, KvError>> {
+        Box::pin(async move {
+            not_empty(&span)?;
+            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+            loop {
+                let error = match self.try_to_delete(id, &span, keys_max, fences, deadline).await {
+                    Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
+                    Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
+                    // The record shows that an earlier attempt committed, but not how far it got. With a key limit, the
+                    // caller resumes from the start of the span.
+                    Err(KvError::AlreadyCommitted { at, .. }) => {
+                        self.await_commit(at, deadline).await?;
+                        let resume = (keys_max > 0).then_some(span.start);
+                        return Ok(DeleteResult { keys: None, resume, timestamp: at });
+                    }
+                    done => return done,
+                };
+                if self.shared.clock.mono() >= deadline {
+                    return Err(error);
                 }
-                done => return done,
-            };
-            if self.shared.clock.mono() >= deadline {
-                return Err(error);
+                metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
+                self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
             }
-            metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
-            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
-        }
+        })
     }
 
     async fn try_to_delete(

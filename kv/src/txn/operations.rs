@@ -15,7 +15,7 @@ use flotilla_types::{
     Command, Isolation, Key, KeySpan, RangeDescriptor, RangeReply, Reply, Row, ScanResult, Seq, SeqRange, Strength,
     Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 
 use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
@@ -85,50 +85,52 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `TxnTooLarge` if that exceeds the transaction's lock limit. See [`KvError`] for the rest.
-    pub async fn delete_range(
+    pub fn delete_range(
         &mut self,
         span: KeySpan,
         keys_max: u64,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<(u64, Option<Key>), KvError> {
-        if self.buffer.newest_in(&span).next().is_some() {
-            let flushed = match self.check_usable(true) {
-                Ok(()) => self.flush("overlap", wait, deadline).await,
-                failed => failed,
-            };
-            self.end_step(flushed).await?;
-        }
-        let (mut rest, mut removed, before) = (span, 0, self.seq);
-        let keys_max = if keys_max == 0 { u64::MAX } else { keys_max };
-        while rest.start < rest.end {
-            if removed == keys_max {
-                return Ok((removed, Some(rest.start)));
+    ) -> BoxFuture<'_, Result<(u64, Option<Key>), KvError>> {
+        Box::pin(async move {
+            if self.buffer.newest_in(&span).next().is_some() {
+                let flushed = match self.check_usable(true) {
+                    Ok(()) => self.flush("overlap", wait, deadline).await,
+                    failed => failed,
+                };
+                self.end_step(flushed).await?;
             }
-            let mut requested = rest.clone();
-            let piece = self
-                .step(&rest.start.clone(), Call { locks: true, ..Call::new(wait, deadline) }, |owner| {
-                    requested = owner.span.intersection(&rest)?;
-                    Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
-                })
-                .await;
-            if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.seq > before {
-                // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
-                self.ignore(SeqRange { from: before.next(), to: self.seq });
+            let (mut rest, mut removed, before) = (span, 0, self.seq);
+            let keys_max = if keys_max == 0 { u64::MAX } else { keys_max };
+            while rest.start < rest.end {
+                if removed == keys_max {
+                    return Ok((removed, Some(rest.start)));
+                }
+                let mut requested = rest.clone();
+                let piece = self
+                    .step(&rest.start.clone(), Call { locks: true, ..Call::new(wait, deadline) }, |owner| {
+                        requested = owner.span.intersection(&rest)?;
+                        Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
+                    })
+                    .await;
+                if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.seq > before {
+                    // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
+                    self.ignore(SeqRange { from: before.next(), to: self.seq });
+                }
+                let (reply, _) = piece?;
+                let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.unexpected_reply()) };
+                let done =
+                    KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
+                removed += keys.len() as u64;
+                self.confirm_locks(&keys, Strength::Intent);
+                let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
+                self.track_locks(keys)?;
+                self.count_bytes(bytes)?;
+                rest.start = done.end.clone();
+                self.reads.insert(done);
             }
-            let (reply, _) = piece?;
-            let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.unexpected_reply()) };
-            let done =
-                KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
-            removed += keys.len() as u64;
-            self.confirm_locks(&keys, Strength::Intent);
-            let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
-            self.track_locks(keys)?;
-            self.count_bytes(bytes)?;
-            rest.start = done.end.clone();
-            self.reads.insert(done);
-        }
-        Ok((removed, None))
+            Ok((removed, None))
+        })
     }
 
     /// Reads the next chunk of a scan, including the transaction's own writes.
@@ -141,33 +143,41 @@ impl Txn {
         self.try_scan(&request, wait, deadline).await.inspect_err(|error| self.fail(error))
     }
 
-    async fn try_scan(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
-        self.timestamps()?;
-        let start = if request.reverse { &request.span.end } else { &request.span.start };
-        let continues = self.scan_resume.as_ref() == Some(start);
-        // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
-        if !(continues && self.is_certain()) {
-            self.start_statement()?;
-        }
-        loop {
-            // If nothing has been read yet, the scan is free to switch to a later snapshot.
-            let no_earlier_reads = self.reads.spans.is_empty();
-            match self.scan_once(request, wait, deadline).await {
-                Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {}
-                // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
-                // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
-                Ok(chunk) if no_earlier_reads && !self.is_certain() && !request.ends_with(&chunk) => {
-                    let limit = self.timestamps()?.limit;
-                    self.router.wait_for(limit, deadline).await?;
-                }
-                Ok(chunk) => {
-                    self.scan_resume = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
-                    return Ok(chunk);
-                }
-                failed => return failed,
+    fn try_scan<'a>(
+        &'a mut self,
+        request: &'a ScanRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<ScanChunk, KvError>> {
+        Box::pin(async move {
+            self.timestamps()?;
+            let start = if request.reverse { &request.span.end } else { &request.span.start };
+            let continues = self.scan_resume.as_ref() == Some(start);
+            // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
+            if !(continues && self.is_certain()) {
+                self.start_statement()?;
             }
-            self.restart_reads()?;
-        }
+            loop {
+                // If nothing has been read yet, the scan is free to switch to a later snapshot.
+                let no_earlier_reads = self.reads.spans.is_empty();
+                match self.scan_once(request, wait, deadline).await {
+                    Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {
+                    }
+                    // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
+                    // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
+                    Ok(chunk) if no_earlier_reads && !self.is_certain() && !request.ends_with(&chunk) => {
+                        let limit = self.timestamps()?.limit;
+                        self.router.wait_for(limit, deadline).await?;
+                    }
+                    Ok(chunk) => {
+                        self.scan_resume = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
+                        return Ok(chunk);
+                    }
+                    failed => return failed,
+                }
+                self.restart_reads()?;
+            }
+        })
     }
 
     /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
@@ -220,39 +230,45 @@ impl Txn {
 
     /// Executes an operation on a single key at its range, and records its read and its lock. Returns the result and
     /// the timestamp of the lock, if any.
-    pub(super) async fn point(&mut self, op: TxnOp, call: Call) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        let span = op.span();
-        let size = match &op {
-            TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
-            _ => 0,
-        };
-        let call = Call { locks: op.locks(), ..call };
-        let done = self.step(&span.start, call, |_| Some(op.clone())).await;
-        let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
-        let observed = match &done {
-            // A key skipped by `Wait::Skip` was not read.
-            Ok((_, locked)) => locked.is_some() || !skips,
-            // The error that a value is not a counter reveals something about it, so it counts as a read.
-            Err(error) => matches!(error, KvError::Invalid { .. }),
-        };
-        if reads && observed {
-            self.reads.insert(span.clone());
-        }
-        let (result, locked) = done?;
-        if locked.is_some() {
-            let strength = match (&op, &result) {
-                (TxnOp::Get { lock, .. }, _) => *lock,
-                (_, TxnOpResult::Compared { swapped: false, .. }) => None,
-                _ => Some(Strength::Intent),
+    pub(super) fn point(
+        &mut self,
+        op: TxnOp,
+        call: Call,
+    ) -> BoxFuture<'_, Result<(TxnOpResult, Option<Timestamp>), KvError>> {
+        Box::pin(async move {
+            let span = op.span();
+            let size = match &op {
+                TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
+                _ => 0,
             };
-            if let Some(strength) = strength {
-                self.confirm_locks([&span.start], strength);
+            let call = Call { locks: op.locks(), ..call };
+            let done = self.step(&span.start, call, |_| Some(op.clone())).await;
+            let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
+            let observed = match &done {
+                // A key skipped by `Wait::Skip` was not read.
+                Ok((_, locked)) => locked.is_some() || !skips,
+                // The error that a value is not a counter reveals something about it, so it counts as a read.
+                Err(error) => matches!(error, KvError::Invalid { .. }),
+            };
+            if reads && observed {
+                self.reads.insert(span.clone());
             }
-            let bytes = span.start.as_bytes().len() + size;
-            self.track_locks([span.start])?;
-            self.count_bytes(bytes)?;
-        }
-        Ok((result, locked))
+            let (result, locked) = done?;
+            if locked.is_some() {
+                let strength = match (&op, &result) {
+                    (TxnOp::Get { lock, .. }, _) => *lock,
+                    (_, TxnOpResult::Compared { swapped: false, .. }) => None,
+                    _ => Some(Strength::Intent),
+                };
+                if let Some(strength) = strength {
+                    self.confirm_locks([&span.start], strength);
+                }
+                let bytes = span.start.as_bytes().len() + size;
+                self.track_locks([span.start])?;
+                self.count_bytes(bytes)?;
+            }
+            Ok((result, locked))
+        })
     }
 
     /// Records that `keys` are, or may be, locked. Fails the transaction if it now exceeds its limit on locks.
@@ -364,86 +380,89 @@ impl Txn {
         done
     }
 
-    async fn try_step(
-        &mut self,
-        target: &Target,
-        first: &Key,
+    fn try_step<'a>(
+        &'a mut self,
+        target: &'a Target,
+        first: &'a Key,
         call: Call,
-        build: &mut (dyn FnMut(&RangeDescriptor) -> Option<TxnOp> + Send),
-    ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        self.check_usable(call.locks)?;
-        let snapshot_per_statement = self.has_snapshot_per_step() && !call.keeps_snapshot;
-        if snapshot_per_statement {
-            self.start_statement()?;
-        }
-        self.seq = self.seq.next();
-        let statement = self.seq;
-        let mut conflict = (RetryReason::Uncertain, first.clone(), None);
-        for _ in 0..OP_ATTEMPTS_MAX {
-            if self.heartbeat.is_aborted() {
-                return Err(self.aborted());
-            }
-            let header = self.header(first, statement, call.wait)?;
-            if call.locks {
-                // Keep this anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
-                // point to the same record as later locks.
-                self.anchor_at(header.meta.anchor.clone());
-            }
-            // If the caller drops this future, the rollback must also release the lock that this request acquires.
-            self.state.send_op(call.locks.then(|| (header.meta.clone(), first.clone())));
-            let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
-            let sent = router.send(target, call.deadline, |owner| match build(owner) {
-                Some(op) => Action::Send(Command::Txn { header: Box::new(header.clone()), op }),
-                None => Action::Reject(KvError::Unavailable {
-                    range: Some(owner.range),
-                    message: "the range was split".to_owned(),
-                }),
-            });
-            let sent = if call.locks && self.meta.is_none() {
-                match select(pin!(heartbeat.unless_aborted(sent)), router.shared.clock.sleep(FIRST_LOCK_WAIT)).await {
-                    Either::Left((sent, _)) => sent,
-                    Either::Right(((), sent)) => {
-                        // The record must show that the transaction is alive, even though it holds no lock yet.
-                        self.start_heartbeat(header.meta.clone());
-                        sent.await
-                    }
-                }
-            } else {
-                heartbeat.unless_aborted(sent).await
-            };
-            let Some(sent) = sent else { return Err(self.aborted()) };
-            self.state.finish_op();
-            let newer = match sent {
-                Ok((reply, _)) => {
-                    self.heartbeat_if_locked(&header.meta, &reply);
-                    return self.handle_reply(reply);
-                }
-                Err(Failed::Uncertain(existing)) => {
-                    conflict = (RetryReason::Uncertain, first.clone(), None);
-                    existing
-                }
-                Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, other })) => {
-                    conflict = (RetryReason::WriteTooOld, key, other);
-                    existing
-                }
-                Err(failed) => {
-                    // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
-                    if is_ambiguous(&failed) {
-                        self.track_ambiguous_lock(&header.meta, first);
-                    }
-                    return Err(step_error(failed, first));
-                }
-            };
+        build: &'a mut (dyn FnMut(&RangeDescriptor) -> Option<TxnOp> + Send),
+    ) -> BoxFuture<'a, Result<(TxnOpResult, Option<Timestamp>), KvError>> {
+        Box::pin(async move {
+            self.check_usable(call.locks)?;
+            let snapshot_per_statement = self.has_snapshot_per_step() && !call.keeps_snapshot;
             if snapshot_per_statement {
                 self.start_statement()?;
-                continue;
             }
-            let now = self.router.shared.clock.now()?;
-            self.refresh_to(newer.max(now), call.deadline).await?;
-        }
-        let (reason, key, other) = conflict;
-        let message = format!("its read of {key} repeatedly conflicted with newer writes");
-        Err(KvError::RetryTxn { reason, message, key: Some(key), other })
+            self.seq = self.seq.next();
+            let statement = self.seq;
+            let mut conflict = (RetryReason::Uncertain, first.clone(), None);
+            for _ in 0..OP_ATTEMPTS_MAX {
+                if self.heartbeat.is_aborted() {
+                    return Err(self.aborted());
+                }
+                let header = self.header(first, statement, call.wait)?;
+                if call.locks {
+                    // Keep this anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
+                    // point to the same record as later locks.
+                    self.anchor_at(header.meta.anchor.clone());
+                }
+                // If the caller drops this future, the rollback must also release the lock that this request acquires.
+                self.state.send_op(call.locks.then(|| (header.meta.clone(), first.clone())));
+                let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+                let sent = router.send(target, call.deadline, |owner| match build(owner) {
+                    Some(op) => Action::Send(Command::Txn { header: Box::new(header.clone()), op }),
+                    None => Action::Reject(KvError::Unavailable {
+                        range: Some(owner.range),
+                        message: "the range was split".to_owned(),
+                    }),
+                });
+                let sent = if call.locks && self.meta.is_none() {
+                    match select(pin!(heartbeat.unless_aborted(sent)), router.shared.clock.sleep(FIRST_LOCK_WAIT)).await
+                    {
+                        Either::Left((sent, _)) => sent,
+                        Either::Right(((), sent)) => {
+                            // The record must show that the transaction is alive, even though it holds no lock yet.
+                            self.start_heartbeat(header.meta.clone());
+                            sent.await
+                        }
+                    }
+                } else {
+                    heartbeat.unless_aborted(sent).await
+                };
+                let Some(sent) = sent else { return Err(self.aborted()) };
+                self.state.finish_op();
+                let newer = match sent {
+                    Ok((reply, _)) => {
+                        self.heartbeat_if_locked(&header.meta, &reply);
+                        return self.handle_reply(reply);
+                    }
+                    Err(Failed::Uncertain(existing)) => {
+                        conflict = (RetryReason::Uncertain, first.clone(), None);
+                        existing
+                    }
+                    Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, other })) => {
+                        conflict = (RetryReason::WriteTooOld, key, other);
+                        existing
+                    }
+                    Err(failed) => {
+                        // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
+                        if is_ambiguous(&failed) {
+                            self.track_ambiguous_lock(&header.meta, first);
+                        }
+                        return Err(step_error(failed, first));
+                    }
+                };
+                if snapshot_per_statement {
+                    self.start_statement()?;
+                    continue;
+                }
+                let now = self.router.shared.clock.now()?;
+                self.refresh_to(newer.max(now), call.deadline).await?;
+            }
+            let (reason, key, other) = conflict;
+            let message = format!("its read of {key} repeatedly conflicted with newer writes");
+            Err(KvError::RetryTxn { reason, message, key: Some(key), other })
+        })
     }
 
     /// Interprets the failure of one of several concurrent requests, whose first key is `key`. Returns the timestamp of

@@ -14,7 +14,7 @@ use flotilla_types::{
     Command, EndKind, EndTxn, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, RecordOp,
     Reply, Seq, Staged, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
-use futures::future::{OptionFuture, join_all, join3};
+use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 
 use super::heartbeat::spans;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
@@ -106,55 +106,59 @@ impl Router {
 impl Txn {
     /// Sends all writes concurrently with the next sequence number, and stages the record along with them if `stage` is
     /// set. If it is, the caller must consult the record before reporting an error.
-    pub(super) async fn write_parallel(
+    pub(super) fn write_parallel(
         &mut self,
         writes: Writes,
         stage: bool,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<WriteOutcome, KvError> {
-        let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
-        self.seq = self.seq.next();
-        let mut header = self.header(&first, self.seq, wait)?;
-        // Increments are reads, so they must not move the read timestamp independently of each other.
-        header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
-        self.start_heartbeat(header.meta.clone());
-        // Track the keys as locked before sending, because a write may be applied even if its response is lost.
-        self.track_locks(writes.keys().cloned())?;
-        let (router, heartbeat, at) = (self.router.clone(), Arc::clone(&self.heartbeat), header.write);
-        let record = stage.then(|| router.send_to_record(self.staging_request(&header, &writes), deadline));
-        let groups = self.group_writes(&header, writes.blind, deadline).await;
-        let add = |add: &Increment| send_op(&router, &header, add.key.clone(), TxnOp::Increment(add.clone()), deadline);
-        let adds: Vec<_> = writes.increments.iter().map(add).collect();
-        let all = join3(write_groups(&router, &header, groups, deadline), join_all(adds), OptionFuture::from(record));
-        let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
+    ) -> BoxFuture<'_, Result<WriteOutcome, KvError>> {
+        Box::pin(async move {
+            let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
+            self.seq = self.seq.next();
+            let mut header = self.header(&first, self.seq, wait)?;
+            // Increments are reads, so they must not move the read timestamp independently of each other.
+            header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
+            self.start_heartbeat(header.meta.clone());
+            // Track the keys as locked before sending, because a write may be applied even if its response is lost.
+            self.track_locks(writes.keys().cloned())?;
+            let (router, heartbeat, at) = (self.router.clone(), Arc::clone(&self.heartbeat), header.write);
+            let record = stage.then(|| router.send_to_record(self.staging_request(&header, &writes), deadline));
+            let groups = self.group_writes(&header, writes.blind, deadline).await;
+            let add =
+                |add: &Increment| send_op(&router, &header, add.key.clone(), TxnOp::Increment(add.clone()), deadline);
+            let adds: Vec<_> = writes.increments.iter().map(add).collect();
+            let all =
+                join3(write_groups(&router, &header, groups, deadline), join_all(adds), OptionFuture::from(record));
+            let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
 
-        let rejected = self.record_intents(sent);
-        let mut staged = self.check_staged(record)?;
-        if let Some(rejected) = rejected? {
-            staged = false;
-            self.retry_writes(rejected, &header, deadline).await?;
-        }
-        let (mut outcome, mut retries, mut newer) = (WriteOutcome::default(), Vec::new(), Timestamp::ZERO);
-        for (increment, result) in writes.increments.into_iter().zip(added) {
-            match result {
-                Ok(reply) => self.record_increment(increment.key, reply, &mut outcome)?,
-                Err(failed) => {
-                    newer = newer.max(failed.newer()?);
-                    retries.push(increment);
+            let rejected = self.record_intents(sent);
+            let mut staged = self.check_staged(record)?;
+            if let Some(rejected) = rejected? {
+                staged = false;
+                self.retry_writes(rejected, &header, deadline).await?;
+            }
+            let (mut outcome, mut retries, mut newer) = (WriteOutcome::default(), Vec::new(), Timestamp::ZERO);
+            for (increment, result) in writes.increments.into_iter().zip(added) {
+                match result {
+                    Ok(reply) => self.record_increment(increment.key, reply, &mut outcome)?,
+                    Err(failed) => {
+                        newer = newer.max(failed.newer()?);
+                        retries.push(increment);
+                    }
                 }
             }
-        }
-        if !retries.is_empty() {
-            staged = false;
-            let now = router.shared.clock.now()?;
-            self.refresh_to(newer.max(now), deadline).await?;
-            for increment in retries {
-                self.retry_increment(increment, header.seq, deadline, &mut outcome).await?;
+            if !retries.is_empty() {
+                staged = false;
+                let now = router.shared.clock.now()?;
+                self.refresh_to(newer.max(now), deadline).await?;
+                for increment in retries {
+                    self.retry_increment(increment, header.seq, deadline, &mut outcome).await?;
+                }
             }
-        }
-        outcome.committed = self.timestamps.filter(|timestamps| staged && timestamps.write == at).map(|_| at);
-        Ok(outcome)
+            outcome.committed = self.timestamps.filter(|timestamps| staged && timestamps.write == at).map(|_| at);
+            Ok(outcome)
+        })
     }
 
     /// Returns the request that stages the record: the transaction commits at the header's write timestamp if all

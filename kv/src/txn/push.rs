@@ -10,7 +10,7 @@ use flotilla_types::{
     Command, InFlightWrite, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, RangeDescriptor, RecordOp, Reply,
     Seq, SeqRange, Staged, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, WaitsFor,
 };
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 
 use crate::router::send::{Action, Target};
 use crate::{KvError, Router};
@@ -31,14 +31,16 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. The push can be retried.
-    pub async fn push(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
-        let waits = &self.shared.waits;
-        let edge = waits.record_push(&push, &keys, self.shared.clock.mono());
-        let result = self.push_and_resolve(push, keys).await;
-        if let Some(edge) = edge {
-            waits.record_result(&edge, &result);
-        }
-        result
+    pub fn push(&self, push: PushTxn, keys: Vec<Key>) -> BoxFuture<'_, Result<PushResult, KvError>> {
+        Box::pin(async move {
+            let waits = &self.shared.waits;
+            let edge = waits.record_push(&push, &keys, self.shared.clock.mono());
+            let result = self.push_and_resolve(push, keys).await;
+            if let Some(edge) = edge {
+                waits.record_result(&edge, &result);
+            }
+            result
+        })
     }
 
     async fn push_and_resolve(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {

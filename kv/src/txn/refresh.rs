@@ -9,7 +9,7 @@ use flotilla_types::{
     Command, Key, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection,
     Wait,
 };
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 
 use super::{Timestamps, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
@@ -36,27 +36,29 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `RetryTxn` if a key that was read has changed in between.
-    pub(super) async fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        let Timestamps { read, .. } = self.timestamps()?;
-        if to <= read {
-            return Ok(());
-        }
-        if let Some(first) = self.reads.spans.first() {
-            let header = self.header(&first.start.clone(), Seq::default(), Wait::Error)?;
-            self.reads.condense();
-            for spans in self.reads.spans.chunks(CONCURRENT_SPANS) {
-                let all = spans.iter().map(|span| refresh(&self.router, &header, span.clone(), to, deadline));
-                if let Err(error) = try_join_all(all).await {
-                    metrics::count_refresh(false);
-                    return Err(error);
-                }
+    pub(super) fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            let Timestamps { read, .. } = self.timestamps()?;
+            if to <= read {
+                return Ok(());
             }
-            metrics::count_refresh(true);
-        }
-        if let Some(timestamps) = &mut self.timestamps {
-            timestamps.forward_read(to);
-        }
-        Ok(())
+            if let Some(first) = self.reads.spans.first() {
+                let header = self.header(&first.start.clone(), Seq::default(), Wait::Error)?;
+                self.reads.condense();
+                for spans in self.reads.spans.chunks(CONCURRENT_SPANS) {
+                    let all = spans.iter().map(|span| refresh(&self.router, &header, span.clone(), to, deadline));
+                    if let Err(error) = try_join_all(all).await {
+                        metrics::count_refresh(false);
+                        return Err(error);
+                    }
+                }
+                metrics::count_refresh(true);
+            }
+            if let Some(timestamps) = &mut self.timestamps {
+                timestamps.forward_read(to);
+            }
+            Ok(())
+        })
     }
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::counter::{self, CounterError};
 use flotilla_types::{Increment, Key, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
+use futures::future::BoxFuture;
 
 use super::parallel::Writes;
 use super::{Call, Txn, metrics};
@@ -80,22 +81,30 @@ impl Txn {
         self.end_step(flushed).await
     }
 
-    async fn try_write_many(&mut self, writes: Vec<KeyWrite>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
-        self.check_usable(true)?;
-        let (mut last, mut absent) = (BTreeMap::new(), BTreeSet::new());
-        for KeyWrite { key, value, must_be_absent } in writes {
-            match last.insert(key.clone(), value) {
-                Some(Some(_)) if must_be_absent => return Err(KvError::KeyExists { key }),
-                None if must_be_absent => drop(absent.insert(key)),
-                _ => {}
+    fn try_write_many(
+        &mut self,
+        writes: Vec<KeyWrite>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            self.check_usable(true)?;
+            let (mut last, mut absent) = (BTreeMap::new(), BTreeSet::new());
+            for KeyWrite { key, value, must_be_absent } in writes {
+                match last.insert(key.clone(), value) {
+                    Some(Some(_)) if must_be_absent => return Err(KvError::KeyExists { key }),
+                    None if must_be_absent => drop(absent.insert(key)),
+                    _ => {}
+                }
             }
-        }
-        let mut existing =
-            self.read_keys(absent, Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline).await?;
-        if let Some((key, _)) = existing.pop_first() {
-            return Err(KvError::KeyExists { key });
-        }
-        self.write_keys(last.into_iter().collect(), wait, deadline).await
+            let mut existing = self
+                .read_keys(absent, Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline)
+                .await?;
+            if let Some((key, _)) = existing.pop_first() {
+                return Err(KvError::KeyExists { key });
+            }
+            self.write_keys(last.into_iter().collect(), wait, deadline).await
+        })
     }
 
     /// Sets or deletes a key if its value equals `expected`. Returns whether it did, and the actual value if not. The
@@ -165,41 +174,43 @@ impl Txn {
     }
 
     /// Buffers or sends writes of distinct keys, which are in key order. Either all of them take effect, or none.
-    pub(super) async fn write_keys(
+    pub(super) fn write_keys(
         &mut self,
         writes: Vec<Mutation>,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<(), KvError> {
-        self.check_usable(true)?;
-        self.start_statement()?;
-        let Some((first, _)) = writes.first() else { return Ok(()) };
-        let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
-        if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
-            // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
-            self.require_record(first)?;
-            let mut inserted = self.insert_into_buffer(&writes);
-            if let Err(full) = inserted {
-                let reason = if full == Full::Transaction { "full" } else { "memory" };
-                self.flush(reason, wait, deadline).await?;
-                inserted = self.insert_into_buffer(&writes);
+    ) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            self.check_usable(true)?;
+            self.start_statement()?;
+            let Some((first, _)) = writes.first() else { return Ok(()) };
+            let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
+            if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
+                // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
+                self.require_record(first)?;
+                let mut inserted = self.insert_into_buffer(&writes);
+                if let Err(full) = inserted {
+                    let reason = if full == Full::Transaction { "full" } else { "memory" };
+                    self.flush(reason, wait, deadline).await?;
+                    inserted = self.insert_into_buffer(&writes);
+                }
+                if inserted.is_ok() {
+                    self.check_lock_count()?;
+                    return self.count_bytes(bytes);
+                }
+            } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
+                self.flush("overlap", wait, deadline).await?;
             }
-            if inserted.is_ok() {
-                self.check_lock_count()?;
-                return self.count_bytes(bytes);
+            if let [(key, value)] = &writes[..] {
+                // `was_read` makes the range reject the write if the key has changed since the read. A key that this
+                // transaction has locked needs no such check.
+                let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
+                let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
+                return self.point(op, Call::new(wait, deadline)).await.map(drop);
             }
-        } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
-            self.flush("overlap", wait, deadline).await?;
-        }
-        if let [(key, value)] = &writes[..] {
-            // `was_read` makes the range reject the write if the key has changed since the read. A key that this
-            // transaction has locked needs no such check.
-            let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
-            let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
-            return self.point(op, Call::new(wait, deadline)).await.map(drop);
-        }
-        self.count_bytes(bytes)?;
-        self.write_intents(writes, wait, deadline).await
+            self.count_bytes(bytes)?;
+            self.write_intents(writes, wait, deadline).await
+        })
     }
 
     fn insert_into_buffer(&mut self, writes: &[Mutation]) -> Result<(), Full> {

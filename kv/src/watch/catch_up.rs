@@ -8,6 +8,7 @@ use std::sync::Arc;
 use flotilla_types::{
     Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp,
 };
+use futures::future::BoxFuture;
 
 use super::REQUEST_TIMEOUT;
 use crate::router::send::{Action, Target};
@@ -47,53 +48,60 @@ impl ChangeScan {
     ///
     /// # Errors
     /// Returns `BelowGcThreshold` if `after` is too old. After any error, the position is unchanged.
-    pub async fn next_page(
-        &mut self,
-        router: &Router,
+    pub fn next_page<'a>(
+        &'a mut self,
+        router: &'a Router,
         after: Timestamp,
         up_to: Timestamp,
-    ) -> Result<(Vec<Change>, Arc<RangeDescriptor>), KvError> {
-        let (rest, start_up_to) = (&self.rest, self.start_up_to);
-        let bytes_max = PAGE_BYTES.min(router.shared.config.watch.batch_bytes) as u64;
-        let build = |owner: &RangeDescriptor| {
-            let span = KeySpan { start: rest.start.clone(), end: (&rest.end).min(&owner.span.end).clone() };
-            let request = ChangesRequest { span, after, up_to, start_up_to, bytes_max };
-            Action::Send(Command::Feed(Box::new(FeedRequest::Changes(request))))
-        };
-        let deadline = router.clock().mono() + REQUEST_TIMEOUT;
-        let (reply, owner) = router.send(&Target::Key(rest.start.clone()), deadline, build).await?;
-        if let Reply::Feed(reply) = reply.reply
-            && let FeedReply::Changes(page) = *reply
-        {
-            (self.rest.start, self.start_up_to) =
-                page.resume.unwrap_or_else(|| (owner.span.end.clone(), Timestamp::MAX));
-            return Ok((page.changes, owner));
-        }
-        Err(KvError::Unavailable { range: Some(owner.range), message: "unexpected reply type for changes".to_owned() })
+    ) -> BoxFuture<'a, Result<(Vec<Change>, Arc<RangeDescriptor>), KvError>> {
+        Box::pin(async move {
+            let (rest, start_up_to) = (&self.rest, self.start_up_to);
+            let bytes_max = PAGE_BYTES.min(router.shared.config.watch.batch_bytes) as u64;
+            let build = |owner: &RangeDescriptor| {
+                let span = KeySpan { start: rest.start.clone(), end: (&rest.end).min(&owner.span.end).clone() };
+                let request = ChangesRequest { span, after, up_to, start_up_to, bytes_max };
+                Action::Send(Command::Feed(Box::new(FeedRequest::Changes(request))))
+            };
+            let deadline = router.clock().mono() + REQUEST_TIMEOUT;
+            let (reply, owner) = router.send(&Target::Key(rest.start.clone()), deadline, build).await?;
+            if let Reply::Feed(reply) = reply.reply
+                && let FeedReply::Changes(page) = *reply
+            {
+                (self.rest.start, self.start_up_to) =
+                    page.resume.unwrap_or_else(|| (owner.span.end.clone(), Timestamp::MAX));
+                return Ok((page.changes, owner));
+            }
+            Err(KvError::Unavailable {
+                range: Some(owner.range),
+                message: "unexpected reply type for changes".to_owned(),
+            })
+        })
     }
 }
 
 impl Router {
     /// Makes one pass over `span`, for the changes between `after` and the resolved timestamp `up_to`.
-    pub(super) async fn read_backlog(
-        &self,
-        span: &KeySpan,
-        after: &WatchCursor,
+    pub(super) fn read_backlog<'a>(
+        &'a self,
+        span: &'a KeySpan,
+        after: &'a WatchCursor,
         up_to: Timestamp,
-    ) -> Result<Backlog, KvError> {
-        let memory = self.with_watches(|registry| registry.reserve_backlog())?;
-        metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
-        let (mut changes, mut end) = (ChangeBuffer::default(), WatchCursor::after(up_to));
-        let mut scan = ChangeScan::new(span.clone());
-        while !scan.is_finished() {
-            for change in scan.next_page(self, after.resolved(), end.timestamp).await?.0 {
-                let position = WatchCursor::after_change(&change);
-                if *after < position && position <= end {
-                    changes.insert(&change);
+    ) -> BoxFuture<'a, Result<Backlog, KvError>> {
+        Box::pin(async move {
+            let memory = self.with_watches(|registry| registry.reserve_backlog())?;
+            metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
+            let (mut changes, mut end) = (ChangeBuffer::default(), WatchCursor::after(up_to));
+            let mut scan = ChangeScan::new(span.clone());
+            while !scan.is_finished() {
+                for change in scan.next_page(self, after.resolved(), end.timestamp).await?.0 {
+                    let position = WatchCursor::after_change(&change);
+                    if *after < position && position <= end {
+                        changes.insert(&change);
+                    }
                 }
+                end = changes.truncate(memory.bytes()).unwrap_or(end);
             }
-            end = changes.truncate(memory.bytes()).unwrap_or(end);
-        }
-        Ok(Backlog::new(changes, end, memory))
+            Ok(Backlog::new(changes, end, memory))
+        })
     }
 }

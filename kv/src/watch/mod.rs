@@ -25,6 +25,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_types::{KeySpan, SubscriptionId, Timestamp};
+use futures::future::BoxFuture;
 
 pub use self::catch_up::ChangeScan;
 use crate::error::not_empty;
@@ -64,26 +65,29 @@ impl Router {
     /// # Errors
     /// Returns `Invalid` for an empty span, `FutureTimestamp` for a cursor that is ahead of all clocks,
     /// `Overloaded` if the gateway has too many watches, and `DeadlineExceeded`.
-    pub async fn watch(&self, request: WatchRequest, deadline: Duration) -> Result<Watch, KvError> {
-        let WatchRequest { span, after, previous_values } = request;
-        not_empty(&span)?;
-        let (now, resolved) = (self.clock().now()?, after.as_ref().map(WatchCursor::resolved));
-        if let Some(timestamp) = resolved.filter(|resolved| *resolved > now.plus(self.clock().max_offset())) {
-            return Err(KvError::FutureTimestamp { timestamp });
-        }
-        let span = KeySpan { start: span.start.detached(), end: span.end.detached() };
-        let (subscription, id) = self.with_watches(|registry| registry.open(&span, resolved, now))?;
-        let cursor = after.unwrap_or(WatchCursor::after(now));
-        let mut watch = Watch { router: self.clone(), subscription, id, span, cursor, previous_values };
-        if resolved.is_none() {
-            watch.request_resolved(now);
-            let start = self.before(deadline, watch.wait_for(|subscription| subscription.start_at_present(id, now)));
-            let timed_out = || KvError::DeadlineExceeded {
-                message: format!("the watch could not start, because a range of {} is unavailable", watch.span),
-            };
-            watch.cursor = WatchCursor::after(start.await.ok_or_else(timed_out)?);
-        }
-        Ok(watch)
+    pub fn watch(&self, request: WatchRequest, deadline: Duration) -> BoxFuture<'_, Result<Watch, KvError>> {
+        Box::pin(async move {
+            let WatchRequest { span, after, previous_values } = request;
+            not_empty(&span)?;
+            let (now, resolved) = (self.clock().now()?, after.as_ref().map(WatchCursor::resolved));
+            if let Some(timestamp) = resolved.filter(|resolved| *resolved > now.plus(self.clock().max_offset())) {
+                return Err(KvError::FutureTimestamp { timestamp });
+            }
+            let span = KeySpan { start: span.start.detached(), end: span.end.detached() };
+            let (subscription, id) = self.with_watches(|registry| registry.open(&span, resolved, now))?;
+            let cursor = after.unwrap_or(WatchCursor::after(now));
+            let mut watch = Watch { router: self.clone(), subscription, id, span, cursor, previous_values };
+            if resolved.is_none() {
+                watch.request_resolved(now);
+                let start =
+                    self.before(deadline, watch.wait_for(|subscription| subscription.start_at_present(id, now)));
+                let timed_out = || KvError::DeadlineExceeded {
+                    message: format!("the watch could not start, because a range of {} is unavailable", watch.span),
+                };
+                watch.cursor = WatchCursor::after(start.await.ok_or_else(timed_out)?);
+            }
+            Ok(watch)
+        })
     }
 
     /// Returns the resources that this gateway's watches use.
@@ -139,14 +143,13 @@ impl Watch {
     /// Returns the next batch, or `None` after it has read changes from storage for the next call.
     async fn try_next(&self) -> Result<Option<WatchBatch>, KvError> {
         let (router, cursor, bytes_max) = (&self.router, &self.cursor, self.router.shared.config.watch.batch_bytes);
-        // The reads are boxed, so that the future of a waiting watcher stays small.
         match self.wait_for(|subscription| subscription.next_step(self.id, cursor, bytes_max)).await {
             NextStep::Deliver(batch) if self.previous_values && !batch.events.is_empty() => {
-                Box::pin(router.add_previous_values(cursor, batch)).await.map(Some)
+                router.add_previous_values(cursor, batch).await.map(Some)
             }
             NextStep::Deliver(batch) => Ok(Some(batch)),
             NextStep::ReadStored { up_to } => {
-                let backlog = Box::pin(router.read_backlog(&self.span, cursor, up_to)).await?;
+                let backlog = router.read_backlog(&self.span, cursor, up_to).await?;
                 self.with_subscription(|subscription| subscription.set_backlog(self.id, backlog));
                 Ok(None)
             }

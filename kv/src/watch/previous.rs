@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::{Key, Wait};
+use futures::future::BoxFuture;
 
 use super::REQUEST_TIMEOUT;
 use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions, WatchBatch, WatchCursor};
@@ -15,27 +16,29 @@ impl Router {
     ///
     /// One read just before the batch yields the previous value of each key's first change. For later changes of a key,
     /// the batch itself has it.
-    pub(super) async fn add_previous_values(
-        &self,
-        after: &WatchCursor,
+    pub(super) fn add_previous_values<'a>(
+        &'a self,
+        after: &'a WatchCursor,
         mut batch: WatchBatch,
-    ) -> Result<WatchBatch, KvError> {
-        // The last batch ended within a timestamp. A read below that timestamp would miss its changes, which only the
-        // rest of the same timestamp cannot depend on.
-        let continued = batch.events.partition_point(|event| event.change.timestamp == after.timestamp);
-        if 0 < continued && continued < batch.events.len() {
-            batch.shorten(continued);
-        }
-        let mut values = loop {
-            match self.values_before(&batch).await {
-                Err(KvError::ResultTooLarge { .. }) => batch.shorten(batch.events.len() / 2),
-                result => break result?,
+    ) -> BoxFuture<'a, Result<WatchBatch, KvError>> {
+        Box::pin(async move {
+            // The last batch ended within a timestamp. A read below that timestamp would miss its changes, which only the
+            // rest of the same timestamp cannot depend on.
+            let continued = batch.events.partition_point(|event| event.change.timestamp == after.timestamp);
+            if 0 < continued && continued < batch.events.len() {
+                batch.shorten(continued);
             }
-        };
-        for event in &mut batch.events {
-            event.previous = values.insert(event.change.key.clone(), event.change.value.clone()).flatten();
-        }
-        Ok(batch)
+            let mut values = loop {
+                match self.values_before(&batch).await {
+                    Err(KvError::ResultTooLarge { .. }) => batch.shorten(batch.events.len() / 2),
+                    result => break result?,
+                }
+            };
+            for event in &mut batch.events {
+                event.previous = values.insert(event.change.key.clone(), event.change.value.clone()).flatten();
+            }
+            Ok(batch)
+        })
     }
 
     async fn values_before(&self, batch: &WatchBatch) -> Result<BTreeMap<Key, Option<Bytes>>, KvError> {
