@@ -215,13 +215,13 @@ async fn broken_stream_before_commit_is_not_ambiguous() {
     assert_eq!(cluster.world().count("outcome"), 0);
 
     // If the node dies during the transaction, the retry uses another node.
-    let shared_cluster = std::sync::Mutex::new(cluster);
+    let shared_cluster = parking_lot::Mutex::new(cluster);
     let done = client.run(default(), |txn| {
         let shared_cluster = &shared_cluster;
         async move {
             let next = bump(&txn, "a").await?;
             {
-                let mut cluster = shared_cluster.lock().unwrap();
+                let mut cluster = shared_cluster.lock();
                 let node = cluster.world().requests.last().unwrap().0;
                 if cluster.alive() == 3 {
                     cluster.kill(node);
@@ -232,7 +232,7 @@ async fn broken_stream_before_commit_is_not_ambiguous() {
         }
     });
     let done = done.await.unwrap();
-    let cluster = shared_cluster.into_inner().unwrap();
+    let cluster = shared_cluster.into_inner();
     assert_eq!((done.value, done.attempts), (2, 2));
 
     // A read-only transaction needs no outcome query.

@@ -41,7 +41,6 @@ mod console;
 #[cfg(test)]
 mod fixture;
 pub mod listener;
-mod lock;
 pub mod microbench;
 pub mod observability;
 pub mod peer;

@@ -13,10 +13,10 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::lock::lock;
+use parking_lot::{Condvar, Mutex};
 
 /// Maximum wait for the last lines when the process exits.
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,13 +82,13 @@ pub fn print_error(message: &str) {
 /// Waits until all queued lines are written, for at most `timeout`.
 pub fn flush(timeout: Duration) {
     if let Some(queue) = QUEUE.get() {
-        drop(queue.drained.wait_timeout_while(lock(&queue.state), timeout, |state| !state.is_drained()));
+        queue.drained.wait_while_for(&mut queue.state.lock(), |state| !state.is_drained(), timeout);
     }
 }
 
 /// Returns whether all lines have been written.
 pub(crate) fn is_drained() -> bool {
-    QUEUE.get().is_none_or(|queue| lock(&queue.state).is_drained())
+    QUEUE.get().is_none_or(|queue| queue.state.lock().is_drained())
 }
 
 #[derive(Default)]
@@ -150,7 +150,7 @@ impl State {
 
 impl Queue {
     fn push(&self, class: Class, line: &[u8]) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.bytes[class as usize] + line.len() > CLASS_BYTES_MAX {
             return state.count_dropped(class);
         }
@@ -161,18 +161,20 @@ impl Queue {
 
     /// Waits for a line and writes it. Each line is one write, so that it does not mix with those of other processes.
     fn write_next(&self, to: &mut impl Write, report: impl FnOnce(Lost)) {
-        let waited = self.pushed.wait_while(lock(&self.state), |state| state.lines.is_empty());
-        let Some((class, line)) = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front() else { return };
+        let mut state = self.state.lock();
+        self.pushed.wait_while(&mut state, |state| state.lines.is_empty());
+        let Some((class, line)) = state.lines.pop_front() else { return };
+        drop(state);
         if write_blocking(to, &line).is_ok() {
-            let lost = lock(&self.state).count_written(class);
+            let lost = self.state.lock().count_written(class);
             // The line's bytes still count, so `flush` also waits for the report.
             if let Some(lost) = lost {
                 report(lost);
             }
         } else {
-            lock(&self.state).count_dropped(class);
+            self.state.lock().count_dropped(class);
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.bytes[class as usize] -= line.len();
         if state.is_drained() {
             self.drained.notify_all();
@@ -209,7 +211,7 @@ mod tests {
 
     fn drain(queue: &Queue) -> String {
         let mut text = Vec::new();
-        while !lock(&queue.state).is_drained() {
+        while !queue.state.lock().is_drained() {
             write_next(queue, &mut text);
         }
         String::from_utf8(text).unwrap()

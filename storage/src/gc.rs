@@ -20,10 +20,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use flotilla_types::{KeySpan, Timestamp};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::keys;
 use crate::version_flags::FLAG_DELETE;
@@ -119,9 +120,8 @@ impl GcThresholds {
         (state.active, state.sealed, state.incoming) = Default::default();
     }
 
-    /// Locks the state. No update can panic halfway through, so a poisoned lock is safe to use.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::SstFile;
 use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
@@ -72,9 +73,8 @@ impl MemoryEngine {
         }
     }
 
-    /// Locks the state. A panicking writer leaves valid images behind, so a poisoned lock is safe to use.
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn image(&self) -> MemoryView {

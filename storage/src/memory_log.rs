@@ -4,10 +4,10 @@
 //! models disk stalls and the loss of unsynced writes.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeId};
+use parking_lot::Mutex;
 
 use crate::log::{LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey, ReadLogError};
 
@@ -42,21 +42,17 @@ impl MemoryLog {
     /// Returns an independent copy of the current contents, like a disk image.
     #[must_use]
     pub fn image(&self) -> Self {
-        Self { inner: Mutex::new(self.lock().clone()) }
+        Self { inner: Mutex::new(self.inner.lock().clone()) }
     }
 
     /// Injects corruption: reads that include this entry will fail. Returns `false` if the entry does not exist.
     pub fn damage(&self, range: RangeId, index: LogIndex) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let Some(log) = inner.ranges.get_mut(&range).filter(|log| log.entries.contains_key(&index)) else {
             return false;
         };
         log.damaged = Some(index);
         true
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -122,7 +118,7 @@ impl RangeLog {
 
 impl LogStore for MemoryLog {
     fn write(&self, batch: &LogBatch) -> Result<LogSeq, LogFatal> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         batch.ops.iter().try_for_each(|op| inner.apply(op))?;
         inner.seq.0 += 1;
         Ok(inner.seq)
@@ -135,7 +131,7 @@ impl LogStore for MemoryLog {
         to: LogIndex,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, ReadLogError> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let missing = || ReadLogError::Damaged(format!("{range} has no log on this store"));
         let log = inner.ranges.get(&range).ok_or_else(missing)?;
         if from <= log.head.trunc.index {
@@ -162,19 +158,19 @@ impl LogStore for MemoryLog {
     }
 
     fn heads(&self) -> Vec<(RangeId, LogHead)> {
-        self.lock().ranges.iter().map(|(range, log)| (*range, log.head)).collect()
+        self.inner.lock().ranges.iter().map(|(range, log)| (*range, log.head)).collect()
     }
 
     fn meta(&self, key: MetaKey) -> Option<Bytes> {
-        self.lock().metas.get(&key).cloned()
+        self.inner.lock().metas.get(&key).cloned()
     }
 
     fn metas(&self) -> Vec<(MetaKey, Bytes)> {
-        self.lock().metas.iter().map(|(key, value)| (*key, value.clone())).collect()
+        self.inner.lock().metas.iter().map(|(key, value)| (*key, value.clone())).collect()
     }
 
     fn seq(&self) -> LogSeq {
-        self.lock().seq
+        self.inner.lock().seq
     }
 
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal> {
@@ -182,7 +178,7 @@ impl LogStore for MemoryLog {
     }
 
     fn used_bytes(&self) -> u64 {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner.ranges.values().flat_map(|log| log.entries.values()).map(|entry| entry.data.len() as u64).sum()
     }
 }

@@ -23,11 +23,12 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use files::Files;
 use flotilla_types::{LogIndex, RangeId, RecordError, RecordReader, RecordWriter, ReplicaId, StoreId, StoreUuid, Term};
+use parking_lot::{Mutex, MutexGuard};
 use raft_engine::internals::LogQueue;
 use raft_engine::{Command, Config, Error, LogBatch as EngineBatch, MessageExt, ReadableSize, RecoveryMode};
 use raft_proto::eraftpb;
@@ -172,13 +173,12 @@ impl EngineLog {
         Ok((Self { engine, dir: dir.to_owned(), cleaned, purge_lock, memory, mark, cleaned_max: sizes.cleaned }, tail))
     }
 
-    /// Locks the in-memory state. Updates replace whole values, so a poisoned lock is safe to use.
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 
     fn cleaned(&self) -> MutexGuard<'_, Cleaned> {
-        self.cleaned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cleaned.lock()
     }
 
     /// Cleans some of the empty groups that the last purge recreated, skipping ranges that this batch changes. This
@@ -349,10 +349,10 @@ impl LogStore for EngineLog {
         let seq = LogSeq(self.memory().seq.0 + 1);
         out.put(STORE_GROUP, SEQ.to_vec(), seq.0.to_be_bytes().to_vec()).map_err(failure)?;
         {
-            let _no_purge = overwrites.then(|| self.purge_lock.lock().unwrap_or_else(PoisonError::into_inner));
+            let _no_purge = overwrites.then(|| self.purge_lock.lock());
             catch_fatal("write and sync the log", || self.engine.write(&mut out, true))?;
         }
-        let marked = self.mark.lock().unwrap_or_else(PoisonError::into_inner).record(seq);
+        let marked = self.mark.lock().record(seq);
         marked.map_err(|error| LogFatal::Io(format!("write the sync mark: {error}")))?;
         let mut memory = self.memory();
         memory.seq = seq;
@@ -408,7 +408,7 @@ impl LogStore for EngineLog {
 
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal> {
         let oldest = || self.engine.file_span(LogQueue::Append).0;
-        let _no_purge = self.purge_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _no_purge = self.purge_lock.lock();
         let before = oldest();
         let pinning = catch_fatal("purge the log", || self.engine.purge_expired_files())?;
         if oldest() != before {

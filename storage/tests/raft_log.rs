@@ -4,7 +4,7 @@
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use flotilla_storage::memory_log::MemoryLog;
 use flotilla_storage::raft_log::{EngineLog, Tail};
 use flotilla_storage::writer::{LogObserver, LogPriority, LogWriter, Submission, panic_message};
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreUuid, Term};
+use parking_lot::{Condvar, Mutex};
 
 const STORE: StoreUuid = StoreUuid([7; 16]);
 
@@ -182,23 +183,21 @@ struct BlockingLog {
 
 impl BlockingLog {
     fn wait_until_writing(&self) {
-        let waiting = self.waiting.lock().unwrap();
-        drop(self.entered.wait_while(waiting, |waiting| *waiting == 0).unwrap());
+        self.entered.wait_while(&mut self.waiting.lock(), |waiting| *waiting == 0);
     }
 
     fn release(&self) {
-        *self.open.lock().unwrap() = true;
+        *self.open.lock() = true;
         self.opened.notify_all();
     }
 }
 
 impl LogStore for BlockingLog {
     fn write(&self, batch: &LogBatch) -> Result<LogSeq, LogFatal> {
-        *self.waiting.lock().unwrap() += 1;
+        *self.waiting.lock() += 1;
         self.entered.notify_all();
-        let open = self.open.lock().unwrap();
-        drop(self.opened.wait_while(open, |open| !*open).unwrap());
-        self.batches.lock().unwrap().push(batch.ops.len());
+        self.opened.wait_while(&mut self.open.lock(), |open| !*open);
+        self.batches.lock().push(batch.ops.len());
         self.log.write(batch)
     }
 
@@ -236,17 +235,17 @@ struct Recorder(Arc<Mutex<Vec<String>>>);
 
 impl LogObserver for Recorder {
     fn synced(&mut self, submissions: usize, _: Instant) {
-        self.0.lock().unwrap().push(format!("synced {submissions}"));
+        self.0.lock().push(format!("synced {submissions}"));
     }
 
     fn failed(&mut self, error: LogFatal) {
-        self.0.lock().unwrap().push(format!("failed: {error}"));
+        self.0.lock().push(format!("failed: {error}"));
     }
 }
 
 fn submission(op: LogOp, done: &Arc<Mutex<Vec<LogSeq>>>) -> Submission {
     let done = Arc::clone(done);
-    Submission { ops: vec![op], done: Box::new(move |seq| done.lock().unwrap().push(seq)) }
+    Submission { ops: vec![op], done: Box::new(move |seq| done.lock().push(seq)) }
 }
 
 #[test]
@@ -259,12 +258,12 @@ fn submissions_during_a_sync_share_one_batch() {
     for range in 2..6 {
         writer.submit(submission(create(range), &done)).unwrap();
     }
-    assert!(done.lock().unwrap().is_empty(), "no callback runs before the sync");
+    assert!(done.lock().is_empty(), "no callback runs before the sync");
     blocking.release();
     drop(writer);
-    assert_eq!(*blocking.batches.lock().unwrap(), [1, 4]);
-    assert_eq!(*done.lock().unwrap(), [1, 2, 2, 2, 2].map(LogSeq));
-    assert_eq!(*recorder.0.lock().unwrap(), ["synced 1", "synced 4"]);
+    assert_eq!(*blocking.batches.lock(), [1, 4]);
+    assert_eq!(*done.lock(), [1, 2, 2, 2, 2].map(LogSeq));
+    assert_eq!(*recorder.0.lock(), ["synced 1", "synced 4"]);
 }
 
 #[test]
@@ -282,8 +281,8 @@ fn urgent_submission_joins_the_next_batch() {
     writer.submit_urgent(submission(bound, &urgent)).unwrap();
     blocking.release();
     drop(writer);
-    assert_eq!(*urgent.lock().unwrap(), [LogSeq(2)]);
-    assert_eq!(done.lock().unwrap().len(), 101);
+    assert_eq!(*urgent.lock(), [LogSeq(2)]);
+    assert_eq!(done.lock().len(), 101);
 }
 
 #[test]
@@ -292,7 +291,7 @@ fn panic_in_a_callback_is_reported_as_a_failure() {
     let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
     writer.submit(Submission { ops: vec![create(1)], done: Box::new(|_| panic!("on purpose")) }).unwrap();
     drop(writer);
-    assert!(recorder.0.lock().unwrap()[1].contains("on purpose"));
+    assert!(recorder.0.lock()[1].contains("on purpose"));
 }
 
 #[test]
@@ -301,6 +300,6 @@ fn failed_write_runs_no_callbacks() {
     let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
     writer.submit(submission(LogOp::ClearSplitOrigin { range: RangeId(1) }, &done)).unwrap();
     drop(writer);
-    assert!(done.lock().unwrap().is_empty());
-    assert_eq!(recorder.0.lock().unwrap().len(), 1);
+    assert!(done.lock().is_empty());
+    assert_eq!(recorder.0.lock().len(), 1);
 }

@@ -11,10 +11,11 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use procfs::net::TcpNetEntry;
 use procfs::process::FDTarget;
 use tokio::net::TcpListener;
@@ -45,15 +46,14 @@ impl Link {
 
     /// Blocks all traffic on the link, or unblocks it if `cut` is false.
     pub(crate) fn cut(&self, cut: bool) {
-        *self.cut.lock().unwrap_or_else(PoisonError::into_inner) = cut;
+        *self.cut.lock() = cut;
         self.healed.notify_all();
     }
 
     /// Blocks until data that entered the link at `since` may be delivered.
     fn pass(&self, since: Instant) {
         std::thread::sleep((since + self.delay).saturating_duration_since(Instant::now()));
-        let cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.healed.wait_while(cut, |cut| *cut));
+        self.healed.wait_while(&mut self.cut.lock(), |cut| *cut);
     }
 }
 

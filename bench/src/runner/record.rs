@@ -4,11 +4,11 @@
 //! the run ends.
 
 use std::collections::BTreeMap;
-use std::sync::MutexGuard;
 use std::time::Duration;
 
 use flotilla_types::milliseconds;
 use hdrhistogram::Histogram;
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 
 use crate::error::TargetError;

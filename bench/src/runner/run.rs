@@ -8,12 +8,13 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
 use futures::FutureExt;
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::Notify;
@@ -238,7 +239,7 @@ async fn measure_until<C: Clone + Send + Sync + 'static, W: Workload<C>>(
         .ok_or_else(|| BenchError::Task("a client still holds the workload after the run".to_owned()))?;
     let mut record = Recorder::new();
     for partial in state.recorders {
-        record.merge(&partial.into_inner().unwrap_or_else(PoisonError::into_inner));
+        record.merge(&partial.into_inner());
     }
     record.unsent += overdue;
     // A closed loop that retries on overload limits its own load, so a rejection there is an error.
@@ -363,7 +364,7 @@ impl<W> RunState<W> {
         let Some(second) = second.and_then(|second| usize::try_from(second).ok()) else {
             return ["-", "-", "-"].map(str::to_owned);
         };
-        let recorders = self.recorders.iter().map(|record| record.lock().unwrap_or_else(PoisonError::into_inner));
+        let recorders = self.recorders.iter().map(|record| record.lock());
         let (second, errors) = Recorder::progress(recorders, second);
         let ms = |micros: u64| format!("{:.1}", micros as f64 / 1e3);
         [ms(second.p50_us), ms(second.p99_us), errors.to_string()]
@@ -371,7 +372,7 @@ impl<W> RunState<W> {
 
     /// Locks the recorder that `client` shares with other clients.
     fn record(&self, client: u32) -> MutexGuard<'_, Recorder> {
-        self.recorders[client as usize % RECORDERS].lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorders[client as usize % RECORDERS].lock()
     }
 }
 

@@ -5,10 +5,11 @@
 //! hashed record numbers, which spreads inserts over the keyspace like YCSB's hashed insert order.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_client::{Client, Error, Span};
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -137,7 +138,7 @@ impl Ycsb {
     }
 
     fn inserted(&self) -> MutexGuard<'_, Inserted> {
-        self.inserted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inserted.lock()
     }
 
     /// Chooses the key of an existing record: a recent one in workload D, and a popular one otherwise.

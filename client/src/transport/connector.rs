@@ -7,7 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use flotilla_security::rustls::{self, AlertDescription, CertificateError, Client
 use flotilla_security::tls::{self, ALPN_GRPC, ALPN_HTTP};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -105,7 +106,7 @@ impl Connector {
     /// # Errors
     /// Fails if the address is invalid, the node cannot be reached in time, or the TLS handshake fails.
     pub async fn connect(&self, address: &str) -> Result<Box<dyn Socket>, StdError> {
-        if let Some(rejection) = self.rejection.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(rejection) = self.rejection.lock().take() {
             return Err(rejection.into());
         }
         let mut tcp = HttpConnector::new();
@@ -171,7 +172,7 @@ struct Certificates {
 impl Certificates {
     async fn config(&self) -> Arc<ClientConfig> {
         let loaded = self.source.clone().load().await;
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         if let Ok(loaded) = loaded {
             *latest = loaded;
         }
@@ -226,7 +227,7 @@ impl AsyncRead for WatchedStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, to));
         if let Some(alert @ rustls::Error::AlertReceived(_)) = result.as_ref().err().and_then(tls_error) {
-            *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some(explain(alert));
+            *self.rejection.lock() = Some(explain(alert));
         }
         Poll::Ready(result)
     }

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 /// Maximum number of cached ranges, at about 200 bytes each. A full cache is cleared; ranges in use soon return.
 const RANGES_MAX: usize = 16_384;
@@ -38,7 +38,7 @@ impl<N> Default for LeaderCache<N> {
 impl<N: Clone> LeaderCache<N> {
     /// Returns the cached leader of the range that contains `key`.
     pub(crate) fn get(&self, key: &Bytes) -> Option<N> {
-        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        let ranges = self.ranges.read();
         let (_, range) = ranges.range::<Bytes, _>(..=key).next_back()?;
         range.ends_after(key).then(|| range.leader.clone())
     }
@@ -48,7 +48,7 @@ impl<N: Clone> LeaderCache<N> {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return;
         }
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         let upper = end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let inside: Vec<Bytes> =
             ranges.range::<Bytes, _>((Bound::Included(&start), upper)).map(|(start, _)| start.clone()).collect();
@@ -66,7 +66,7 @@ impl<N: Clone> LeaderCache<N> {
 
     /// Removes the entry that contains `key` if its leader satisfies `matches`.
     pub(crate) fn evict(&self, key: &Bytes, matches: impl Fn(&N) -> bool) {
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         let known = ranges.range::<Bytes, _>(..=key).next_back().filter(|(_, range)| range.ends_after(key));
         let start = known.filter(|(_, range)| matches(&range.leader)).map(|(start, _)| start.clone());
         start.map(|start| ranges.remove(&start));
@@ -74,7 +74,7 @@ impl<N: Clone> LeaderCache<N> {
 
     /// Removes all entries whose leader satisfies `matches`.
     pub(crate) fn evict_all(&self, matches: impl Fn(&N) -> bool) {
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         ranges.retain(|_, range| !matches(&range.leader));
     }
 }
@@ -129,6 +129,6 @@ mod tests {
         for n in 0..=RANGES_MAX as u32 {
             leaders.insert(Bytes::copy_from_slice(&n.to_be_bytes()), None, n);
         }
-        assert_eq!(leaders.ranges.read().unwrap().len(), 1);
+        assert_eq!(leaders.ranges.read().len(), 1);
     }
 }

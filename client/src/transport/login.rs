@@ -5,12 +5,12 @@
 //!
 //! A node checks a token's expiry only when an RPC begins, so open streams and transactions need no renewal.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_security::password::Password;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -66,7 +66,7 @@ impl Login {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the usable token, if there is one, and whether it is due for renewal.

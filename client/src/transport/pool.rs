@@ -14,13 +14,14 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_types::milliseconds;
+use parking_lot::RwLock;
 use tonic::Request;
 use tonic::transport::{self, Endpoint};
 
@@ -143,13 +144,13 @@ impl Node {
     /// Returns one of the node's channels, round-robin, for one RPC.
     pub(crate) fn channel(&self) -> Channel {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
-        let channels = &self.connections.read().unwrap_or_else(PoisonError::into_inner).channels;
+        let channels = &self.connections.read().channels;
         Channel::new(channels[cursor % channels.len()].clone(), Progress::default())
     }
 
     /// Returns the connections from which [`Self::channel`] currently chooses.
     pub(crate) fn connections(&self) -> Arc<Connections> {
-        Arc::clone(&self.connections.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.connections.read())
     }
 
     /// Makes later requests open new connections, after the failure of an attempt that began at `began`. Requests in
@@ -158,7 +159,7 @@ impl Node {
     /// Does nothing if the connections were replaced since `began`, so that the many requests that fail together cause
     /// only one replacement.
     pub(crate) fn reconnect(&self, began: Instant) {
-        let mut connections = self.connections.write().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.write();
         if connections.created > began {
             return;
         }
@@ -171,7 +172,7 @@ impl Node {
     /// Returns to `earlier` connections, which have turned out to be merely slow, unless their replacements work too.
     /// A node that is slow to accept connections would otherwise have to accept more of them.
     pub(super) fn restore(&self, earlier: &Arc<Connections>) {
-        let mut connections = self.connections.write().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.write();
         if connections.have_responded() {
             return;
         }
@@ -359,7 +360,7 @@ impl Pool {
             return;
         }
         if let Ok(node) = Node::new(address, &self.options, &self.connector, self.stream_window) {
-            let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
+            let mut nodes = self.nodes.write();
             if nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(Arc::new(node));
             }
@@ -371,7 +372,7 @@ impl Pool {
     pub(crate) fn refresh(&self, addresses: &[String]) {
         self.discovers.store(true, Ordering::Relaxed);
         addresses.iter().for_each(|address| self.add(address));
-        let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.write();
         let discovered = nodes.split_off(self.seed_count);
         let (still_listed, removed): (Vec<_>, Vec<_>) =
             discovered.into_iter().partition(|node| addresses.contains(&node.address));
@@ -447,8 +448,8 @@ impl Pool {
         node.excluded_until_ms.store(self.now_ms() + milliseconds(pause), Ordering::Relaxed);
     }
 
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Arc<Node>>> {
-        self.nodes.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> parking_lot::RwLockReadGuard<'_, Vec<Arc<Node>>> {
+        self.nodes.read()
     }
 
     fn now_ms(&self) -> u64 {

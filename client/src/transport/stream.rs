@@ -14,7 +14,7 @@
 //! one. This module never retries: an operation without a result is a failed attempt for retry.rs.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::milliseconds;
+use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -75,7 +76,7 @@ impl SharedStream {
         connect: impl FnOnce() -> (KvClient<Channel>, Progress, Request<()>, L),
     ) -> (oneshot::Receiver<Outcome>, Progress) {
         let (caller, result) = oneshot::channel();
-        let mut opened = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = self.0.lock();
         let usable = opened.take_if(|opened| !opened.shared.state().ended);
         let usable = usable.unwrap_or_else(|| {
             let shared = Arc::new(Shared::default());
@@ -93,7 +94,7 @@ impl SharedStream {
     /// Makes the next operation open a new stream. The current one ends after the results of its operations, or with
     /// its connection, which the keepalive closes if the node hangs.
     pub(crate) fn retire(&self) {
-        let Some(mut opened) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(mut opened) = self.0.lock().take() else { return };
         opened.reader = None;
         let mut state = opened.shared.state();
         state.retired = true;
@@ -150,7 +151,7 @@ impl State {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn push(&self, operation: Operation, timeout: Duration, caller: oneshot::Sender<Outcome>) {

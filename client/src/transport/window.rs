@@ -9,8 +9,9 @@
 //! That suits clients with [`Options::wait_for_capacity`], whose window starts unlimited. For other clients, the window
 //! never exceeds the number of operations that the node processes concurrently.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::options::Options;
 
@@ -70,7 +71,7 @@ impl Window {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

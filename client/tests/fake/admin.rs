@@ -27,7 +27,7 @@ impl Admin for Node {
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
-        let mut world = self.world.lock().unwrap();
+        let mut world = self.world.lock();
         Ok(Response::new(v1::StatusResponse {
             cluster_id: Bytes::from_static(&[7; 16]),
             version: "0.1.0".to_owned(),
@@ -42,7 +42,7 @@ impl Admin for Node {
     }
 
     async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-        let world = self.world.lock().unwrap();
+        let world = self.world.lock();
         let node = |(i, address): (usize, &String)| v1::Node {
             node_id: i as u64 + 1,
             address: address.clone(),
@@ -144,7 +144,7 @@ impl Admin for Node {
         request: Request<v1::RenewProtectionRequest>,
     ) -> Result<Response<v1::RenewProtectionResponse>, Status> {
         let request = request.into_inner();
-        let mut world = self.world.lock().unwrap();
+        let mut world = self.world.lock();
         let expires = Some(later(world.now(), request.lifetime_ms));
         let known = world.protections.iter_mut().find(|known| known.protection_id == request.protection_id);
         let known = known.ok_or_else(|| rejection(Reason::ProtectionNotFound))?;
@@ -157,7 +157,7 @@ impl Admin for Node {
         request: Request<v1::UnprotectRequest>,
     ) -> Result<Response<v1::UnprotectResponse>, Status> {
         let id = request.into_inner().protection_id;
-        let mut world = self.world.lock().unwrap();
+        let mut world = self.world.lock();
         let before = world.protections.len();
         world.protections.retain(|known| known.protection_id != id);
         Ok(Response::new(v1::UnprotectResponse { released: world.protections.len() < before }))
@@ -167,7 +167,7 @@ impl Admin for Node {
         &self,
         _: Request<v1::ProtectionsRequest>,
     ) -> Result<Response<v1::ProtectionsResponse>, Status> {
-        let protections = self.world.lock().unwrap().protections.clone();
+        let protections = self.world.lock().protections.clone();
         Ok(Response::new(v1::ProtectionsResponse { protections }))
     }
 

@@ -73,7 +73,7 @@ impl Kv for Node {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
-        let mut world = self.world.lock().unwrap();
+        let mut world = self.world.lock();
         world.requests.push((self.number, "scan", Bytes::new()));
         let chunks_max = match world.faults.pop_front() {
             Some(Fault::BreakAfter(chunks)) => chunks,

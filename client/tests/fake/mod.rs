@@ -10,7 +10,7 @@ mod txn;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use flotilla_client::messages::locks_server::LocksServer;
 use flotilla_client::messages::sessions_server::SessionsServer;
 use flotilla_client::messages::watches_server::WatchesServer;
 use flotilla_client::{Client, Discovery, Options, Reason};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -184,7 +185,7 @@ impl Cluster {
     }
 
     pub fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap()
+        self.world.lock()
     }
 
     pub fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
@@ -265,7 +266,7 @@ fn overloaded() -> Status {
 impl Node {
     /// Returns the leader hints that this node attaches to its responses.
     fn leaders(&self) -> Vec<v1::RangeLeader> {
-        let world = self.world.lock().unwrap();
+        let world = self.world.lock();
         let other = world.leader.filter(|leader| *leader != self.number);
         let hint =
             |leader: usize| v1::RangeLeader { address: world.node_addresses[leader].clone(), ..Default::default() };
@@ -280,7 +281,7 @@ impl Node {
         action: impl FnOnce(&mut World) -> T,
     ) -> Result<Response<T>, Status> {
         let (response, hang) = {
-            let mut world = self.world.lock().unwrap();
+            let mut world = self.world.lock();
             world.requests.push((self.number, method, id.cloned().unwrap_or_default()));
             match world.faults.pop_front() {
                 Some(Fault::Reject(reason)) => return Err(rejection(reason)),

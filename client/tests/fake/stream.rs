@@ -27,7 +27,7 @@ pub(super) fn serve(
                     let operations = message.ok().flatten().map(|message| message.operations);
                     open = operations.is_some();
                     let operations = operations.unwrap_or_default();
-                    node.world.lock().unwrap().messages.push((node.number, operations.len()));
+                    node.world.lock().messages.push((node.number, operations.len()));
                     operations.into_iter().for_each(|operation| drop(running.spawn(one(node.clone(), operation))));
                 }
                 Some(done) = running.join_next() => match done.unwrap() {

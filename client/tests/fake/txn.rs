@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::MutexGuard;
 
 use bytes::Bytes;
 use flotilla_client::Reason;
 use flotilla_client::messages::{self as v1, txn_request::Step, txn_response::Reply};
+use parking_lot::MutexGuard;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -64,7 +64,7 @@ struct Session {
 
 impl Session {
     fn new(node: Node) -> Self {
-        let began = node.world.lock().unwrap().now();
+        let began = node.world.lock().now();
         let id = Bytes::copy_from_slice(&u128::from(began.wall).to_be_bytes());
         let (writes, reads, savepoints) = (Writes::new(), Vec::new(), Vec::new());
         Self { node, id, began, writes, reads, savepoints, locked: false, failed: false, failures: 0 }
@@ -73,7 +73,7 @@ impl Session {
     /// Executes a step. Returns its response, an error that ends the stream, or `None` to hang.
     fn step(&mut self, step: Step) -> Option<Result<v1::TxnResponse, Status>> {
         let world = std::sync::Arc::clone(&self.node.world);
-        let mut world = world.lock().unwrap();
+        let mut world = world.lock();
         let name = name(&step);
         world.requests.push((self.node.number, name, self.id.clone()));
         let fault = match world.step_faults.front() {
@@ -244,7 +244,7 @@ impl Session {
 
     /// Rolls the transaction back unless it has committed.
     fn end(self) {
-        self.node.world.lock().unwrap().ended.entry(self.id).or_default();
+        self.node.world.lock().ended.entry(self.id).or_default();
     }
 }
 

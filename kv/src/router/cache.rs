@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use flotilla_types::{Generation, Key, RangeDescriptor, RangeId};
+use parking_lot::RwLock;
 
 /// Maximum number of cached descriptors, about 300 bytes each. A full cache is cleared. That causes a burst of lookups
 /// but is still correct; clusters with more ranges will need a real eviction policy.
@@ -48,21 +49,21 @@ pub(crate) struct RangeCache {
 impl RangeCache {
     /// Returns the cached descriptor that contains `key`.
     pub(crate) fn owner(&self, key: &Key) -> Option<Arc<RangeDescriptor>> {
-        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        let ranges = self.ranges.read();
         let (_, found) = ranges.by_end.range((Bound::Excluded(key), Bound::Unbounded)).next()?;
         found.span.contains(key).then(|| Arc::clone(found))
     }
 
     /// Returns the cached descriptor that contains the keys just below `end`.
     pub(crate) fn owner_below(&self, end: &Key) -> Option<Arc<RangeDescriptor>> {
-        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        let ranges = self.ranges.read();
         let (_, found) = ranges.by_end.range((Bound::Included(end), Bound::Unbounded)).next()?;
         (found.span.start < *end).then(|| Arc::clone(found))
     }
 
     /// Returns the cached descriptor of `range`.
     pub(crate) fn by_id(&self, range: RangeId) -> Option<Arc<RangeDescriptor>> {
-        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        let ranges = self.ranges.read();
         ranges.by_id.get(&range).map(Arc::clone)
     }
 
@@ -73,7 +74,7 @@ impl RangeCache {
     /// generation plus one.
     pub(crate) fn insert(&self, descriptor: RangeDescriptor) -> Arc<RangeDescriptor> {
         let descriptor = Arc::new(descriptor);
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         let from = (Bound::Excluded(&descriptor.span.start), Bound::Unbounded);
         let overlapping = ranges.by_end.range(from).take_while(|(_, other)| other.span.start < descriptor.span.end);
         let overlapping: Vec<_> = overlapping.map(|(end, other)| (end.clone(), other.generation)).collect();
@@ -95,7 +96,7 @@ impl RangeCache {
 
     /// Removes a descriptor that proved stale, unless a newer one has already replaced it.
     pub(crate) fn evict(&self, stale: &RangeDescriptor) {
-        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = self.ranges.write();
         let same = |found: &Arc<RangeDescriptor>| (found.range, found.generation) == (stale.range, stale.generation);
         if ranges.by_end.get(&stale.span.end).is_some_and(same) {
             ranges.remove(&stale.span.end);
@@ -172,7 +173,7 @@ mod tests {
             // Reuse range ids with different spans.
             for (id, (start, length, generation)) in (1..10).cycle().zip(inserts) {
                 cache.insert(range(id, &[start], &[start + length], generation));
-                let ranges = cache.ranges.read().unwrap();
+                let ranges = cache.ranges.read();
                 let all: Vec<_> = ranges.by_end.values().collect();
                 prop_assert!(all.windows(2).all(|pair| pair[0].span.end <= pair[1].span.start));
                 prop_assert_eq!(ranges.by_id.len(), all.len());

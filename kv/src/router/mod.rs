@@ -7,12 +7,13 @@ mod replicas;
 pub(crate) mod send;
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_types::{ClusterVersion, Key, PeerStatus, RangeDescriptor, RequestId, StoreId, nanoseconds};
 use futures::future::{Either, select};
+use parking_lot::Mutex;
 
 use self::cache::RangeCache;
 use self::relay::Routes;

@@ -17,12 +17,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
+use parking_lot::Mutex;
 
 use crate::{AttemptProgress, Clock, Router, SendError, Transport};
 
@@ -83,18 +83,14 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    fn stores(&self) -> MutexGuard<'_, BTreeMap<StoreId, Destination>> {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the route to `store`, or `None` if requests go directly.
     pub(crate) fn get(&self, store: StoreId) -> Option<Route> {
-        if self.any.load(Ordering::Relaxed) { self.stores().get(&store)?.route } else { None }
+        if self.any.load(Ordering::Relaxed) { self.stores.lock().get(&store)?.route } else { None }
     }
 
     /// Replaces the route to `store`, and returns the previous one.
     fn set(&self, store: StoreId, route: Option<Route>) -> Option<Route> {
-        let mut stores = self.stores();
+        let mut stores = self.stores.lock();
         let previous = std::mem::replace(&mut stores.entry(store).or_default().route, route);
         self.any.store(stores.values().any(|destination| destination.route.is_some()), Ordering::Relaxed);
         previous
@@ -103,13 +99,13 @@ impl Routes {
     /// Removes the route to `store` after a request on it has failed, and allows a new search at once.
     pub(crate) fn remove(&self, store: StoreId) {
         if self.set(store, None).is_some() {
-            self.stores().entry(store).or_default().search_at = Duration::ZERO;
+            self.stores.lock().entry(store).or_default().search_at = Duration::ZERO;
         }
     }
 
     /// Returns the number of earlier searches for `store`, or `None` if it is too early for another.
     fn claim_search(&self, store: StoreId, mono: Duration) -> Option<usize> {
-        let mut stores = self.stores();
+        let mut stores = self.stores.lock();
         let destination = stores.entry(store).or_default();
         (destination.search_at <= mono).then(|| {
             destination.search_at = mono + SEARCH_INTERVAL;

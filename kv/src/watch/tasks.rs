@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotilla_types::{
@@ -29,7 +29,7 @@ const RELOCATE_DOUBLINGS_MAX: u32 = 7;
 impl Router {
     /// Calls `change` on the locked registry, and then spawns the tasks that it has queued.
     pub(super) fn with_watches<T>(&self, change: impl FnOnce(&mut WatchRegistry) -> T) -> T {
-        let mut registry = self.shared.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.shared.watches.lock();
         let (result, tasks) = (change(&mut registry), registry.take_tasks());
         drop(registry);
         for task in tasks {

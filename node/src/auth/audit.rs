@@ -8,14 +8,14 @@
 
 use std::fmt::{Debug, Display};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use flotilla_security::token::TokenError;
 use hyper::http::Extensions;
+use parking_lot::Mutex;
 
 use super::denial::Denial;
-use crate::lock::lock;
 use crate::rate_limit::RateLimit;
 
 /// The `tracing` target of the audit log.
@@ -100,7 +100,7 @@ fn reason(denial: &Denial) -> Option<&'static str> {
 fn failure(user: Option<&str>, remote: SocketAddr, action: &str, result: &'static str, details: &dyn Display) {
     failures(result).increment(1);
     let limit = if result == "permission_denied" { &PERMISSION_FAILURES } else { &AUTHENTICATION_FAILURES };
-    let Some(suppressed) = lock(limit).admit(Instant::now()) else { return };
+    let Some(suppressed) = limit.lock().admit(Instant::now()) else { return };
     let (user, details, suppressed) = (user.map(truncated), truncated(details), (suppressed > 0).then_some(suppressed));
     // Fields of type `str` are escaped, so a client cannot forge a line.
     tracing::info!(target: TARGET, user, %remote, action, result, details, suppressed, "audit: denied");

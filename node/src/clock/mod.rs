@@ -8,17 +8,17 @@
 
 mod verifier;
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_types::{ClockError, Hlc, StoreId, Timestamp, nanoseconds};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::verifier::ClockVerifier;
 pub use self::verifier::Unverified;
-use crate::lock::lock;
 
 /// Returns an interval for periodic tasks. All intervals share one origin, so their ticks coincide and wake an idle CPU
 /// only once. The first tick is immediate, and missed ticks are skipped. Must be called within a tokio runtime.
@@ -230,14 +230,14 @@ impl NodeClock {
     /// # Errors
     /// Returns the reason why the gateway must not serve requests.
     pub fn verify(&self) -> Result<(), Unverified> {
-        self.verifier.as_ref().map_or(Ok(()), |verifier| lock(verifier).check(self.physical_readings()))
+        self.verifier.as_ref().map_or(Ok(()), |verifier| verifier.lock().check(self.physical_readings()))
     }
 
     /// Records on a gateway that `node` read `wall` from its clock, in response to a ping sent at the monotonic time
     /// `sent_at`.
     pub(crate) fn record_sample(&self, node: StoreId, sent_at: Duration, wall: Duration) {
         if let Some(verifier) = &self.verifier {
-            lock(verifier).record(node, sent_at, wall, self.physical_readings());
+            verifier.lock().record(node, sent_at, wall, self.physical_readings());
         }
     }
 
@@ -254,7 +254,7 @@ impl NodeClock {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 }
 

@@ -7,7 +7,7 @@
 //! moment.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -16,8 +16,8 @@ use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::nodes::some_ranges;
 use flotilla_system::placement::{DriverError, PlacementHandle};
 use flotilla_types::{RangeId, StoreId, keys, nanoseconds};
+use parking_lot::Mutex;
 
-use crate::lock::lock;
 use crate::peer::Peers;
 use crate::system::NodeLifecycle;
 
@@ -44,7 +44,7 @@ impl CatchUp {
 
     /// Returns what the node waits for, or `None` once it has caught up. It then stays `None`.
     pub(super) fn waiting_for(&self) -> Option<String> {
-        lock(&self.waiting_for).clone()
+        self.waiting_for.lock().clone()
     }
 
     /// Polls the placement driver until the voters on `store`, which has just started, have caught up.
@@ -55,7 +55,7 @@ impl CatchUp {
             let polled = clock.mono();
             let result = self.poll(store, &lifecycle, polled - started, polled + POLL_TIMEOUT).await;
             let waiting_for = result.map_or_else(Some, |progress| seen.update(progress));
-            lock(&self.waiting_for).clone_from(&waiting_for);
+            self.waiting_for.lock().clone_from(&waiting_for);
             if waiting_for.is_none() {
                 return tracing::info!(ranges = seen.0.len(), "replicas have caught up");
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
@@ -10,13 +10,13 @@ use flotilla_system::placement::{Host, PlacementHandle, Runner};
 use flotilla_types::{ClusterId, Locality, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::range_worker::RangeWorker;
-use crate::lock::lock;
 use crate::peer::Peers;
 use crate::store::StoreHandle;
 
@@ -44,7 +44,7 @@ impl NodeHost {
         if self.store.as_ref().is_some_and(|local| local.store() == store) {
             return self.peers.report(cursor).await;
         }
-        let open = lock(&self.connections).remove(&store);
+        let open = self.connections.lock().remove(&store);
         let mut client = match open {
             Some(client) => client,
             None => self.peers.client(store).await?,
@@ -52,7 +52,7 @@ impl NodeHost {
         let cluster_id = self.cluster.0.to_vec().into();
         let request = wire::ReportRequest { cluster_id, store_id: store.0, cursor: Some(cursor.into()) };
         let report = StoreReport::try_from(client.report(request).await?.into_inner());
-        lock(&self.connections).insert(store, client);
+        self.connections.lock().insert(store, client);
         report.map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -63,7 +63,7 @@ impl Host for NodeHost {
         Box::pin(async move {
             let leading = host.store.as_ref()?.inspect_range(RangeId::SYSTEM).await.filter(|status| status.leads);
             if leading.is_none() {
-                lock(&host.connections).clear();
+                host.connections.lock().clear();
             }
             leading.map(|status| status.term)
         })

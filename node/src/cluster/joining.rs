@@ -4,8 +4,8 @@
 //! A node does exactly one of the two, once. Before it bootstraps, it verifies that no node in `--join` has a cluster,
 //! so that a repeated or concurrent `init` cannot create a second one.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
@@ -14,12 +14,12 @@ use flotilla_types::{ClusterId, ClusterVersion, Contact, Member, StoreId, nanose
 use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::{Response, Status};
 
 use super::Registrar;
 use crate::listener::Dialer;
-use crate::lock::lock;
 use crate::peer::directory::Directory;
 use crate::peer::{Fence, Peers, connect, malformed};
 use crate::store::FreshDir;
@@ -99,7 +99,7 @@ impl InitHandler {
 
     /// Returns the channel for `init` requests, or the reason why they are no longer accepted.
     fn sender(&self) -> Result<mpsc::Sender<InitRequest>, InitRejected> {
-        match &*lock(&self.state) {
+        match &*self.state.lock() {
             InitState::Open(sender) => Ok(sender.clone()),
             InitState::Joining => Err(InitRejected::Joining),
             InitState::Member(cluster) => Err(InitRejected::Member(*cluster)),
@@ -108,11 +108,11 @@ impl InitHandler {
 
     /// Records that the node belongs to `cluster`, and rejects all later requests.
     pub fn close(&self, cluster: ClusterId) {
-        *lock(&self.state) = InitState::Member(cluster);
+        *self.state.lock() = InitState::Member(cluster);
     }
 
     fn set_joining(&self) {
-        *lock(&self.state) = InitState::Joining;
+        *self.state.lock() = InitState::Joining;
     }
 }
 

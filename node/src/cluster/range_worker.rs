@@ -5,17 +5,17 @@
 //! push queue has a fixed size; if a push is dropped, the range requests it again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_system::events::{Event, EventLog};
 use flotilla_types::{Key, RangeDescriptor, RangeId};
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::lock::lock;
 use crate::peer::directory::Directory;
 use crate::ports::{Push, RangeTasks};
 use crate::store::StoreHandle;
@@ -72,7 +72,7 @@ impl RangeWorker {
     /// Pushes the transactions that block requests and returns the results to the store. Runs until the task is
     /// aborted.
     pub(super) async fn run_pushes(self: Arc<Self>, router: Router, store: StoreHandle) {
-        let receiver = lock(&self.push_receiver).take();
+        let receiver = self.push_receiver.lock().take();
         let Some(pushes) = receiver else { return };
         let pushed = ReceiverStream::new(pushes).for_each_concurrent(PUSH_CONCURRENCY, |push| {
             let (router, store) = (router.clone(), store.clone());
@@ -93,7 +93,7 @@ impl RangeWorker {
         loop {
             self.work_added.notified().await;
             loop {
-                let Pending { descriptors, lookups, quarantined } = std::mem::take(&mut *self.pending());
+                let Pending { descriptors, lookups, quarantined } = std::mem::take(&mut *self.pending.lock());
                 for (range, reason) in quarantined {
                     let message = format!("the replica on node {} is quarantined: {reason}", store.store().0);
                     events
@@ -125,7 +125,7 @@ impl RangeWorker {
             if let Err(error) = result {
                 tracing::info!(range = %descriptor.range, %error, "cannot update the addressing record; retrying");
                 failed = true;
-                self.pending().descriptors.entry(descriptor.range).or_insert(descriptor);
+                self.pending.lock().descriptors.entry(descriptor.range).or_insert(descriptor);
             }
         }
         failed
@@ -141,10 +141,6 @@ impl RangeWorker {
         });
         requests.buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
     }
-
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        lock(&self.pending)
-    }
 }
 
 impl RangeTasks for RangeWorker {
@@ -155,12 +151,12 @@ impl RangeTasks for RangeWorker {
         if descriptor.range == RangeId::SYSTEM {
             self.system_range_published.notify_one();
         }
-        self.pending().descriptors.insert(descriptor.range, descriptor);
+        self.pending.lock().descriptors.insert(descriptor.range, descriptor);
         self.work_added.notify_one();
     }
 
     fn lookup_descriptor(&self, range: RangeId, key: Key) {
-        self.pending().lookups.insert(range, key);
+        self.pending.lock().lookups.insert(range, key);
         self.work_added.notify_one();
     }
 
@@ -173,7 +169,7 @@ impl RangeTasks for RangeWorker {
     fn quarantined(&self, range: RangeId, reason: &str) {
         tracing::error!(%range, reason, "replica is quarantined until it is replaced");
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
-        self.pending().quarantined.insert(range, reason.to_owned());
+        self.pending.lock().quarantined.insert(range, reason.to_owned());
         self.work_added.notify_one();
     }
 }

@@ -2,16 +2,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_client::json::transaction;
 use flotilla_proto::internal::{self as wire, ProcessActivity};
 use flotilla_sql_lite::{BusySession, StatementTotals};
 use flotilla_types::milliseconds;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::lock::lock;
 use crate::rpc::{NodeContext, messages};
 
 /// Maximum length of each list, in the report of one process and on a page.
@@ -49,7 +49,7 @@ impl Activity {
     }
 
     pub(super) fn record_gateway(&self, report: ProcessActivity) {
-        let mut gateways = lock(&self.gateways);
+        let mut gateways = self.gateways.lock();
         gateways
             .retain(|(received, old)| old.instance != report.instance && received.elapsed() < GATEWAY_REPORT_LIFETIME);
         if gateways.len() < GATEWAYS_MAX {
@@ -59,7 +59,7 @@ impl Activity {
 
     /// Returns the report of this process, and the recent ones of gateways.
     pub(super) fn known(&self) -> Vec<ProcessActivity> {
-        let (own, gateways) = (self.own(), lock(&self.gateways));
+        let (own, gateways) = (self.own(), self.gateways.lock());
         let recent = gateways.iter().filter(|(received, _)| received.elapsed() < GATEWAY_REPORT_LIFETIME);
         [own].into_iter().chain(recent.map(|(_, report)| report.clone())).collect()
     }

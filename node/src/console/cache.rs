@@ -1,12 +1,11 @@
 //! The last known value of data that may become unreadable.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_types::milliseconds;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-
-use crate::lock::lock;
 
 /// A request reuses a value that is younger than this, so that many browsers cause few reads.
 const REUSE_AGE: Duration = Duration::from_secs(2);
@@ -69,19 +68,19 @@ impl<T> Cache<T> {
             return known;
         }
         match read.await {
-            Ok(value) => *lock(&self.0) = Known { last: Some((Arc::new(value), Instant::now())), error: None },
-            Err(error) => lock(&self.0).error = Some(error),
+            Ok(value) => *self.0.lock() = Known { last: Some((Arc::new(value), Instant::now())), error: None },
+            Err(error) => self.0.lock().error = Some(error),
         }
         self.peek()
     }
 
     pub(super) fn peek(&self) -> Known<T> {
-        let known = lock(&self.0);
+        let known = self.0.lock();
         Known { last: known.last.clone(), error: known.error.clone() }
     }
 
     pub(super) fn clear(&self) {
-        *lock(&self.0) = Known { last: None, error: None };
+        *self.0.lock() = Known { last: None, error: None };
     }
 }
 

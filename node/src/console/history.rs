@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flotilla_proto::internal::LoadSample;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-
-use crate::lock::lock;
 
 /// The time between two samples, and the length of the history.
 pub(super) const INTERVAL_SECONDS: u64 = 5;
@@ -43,7 +41,7 @@ impl History {
     }
 
     fn update(&self, time: u64, change: impl FnOnce(&mut LoadSample)) {
-        let mut totals = lock(&self.0);
+        let mut totals = self.0.lock();
         change(totals.entry(time).or_insert_with(|| LoadSample { time, ..LoadSample::default() }));
         if totals.len() as u64 > RETENTION_SECONDS / INTERVAL_SECONDS {
             totals.pop_first();
@@ -51,7 +49,7 @@ impl History {
     }
 
     pub(super) fn totals(&self, times: Range<u64>) -> Vec<LoadSample> {
-        let totals = lock(&self.0);
+        let totals = self.0.lock();
         totals.range(times.start..times.end.max(times.start)).map(|(_, total)| total.clone()).collect()
     }
 

@@ -5,7 +5,7 @@
 //! CA is removed from the bundle. Connections whose certificates are still valid are not affected by a rotation.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,8 +13,7 @@ use flotilla_security::rustls::pki_types::CertificateDer;
 use flotilla_security::tls::{CertificateInfo, NodeTls, Port};
 use futures::task::AtomicWaker;
 use metrics::Counter;
-
-use crate::lock::lock;
+use parking_lot::Mutex;
 
 /// Interval at which the files are read, and the certificates of established connections are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -95,12 +94,12 @@ impl Certificates {
 
     /// Sets the addresses that the node certificate should cover, now and after every reload.
     pub(super) fn set_advertised(&self, addresses: Vec<String>) {
-        *lock(&self.advertised) = addresses;
+        *self.advertised.lock() = addresses;
         self.warn_about_uncovered_addresses();
     }
 
     fn warn_about_uncovered_addresses(&self) {
-        for address in lock(&self.advertised).iter().filter(|address| !self.current.is_valid_for(address)) {
+        for address in self.advertised.lock().iter().filter(|address| !self.current.is_valid_for(address)) {
             tracing::warn!(
                 address,
                 "node.crt does not cover this advertised address, so clients and peers will reject the certificate; \
@@ -137,7 +136,7 @@ impl Certificates {
             withdrawn: AtomicBool::new(false),
             reader: AtomicWaker::new(),
         });
-        lock(&self.connections).push(Arc::downgrade(&trust));
+        self.connections.lock().push(Arc::downgrade(&trust));
         Some(trust)
     }
 
@@ -158,7 +157,7 @@ impl Certificates {
 
     fn reload(&self) {
         let result = self.current.reload().map_err(|error| error.to_string());
-        let previous_error = std::mem::replace(&mut *lock(&self.reload_error), result.clone().err());
+        let previous_error = std::mem::replace(&mut *self.reload_error.lock(), result.clone().err());
         match result {
             Ok(true) => {
                 self.generation.fetch_add(1, Ordering::Release);
@@ -180,7 +179,7 @@ impl Certificates {
     /// Withdraws the trust in every chain that has expired, or that the current CA bundles no longer verify.
     fn check_connections(&self, now: SystemTime) {
         let open: Vec<_> = {
-            let mut connections = lock(&self.connections);
+            let mut connections = self.connections.lock();
             connections.retain(|trust| trust.strong_count() > 0);
             connections.iter().filter_map(Weak::upgrade).collect()
         };

@@ -3,12 +3,11 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use metrics::Counter;
+use parking_lot::Mutex;
 
-use crate::lock::lock;
 use crate::rate_limit::RateLimit;
 
 /// Minimum interval between two log lines about the same problem on a port.
@@ -51,7 +50,7 @@ impl Rejections {
     pub(super) fn record(&self, reason: Reason, remote: SocketAddr, cause: impl Display) {
         let index = reason as usize;
         self.counters[index].increment(1);
-        let due = lock(&self.logs[index]).admit(Instant::now());
+        let due = self.logs[index].lock().admit(Instant::now());
         if let Some(suppressed) = due {
             let (port, reason) = (self.port, LABELS[index]);
             tracing::warn!(port, %remote, reason, suppressed, "rejected a connection: {cause}");

@@ -8,14 +8,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use metrics::Gauge;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-
-use crate::lock::lock;
 
 /// Returns the key by which limits tell remote hosts apart. One IPv6 host can usually choose any address of a /64
 /// network, so all of those have the same key.
@@ -85,7 +84,7 @@ impl Slots {
         let address = remote_host(address);
         let free = Arc::clone(&self.free).try_acquire_owned().ok();
         let has_evicted = {
-            let mut unauthenticated = lock(&self.unauthenticated);
+            let mut unauthenticated = self.unauthenticated.lock();
             (free.is_none() || unauthenticated.count >= self.unauthenticated_max) && unauthenticated.evict()
         };
         let permit = match free {
@@ -94,7 +93,7 @@ impl Slots {
             None => return None,
         };
         let evicted = CancellationToken::new();
-        let id = lock(&self.unauthenticated).insert(address, evicted.clone());
+        let id = self.unauthenticated.lock().insert(address, evicted.clone());
         let entry = Some((Arc::clone(&self.unauthenticated), address, id));
         let authentication = Arc::new(Authentication { done: AtomicBool::new(false), entry });
         self.open.increment(1);
@@ -140,7 +139,7 @@ impl Authentication {
 
     fn exempt_from_eviction(&self) {
         if let Some((table, address, id)) = &self.entry {
-            lock(table).remove(*address, *id);
+            table.lock().remove(*address, *id);
         }
     }
 }
@@ -188,7 +187,7 @@ mod tests {
         assert!(take(&slots, 2).is_none() && !first.evicted.is_cancelled());
         drop(first);
         drop(take(&slots, 2).unwrap());
-        assert!(lock(&slots.unauthenticated).by_address.is_empty());
+        assert!(slots.unauthenticated.lock().by_address.is_empty());
     }
 
     #[test]

@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::sync::Mutex;
 use std::time::UNIX_EPOCH;
 
 use flotilla_proto::v1::LogLine;
 use flotilla_types::nanoseconds;
+use parking_lot::Mutex;
 use prost::Message as _;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -21,7 +21,6 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use super::PANIC_TARGET;
 use crate::auth::audit;
-use crate::lock::lock;
 
 /// Maximum encoded size of the lines that are kept. This is a few thousand lines.
 const BYTES_MAX: usize = 512 << 10;
@@ -46,11 +45,11 @@ impl RecentLog {
 
     /// Returns a copy of the lines, oldest first.
     pub(crate) fn lines(&self) -> Vec<LogLine> {
-        lock(&self.0).lines.iter().cloned().collect()
+        self.0.lock().lines.iter().cloned().collect()
     }
 
     fn push(&self, line: LogLine) {
-        let mut buffer = lock(&self.0);
+        let mut buffer = self.0.lock();
         buffer.bytes += line.encoded_len();
         buffer.lines.push_back(line);
         while buffer.bytes > BYTES_MAX

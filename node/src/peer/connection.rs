@@ -24,7 +24,6 @@ use super::link::{HeartbeatItem, Link};
 use super::metrics::ConnectionClass;
 use super::{Peers, convert};
 use crate::listener::{Dialer, Stream};
-use crate::lock::lock;
 
 /// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
 /// connection keeps a buffer as large as its largest frame.
@@ -57,7 +56,7 @@ pub(crate) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, S
 
 /// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses its open one.
 pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Status> {
-    if let Some(shared) = peers.link(peer).and_then(|link| lock(&link.shared_channel).clone()) {
+    if let Some(shared) = peers.link(peer).and_then(|link| link.shared_channel.lock().clone()) {
         return Ok(shared);
     }
     let address = address(peers, peer)?;
@@ -173,7 +172,7 @@ async fn back_off(pause: Duration, peer_connected: &mut watch::Receiver<()>) {
 /// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
 pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let cause = heartbeats_until_failure(&peers, &link).await;
-    lock(&link.reachability).disconnected();
+    link.reachability.lock().disconnected();
     link.heartbeats.shut();
     link.liveness.shut();
     cause
@@ -216,7 +215,7 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
                 let mono = peers.clock.mono();
                 let sent_at = (response.ping_sent_ns != 0).then(|| Duration::from_nanos(response.ping_sent_ns));
                 let round_trip = sent_at.and_then(|sent_at| mono.checked_sub(sent_at));
-                lock(&link.reachability).responded(mono, round_trip);
+                link.reachability.lock().responded(mono, round_trip);
                 if let Some(round_trip) = round_trip {
                     peers.metrics(link.peer).locality.round_trip.record(round_trip);
                 }

@@ -9,15 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{Contact, Generation, Locality, Member, RangeDescriptor, StoreId, StoreUuid, VersionRange};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::watch;
-
-use crate::lock::lock;
 
 const FILE: &str = "peers.json";
 const VERSION: u32 = 1;
@@ -184,7 +183,7 @@ impl Directory {
     /// Addresses from a handshake with this process take precedence. Addresses loaded from the file do not, because two
     /// nodes that both moved while they were down cannot reach each other to correct them.
     pub fn learn(&self, members: Vec<Member>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut any_changed = false;
         for member in members {
             any_changed |= match state.members.get_mut(&member.store) {
@@ -210,7 +209,7 @@ impl Directory {
 
     /// Records that `stores` were removed from the cluster. This cannot be undone.
     pub fn learn_removed(&self, stores: impl IntoIterator<Item = StoreId>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = state.removed.len();
         state.removed.extend(stores);
         let changed = state.removed.len() > before;
@@ -224,7 +223,7 @@ impl Directory {
     /// Returns whether `store` is known to have been removed from the cluster.
     #[must_use]
     pub fn is_removed(&self, store: StoreId) -> bool {
-        self.state().removed.contains(&store)
+        self.state.lock().removed.contains(&store)
     }
 
     /// Verifies that the store directory with this UUID does not belong to a removed store.
@@ -232,7 +231,7 @@ impl Directory {
     /// # Errors
     /// The store was removed.
     pub fn check_not_removed(&self, uuid: StoreUuid) -> Result<(), Removed> {
-        let state = self.state();
+        let state = self.state.lock();
         let has_uuid = |store: &&StoreId| state.members.get(store).is_some_and(|known| known.member.uuid == uuid);
         state.removed.iter().find(has_uuid).map_or(Ok(()), |store| Err(Removed(*store)))
     }
@@ -259,7 +258,7 @@ impl Directory {
         recovered: LogSeq,
     ) -> Result<(), HandshakeError> {
         let (store, presented) = (member.store, member.uuid);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.removed.contains(&store) {
             return Err(Removed(store).into());
         }
@@ -288,7 +287,7 @@ impl Directory {
     /// Records the log position that a node reported as synced. This does not trigger a save; the value is written with
     /// the next one.
     pub fn record_synced(&self, store: StoreId, boot: u32, synced: LogSeq) {
-        if let Some(known) = self.state().members.get_mut(&store).filter(|known| known.boot == boot) {
+        if let Some(known) = self.state.lock().members.get_mut(&store).filter(|known| known.boot == boot) {
             known.synced = known.synced.max(synced);
         }
     }
@@ -296,19 +295,19 @@ impl Directory {
     /// Returns the highest boot count seen for `store`, or 0 if there has been no handshake.
     #[must_use]
     pub fn boot(&self, store: StoreId) -> u32 {
-        self.state().members.get(&store).map_or(0, |known| known.boot)
+        self.state.lock().members.get(&store).map_or(0, |known| known.boot)
     }
 
     /// Returns whether the node with this UUID has ever sent a handshake, which proves that it has created its store.
     #[must_use]
     pub fn has_started(&self, uuid: StoreUuid) -> bool {
-        self.state().members.values().any(|known| known.member.uuid == uuid && known.boot > 0)
+        self.state.lock().members.values().any(|known| known.member.uuid == uuid && known.boot > 0)
     }
 
     /// Returns the current members, ordered by store id.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        let state = self.state();
+        let state = self.state.lock();
         let all = state.members.values().map(|known| &known.member);
         all.filter(|member| !state.removed.contains(&member.store)).cloned().collect()
     }
@@ -316,25 +315,25 @@ impl Directory {
     /// Returns the current and the removed members, ordered by store id.
     #[must_use]
     pub fn all_members(&self) -> Vec<Member> {
-        self.state().members.values().map(|known| known.member.clone()).collect()
+        self.state.lock().members.values().map(|known| known.member.clone()).collect()
     }
 
     /// Returns the stores that are known to have been removed from the cluster.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<StoreId> {
-        self.state().removed.clone()
+        self.state.lock().removed.clone()
     }
 
     /// Returns the stores that have sent a valid handshake to this process.
     #[must_use]
     pub fn verified(&self) -> Vec<StoreId> {
-        self.state().members.values().filter(|known| known.verified).map(|known| known.member.store).collect()
+        self.state.lock().members.values().filter(|known| known.verified).map(|known| known.member.store).collect()
     }
 
     /// Returns the addresses and locality of `store`, if it is a current member.
     #[must_use]
     pub fn contact(&self, store: StoreId) -> Option<Contact> {
-        let state = self.state();
+        let state = self.state.lock();
         let known = state.members.get(&store).filter(|_| !state.removed.contains(&store));
         known.map(|known| known.member.contact.clone())
     }
@@ -343,18 +342,18 @@ impl Directory {
     /// known.
     #[must_use]
     pub fn diversity(&self, store: StoreId, from: &Locality) -> Option<usize> {
-        self.state().members.get(&store).map(|known| known.member.contact.locality.diversity(from))
+        self.state.lock().members.get(&store).map(|known| known.member.contact.locality.diversity(from))
     }
 
     /// Returns the newest known meta1 descriptor.
     #[must_use]
     pub fn root(&self) -> Option<RangeDescriptor> {
-        self.state().root.clone()
+        self.state.lock().root.clone()
     }
 
     /// Records a meta1 descriptor if it is newer than the known one.
     pub fn learn_root(&self, descriptor: RangeDescriptor) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let known = state.root.as_ref().map_or(Generation(0), |root| root.generation);
         if descriptor.generation <= known {
             return;
@@ -376,7 +375,7 @@ impl Directory {
     /// A disk operation failed. The file holds either the old or the new contents.
     pub fn save(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        let _saving = lock(&self.saving);
+        let _saving = self.saving.lock();
         let bytes = serde_json::to_vec_pretty(&self.to_file()).map_err(io::Error::other)?;
         let temporary = file.with_extension("tmp");
         fs::write(&temporary, bytes)?;
@@ -387,7 +386,7 @@ impl Directory {
     }
 
     fn to_file(&self) -> File {
-        let state = self.state();
+        let state = self.state.lock();
         let row = |known: &MemberRecord| {
             let Member { store, uuid, contact } = &known.member;
             Row {
@@ -415,10 +414,6 @@ impl Directory {
 
     fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
     }
 }
 

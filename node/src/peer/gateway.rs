@@ -11,7 +11,7 @@
 //! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Clock as _;
@@ -20,6 +20,7 @@ use flotilla_storage::log::LogSeq;
 use flotilla_types::{ClusterId, Contact, Locality, StoreId, StoreUuid, Timestamp, nanoseconds};
 use futures::{Stream, StreamExt as _, stream};
 use metrics::{Gauge, gauge};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -29,7 +30,6 @@ use super::link::Link;
 use super::metrics::{LocalityMetrics, PeerMetrics};
 use super::{Peers, connection};
 use crate::clock::NodeClock;
-use crate::lock::lock;
 use crate::store::Identity;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,8 +54,8 @@ impl Peers {
 /// Connects to a node and pings it until the connection fails. Returns the cause.
 pub(super) async fn ping(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let Err(cause) = ping_until_failure(&peers, &link).await;
-    *lock(&link.shared_channel) = None;
-    lock(&link.reachability).disconnected();
+    *link.shared_channel.lock() = None;
+    link.reachability.lock().disconnected();
     cause
 }
 
@@ -74,7 +74,7 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     let _end_pings = ended.drop_guard();
     let mut responses = PeerClient::new(channel.clone()).ping(pings).await?.into_inner();
     let mut signals = pin!(peers.receive_signals(PeerClient::new(channel.clone())));
-    *lock(&link.shared_channel) = Some(channel);
+    *link.shared_channel.lock() = Some(channel);
     // The node is reachable again, so the Raft connection need not wait for its backoff.
     link.peer_connected.send_replace(());
     loop {
@@ -89,7 +89,7 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
         }
         let (sent_at, now) = (Duration::from_nanos(response.sent_ns), peers.clock.readings());
         let round_trip = now.mono.saturating_sub(sent_at);
-        lock(&link.reachability).responded(now.mono, Some(round_trip));
+        link.reachability.lock().responded(now.mono, Some(round_trip));
         let metrics = peers.metrics(link.peer);
         metrics.locality.round_trip.record(round_trip);
         if let Some(wall) = response.wall_ns.map(Duration::from_nanos) {
@@ -142,7 +142,7 @@ impl ConnectedGateway {
     /// Returns the node whose locality is nearest to the gateway's. Load statistics count the gateway's requests as
     /// coming from that node, because the placement driver moves leaders towards their load but knows no gateways.
     pub(super) fn nearest_member(&self, peers: &Peers) -> StoreId {
-        let (nearest, changes) = &mut *lock(&self.nearest);
+        let (nearest, changes) = &mut *self.nearest.lock();
         if changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let members = peers.directory.members().into_iter();

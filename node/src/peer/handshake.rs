@@ -3,18 +3,17 @@
 //! the cluster, and that its store directory was not copied or rolled back.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{ClusterId, ClusterVersion, Contact, Member, StoreId, StoreUuid, VersionRange, nanoseconds};
+use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::directory::{Directory, HandshakeError};
-use crate::lock::lock;
 use crate::store::Identity;
 
 /// Metadata key that marks a rejection as fencing. Its value is [`Fence::as_str`].
@@ -176,7 +175,7 @@ impl RejectionLog {
 
     /// Records a rejection, and returns whether it has not been logged yet.
     pub(super) fn is_new(&self, caller: StoreId, reason: &str) -> bool {
-        let mut logged = lock(&self.0);
+        let mut logged = self.0.lock();
         if logged.len() >= Self::MAX {
             logged.clear();
         }
@@ -316,7 +315,7 @@ mod tests {
         }
         for caller in 0..5000 {
             rejections.is_new(StoreId(caller), "many");
-            assert!(lock(&rejections.0).len() <= RejectionLog::MAX);
+            assert!(rejections.0.lock().len() <= RejectionLog::MAX);
         }
     }
 }

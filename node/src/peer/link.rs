@@ -2,7 +2,6 @@
 //! await an acknowledgement.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -11,13 +10,13 @@ use flotilla_proto::internal::ForwardedRequest;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReplicaId, StoreId, Term, TxnOp};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 
 use super::outbox::{ByteSize, Outbox};
 use super::reachability::Reachability;
-use crate::lock::lock;
 
 /// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
 /// Raft resends dropped messages.
@@ -162,26 +161,26 @@ impl Link {
 
     /// Returns whether the heartbeat connection is established.
     pub(super) fn is_up(&self) -> bool {
-        lock(&self.reachability).is_up()
+        self.reachability.lock().is_up()
     }
 
     /// Returns whether the peer has responded on the current Raft connection. The kernel of a stopped process accepts a
     /// connection too.
     pub(super) fn has_responded(&self) -> bool {
-        lock(&self.unacknowledged).responded
+        self.unacknowledged.lock().responded
     }
 
     /// Records that the peer has announced a graceful shutdown.
     pub(super) fn on_shutdown_notice(&self, mono: Duration) {
         tracing::info!(peer = %self.peer, "peer is shutting down");
-        let mut reachability = lock(&self.reachability);
+        let mut reachability = self.reachability.lock();
         reachability.responded(mono, None);
         reachability.expect_absence();
     }
 
     /// Returns whether the peer should be reported as unreachable now, and if so records the report.
     pub(super) fn report_due(&self, mono: Duration) -> bool {
-        let mut reported_at = lock(&self.reported_at);
+        let mut reported_at = self.reported_at.lock();
         let due = reported_at.is_none_or(|at| mono.saturating_sub(at) >= REPORT_INTERVAL);
         if due {
             *reported_at = Some(mono);
@@ -199,7 +198,7 @@ impl Link {
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (response, outcome) = oneshot::channel();
-        lock(&self.waiting).insert(id, Waiting { response, progress, frame: None });
+        self.waiting.lock().insert(id, Waiting { response, progress, frame: None });
         let request =
             ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
         if self.raft.queued().1 > self.requests_bytes_max {
@@ -216,7 +215,7 @@ impl Link {
     /// Records that the link is so slow that a response should have at most `bytes`. A larger one could outlast the
     /// deadline of its request, and would delay all responses behind it.
     pub(super) fn limit_scans(&self, bytes: u64, mono: Duration) {
-        *lock(&self.scan_limit) = Some((bytes.max(SCAN_BYTES_MIN), mono));
+        *self.scan_limit.lock() = Some((bytes.max(SCAN_BYTES_MIN), mono));
     }
 
     /// Lowers the size limit of a scan to what the link can carry. The router continues at the response's resume key.
@@ -224,7 +223,7 @@ impl Link {
     pub(super) fn fit_scan(&self, command: &mut Command, mono: impl FnOnce() -> Duration) {
         if let Command::Read { read: Read::Scan { bytes_max, .. }, .. }
         | Command::Txn { op: TxnOp::Scan { bytes_max, .. }, .. } = command
-            && let Some((bytes, measured_at)) = *lock(&self.scan_limit)
+            && let Some((bytes, measured_at)) = *self.scan_limit.lock()
         {
             let doublings = mono().saturating_sub(measured_at).as_secs() / SCAN_LIMIT_DOUBLING.as_secs();
             *bytes_max = bytes.saturating_mul(1 << doublings.min(32)).min(*bytes_max);
@@ -233,7 +232,7 @@ impl Link {
 
     /// Completes the pending request `id`. Does nothing if the request is no longer pending.
     pub(super) fn complete(&self, id: u64, result: Result<RangeReply, SendError>) {
-        let waiting = lock(&self.waiting).remove(&id);
+        let waiting = self.waiting.lock().remove(&id);
         if let Some(waiting) = waiting {
             // The send fails if the caller has stopped waiting.
             let _ = waiting.response.send(result);
@@ -248,7 +247,7 @@ impl Link {
             }
         }
         self.fail_pending(reason);
-        let mut unacknowledged = lock(&self.unacknowledged);
+        let mut unacknowledged = self.unacknowledged.lock();
         let last = unacknowledged.frames.back().map(|(_, sent_at)| *sent_at);
         // A peer that never responded on this connection is down and not stuck, so it starts afresh when it returns.
         let stuck = unacknowledged.since().zip(last).filter(|_| unacknowledged.responded);
@@ -257,7 +256,7 @@ impl Link {
 
     /// Fails all pending requests as ambiguous: the peer may or may not execute them.
     pub(super) fn fail_pending(&self, reason: &str) {
-        let lost: Vec<_> = std::mem::take(&mut *lock(&self.waiting)).into_values().collect();
+        let lost: Vec<_> = std::mem::take(&mut *self.waiting.lock()).into_values().collect();
         for waiting in lost {
             let _ = waiting.response.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
         }
@@ -266,13 +265,13 @@ impl Link {
     /// Opens the Raft queue for a new connection, and returns the incarnation that its sender must use.
     pub(super) fn open_raft(&self) -> u64 {
         let incarnation = self.raft.open();
-        lock(&self.unacknowledged).incarnation = incarnation;
+        self.unacknowledged.lock().incarnation = incarnation;
         incarnation
     }
 
     /// Records that frame `number` was sent. Frames of earlier incarnations are ignored.
     pub(super) fn sent(&self, incarnation: u64, number: u64, mono: Duration) {
-        let mut unacknowledged = lock(&self.unacknowledged);
+        let mut unacknowledged = self.unacknowledged.lock();
         if unacknowledged.incarnation == incarnation {
             let stuck = unacknowledged.stuck.filter(|(_, last)| mono.saturating_sub(*last) < STUCK_EXPIRY);
             unacknowledged.stuck = stuck;
@@ -282,7 +281,7 @@ impl Link {
 
     /// Records that frame `number` carries `requests`.
     pub(super) fn sent_requests(&self, number: u64, requests: &[ForwardedRequest]) {
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = self.waiting.lock();
         for request in requests {
             if let Some(waiting) = waiting.get_mut(&request.id) {
                 waiting.frame = Some(number);
@@ -292,7 +291,7 @@ impl Link {
 
     /// Records the peer's acknowledgement of all frames up to and including `number`.
     pub(super) fn acknowledged(&self, number: u64) {
-        let mut unacknowledged = lock(&self.unacknowledged);
+        let mut unacknowledged = self.unacknowledged.lock();
         unacknowledged.responded = true;
         while unacknowledged.frames.front().is_some_and(|(sent, _)| *sent <= number) {
             unacknowledged.frames.pop_front();
@@ -303,8 +302,8 @@ impl Link {
     /// Records that part of a large message has crossed the connection, in either direction. The message delays
     /// the requests that are queued or were sent after frame `after_frame`. They count as moving until the next check.
     pub(super) fn made_progress(&self, mono: Duration, after_frame: u64) {
-        lock(&self.unacknowledged).progress_at = mono;
-        for waiting in lock(&self.waiting).values() {
+        self.unacknowledged.lock().progress_at = mono;
+        for waiting in self.waiting.lock().values() {
             if waiting.frame.is_none_or(|frame| frame > after_frame) {
                 waiting.progress.record(mono + PROGRESS_INTERVAL);
             }
@@ -313,7 +312,7 @@ impl Link {
 
     /// Returns the monotonic time since which an acknowledgement has been outstanding without progress, if one is.
     pub(super) fn unacknowledged_since(&self) -> Option<Duration> {
-        lock(&self.unacknowledged).since()
+        self.unacknowledged.lock().since()
     }
 
     /// Returns how long an acknowledgement has been outstanding, or zero if none is.
@@ -338,7 +337,7 @@ pub(super) struct Pending<'a> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        lock(&self.link.waiting).remove(&self.id);
+        self.link.waiting.lock().remove(&self.id);
     }
 }
 
@@ -383,7 +382,7 @@ mod tests {
         drop(pending);
         let (pending, _outcome) = link.forward(request(), None, AttemptProgress::default());
         drop(pending);
-        assert!(lock(&link.waiting).is_empty());
+        assert!(link.waiting.lock().is_empty());
         link.complete(2, Err(SendError::Lost(String::new())));
     }
 

@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -53,6 +53,7 @@ use flotilla_types::{
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::{FutureExt as _, stream};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +70,6 @@ pub use self::raft::fuzz;
 use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
-use crate::lock::lock;
 use crate::ports::{Network, SnapshotSink};
 use crate::store::StoreHandle;
 
@@ -187,7 +187,7 @@ impl Peers {
 
     /// Sets the cluster id that this node reports to others: the cluster that it belongs to or is about to initialise.
     pub fn set_cluster(&self, cluster: Option<ClusterId>) {
-        *lock(&self.cluster) = cluster;
+        *self.cluster.lock() = cluster;
     }
 
     /// Rejects peers whose binaries do not support `version`, from now on and also on established connections.
@@ -208,7 +208,7 @@ impl Peers {
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        *lock(&self.cluster)
+        *self.cluster.lock()
     }
 
     /// Attaches the node's running store, and starts connecting to peers and accepting their handshakes.
@@ -266,13 +266,13 @@ impl Peers {
     pub fn statuses(&self) -> Vec<PeerStatus> {
         let mono = self.clock.mono();
         let links = self.directory.members().into_iter().filter_map(|member| self.link(member.store));
-        links.map(|link| lock(&link.reachability).status(link.peer, mono)).collect()
+        links.map(|link| link.reachability.lock().status(link.peer, mono)).collect()
     }
 
     /// Returns the members to which no heartbeat connection is established, ordered by store id.
     pub(crate) fn absences(&self) -> Vec<Absence> {
         let mono = self.clock.mono();
-        let absences = self.links.iter().filter_map(|link| lock(&link.reachability).absence(link.peer, mono));
+        let absences = self.links.iter().filter_map(|link| link.reachability.lock().absence(link.peer, mono));
         let mut absences: Vec<_> = absences.collect();
         absences.sort_unstable_by_key(|absence| absence.peer);
         absences
@@ -568,7 +568,7 @@ impl Peers {
     /// Concurrent callers share one lookup, because it opens a connection to every member.
     fn look_up_root(self: Arc<Self>) -> CancellationToken {
         let done = {
-            let mut current = lock(&self.root_lookup);
+            let mut current = self.root_lookup.lock();
             if let Some(in_flight) = current.as_ref().filter(|done| !done.is_cancelled()) {
                 return in_flight.clone();
             }
@@ -703,7 +703,7 @@ impl flotilla_kv::Transport for PeerNetwork {
 
     fn round_trip(&self, to: StoreId) -> Option<Duration> {
         let link = self.0.link(to)?;
-        lock(&link.reachability).status(to, self.0.clock.mono()).round_trip
+        link.reachability.lock().status(to, self.0.clock.mono()).round_trip
     }
 
     fn distance(&self, to: StoreId) -> usize {

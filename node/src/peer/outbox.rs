@@ -1,11 +1,9 @@
 //! A bounded send queue between producers that must not block and one sending task.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-
-use crate::lock::lock;
 
 /// An item whose size counts towards a queue's byte limit.
 pub(super) trait ByteSize {
@@ -124,7 +122,7 @@ impl<T: ByteSize> Outbox<T> {
     }
 
     fn state(&self) -> MutexGuard<'_, State<T>> {
-        lock(&self.state)
+        self.state.lock()
     }
 }
 

@@ -10,19 +10,19 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, SessionSignal, SignalOutcome, peer_client::PeerClient};
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::Peers;
-use crate::lock::lock;
 use crate::store::Identity;
 
 /// Maximum number of signals that are queued for one subscriber, and of those that wait for its response.
@@ -158,7 +158,7 @@ impl Signals {
         messages: Streaming<wire::SignalSubscription>,
     ) -> impl Stream<Item = Result<SessionSignal, Status>> + use<> {
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
-        let mut subscribers = lock(&self.subscribers);
+        let mut subscribers = self.subscribers.lock();
         subscribers.retain(|(_, sender)| !sender.is_closed());
         subscribers.push((SqlInstance(instance), sender));
         stream::unfold(Subscription { queue, messages, unanswered: VecDeque::new() }, Subscription::next)
@@ -166,7 +166,9 @@ impl Signals {
 
     async fn send_to_subscribers(&self, signal: &SessionSignal) -> Result<SignalOutcome, Status> {
         let instance = SqlInstance::of_process(signal.process_id);
-        let mut deliveries: FuturesUnordered<_> = lock(&self.subscribers)
+        let mut deliveries: FuturesUnordered<_> = self
+            .subscribers
+            .lock()
             .iter()
             .filter(|(subscriber, sender)| *subscriber == instance && !sender.is_closed())
             .map(|(_, sender)| deliver(sender.clone(), signal.clone()))

@@ -25,12 +25,13 @@ mod startup;
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_sql_lite::{Engine, EngineConfig, EngineServices, Roles, SqlError, SqlState};
 use flotilla_system::auth::Catalog;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -39,7 +40,6 @@ use self::cancel::CancelLimiter;
 use crate::clock::NodeClock;
 use crate::cluster::Cluster;
 use crate::listener::Listener;
-use crate::lock::lock;
 use crate::peer::{Peers, SqlInstance};
 use crate::rpc::NodeContext;
 use crate::sql_threads::SqlThreads;
@@ -139,14 +139,14 @@ impl Server {
         while is_draining.wait_for(|is_draining| *is_draining).await.is_ok() {
             let close = async {
                 tokio::time::sleep(wait).await;
-                lock(&self.closing).cancel();
+                self.closing.lock().cancel();
                 std::future::pending::<()>().await;
             };
             tokio::select! {
                 () = close => {}
                 _ = is_draining.wait_for(|is_draining| !*is_draining) => {}
             }
-            let mut closing = lock(&self.closing);
+            let mut closing = self.closing.lock();
             if closing.is_cancelled() {
                 *closing = self.stop.child_token();
             }

@@ -24,7 +24,6 @@ use super::scram::{Exchange, MECHANISM};
 use super::{RETRY_HINT, Server, connection};
 use crate::auth::{Principal, Source, audit};
 use crate::listener::{Connection, Control, Stream};
-use crate::lock::lock;
 
 /// Serves one connection until it closes.
 pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }: Connection) {
@@ -32,7 +31,7 @@ pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }:
     let (reader, writer) = tokio::io::split(stream);
     let mut handshake =
         Handshake { server: &server, control: &control, reader, input: BytesMut::new(), writer: Writer::new(writer) };
-    let closing = lock(&server.closing).child_token();
+    let closing = server.closing.lock().child_token();
     match handshake.run(is_encrypted, &closing).await {
         Ok(Some((session, principal))) => {
             control.set_handshake_done();
@@ -160,7 +159,7 @@ impl Handshake<'_> {
         let exchange = Exchange::begin(&first, &salt, verifier.iterations().get(), &nonce)?;
         let last = self.challenge(Authentication::SASLContinue(exchange.server_first.clone().into())).await?;
 
-        let (source, mut throttle) = (Source::new(remote.ip(), user), lock(server.context.login_throttle()));
+        let (source, mut throttle) = (Source::new(remote.ip(), user), server.context.login_throttle().lock());
         if let Some(delay) = throttle.delay(&source, Instant::now()) {
             audit::throttled_login();
             return Err(rejected(format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil())));

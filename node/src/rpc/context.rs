@@ -1,7 +1,7 @@
 //! The interface through which the gRPC services reach the rest of the node. `run` implements it, so that `rpc` does
 //! not depend on the store or on cluster membership.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_coordination::Coordinator;
@@ -16,6 +16,7 @@ use flotilla_types::{
     CheckId, ClusterId, Locality, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
 };
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;

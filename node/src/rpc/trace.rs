@@ -8,15 +8,14 @@
 //! are not its children.
 
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use flotilla_kv::{Router, Trace};
 use flotilla_types::{RequestId, TxnId};
+use parking_lot::Mutex;
 use tracing::field::{Empty, debug, display};
 use tracing::{Instrument as _, Level, Span};
 
-use crate::lock::lock;
 use crate::rate_limit::RateLimit;
 
 /// The slow-request log has at most `LINES_MAX` lines per `WINDOW`. During an outage, every request is slow.
@@ -57,7 +56,7 @@ impl Traced<'_> {
     #[cold]
     fn log_slow(self, elapsed: Duration, failed: bool, trace: &Trace) {
         metrics::counter!("flotilla_slow_requests_total").increment(1);
-        let Some(suppressed) = lock(&SLOW_LOG).admit(Instant::now()) else { return };
+        let Some(suppressed) = SLOW_LOG.lock().admit(Instant::now()) else { return };
         let millis = |time: Duration| debug(Duration::from_millis(flotilla_types::milliseconds(time)));
         tracing::info!(
             target: "slow_request",

@@ -3,7 +3,7 @@
 //! the same implementation, and never gets a store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -19,6 +19,7 @@ use flotilla_types::{
     CheckId, ClusterId, LogIndex, NodeId, PeerStatus, RangeId, ReplicaHash, StoreId, Term, Timestamp,
 };
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::Channel;
 

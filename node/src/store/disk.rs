@@ -9,18 +9,18 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError};
 use flotilla_storage::reserve::Reserve;
 use metrics::gauge;
+use parking_lot::Mutex;
 use rustix::fs::statvfs;
 
 use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Mailbox;
-use crate::lock::lock;
 
 const GIB: u64 = 1 << 30;
 /// Shortest polling interval, used near the watermark so that a fast disk cannot fill up between two checks.
@@ -118,7 +118,7 @@ impl DiskMonitor {
 
     fn read_space(&self) -> io::Result<Space> {
         let space = self.probe.space(&self.dir)?;
-        *lock(&self.latest) = space;
+        *self.latest.lock() = space;
         Ok(space)
     }
 

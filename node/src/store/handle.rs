@@ -1,7 +1,7 @@
 //! The interface through which the rest of the node uses its store.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -17,6 +17,7 @@ use flotilla_types::{
     RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
 use metrics::Counter;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::disk::Space;
@@ -28,7 +29,6 @@ use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
 use crate::clock::NodeClock;
-use crate::lock::lock;
 
 /// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
 /// case requests fail with `StoreNotServing`.
@@ -217,7 +217,7 @@ impl StoreHandle {
     #[must_use]
     pub fn health(&self) -> StoreHealth {
         let shared = &self.shared;
-        let space = *lock(&shared.space);
+        let space = *shared.space.lock();
         StoreHealth {
             cpus: shared.cpus,
             capacity_bytes: space.total,
@@ -240,7 +240,7 @@ impl StoreHandle {
         StoreProgress {
             log_write: self.shared.write_timer.elapsed(),
             iterations: self.shared.iterations.load(Ordering::Relaxed),
-            leaderless: lock(&self.shared.leaderless).clone(),
+            leaderless: self.shared.leaderless.lock().clone(),
         }
     }
 

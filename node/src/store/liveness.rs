@@ -10,8 +10,8 @@
 //! also monitors the wall clock, and suspends the store if the clock cannot be trusted (docs/design/leases.md, 1.4).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -22,11 +22,11 @@ use flotilla_range::liveness::{
 use flotilla_storage::log::LogOp;
 use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
+use parking_lot::{Condvar, Mutex};
 
 use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Mailbox;
 use crate::clock::{NodeClock, Readings};
-use crate::lock::lock;
 use crate::ports::Network;
 
 /// Maximum number of queued liveness messages. Each peer sends two per heartbeat interval, so this suffices for
@@ -83,12 +83,8 @@ impl Batch {
 }
 
 impl LivenessMailbox {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     fn put(&self, change: impl FnOnce(&mut Batch)) {
-        change(&mut self.state().batch);
+        change(&mut self.state.lock().batch);
         self.filled.notify_one();
     }
 
@@ -127,14 +123,14 @@ impl LivenessMailbox {
     }
 
     pub(crate) fn close(&self) {
-        self.state().closed = true;
+        self.state.lock().closed = true;
         self.filled.notify_one();
     }
 
     /// Waits for input or until `until`, and takes everything that is queued. Returns `None` once the mailbox is
     /// closed.
     fn take(&self, until: Instant) -> Option<Batch> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if state.closed {
                 return None;
@@ -143,19 +139,19 @@ impl LivenessMailbox {
             if !state.batch.is_empty() || remaining.is_zero() {
                 return Some(std::mem::take(&mut state.batch));
             }
-            state = self.filled.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.filled.wait_for(&mut state, remaining);
         }
     }
 
     /// Sleeps until `until`. Returns false, possibly early, if the mailbox is closed.
     fn sleep_until(&self, until: Instant) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
             if state.closed || remaining.is_zero() {
                 return !state.closed;
             }
-            state = self.filled.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.filled.wait_for(&mut state, remaining);
         }
     }
 }

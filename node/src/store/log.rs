@@ -1,18 +1,18 @@
 //! Adapters around the Raft log: an observer that tracks the log writer's progress and failures, and a reader for Raft
 //! groups.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_range::raft::LogRead;
 use flotilla_storage::log::{LogEntry, LogFatal, LogStore, ReadLogError};
 use flotilla_storage::writer::LogObserver;
 use flotilla_types::{LogIndex, RangeId};
+use parking_lot::Mutex;
 
 use super::fatal::OnFailure;
 use super::metrics::LogMetrics;
-use crate::lock::lock;
 
 /// The time constant of the moving average of log write durations.
 const MEAN_TIME_CONSTANT: Duration = Duration::from_secs(5);
@@ -43,22 +43,22 @@ impl WriteTimes {
 
 impl WriteTimer {
     fn start(&self, now: Instant) {
-        lock(&self.0).started = Some(now);
+        self.0.lock().started = Some(now);
     }
 
     fn finish(&self, now: Instant) {
-        let mut times = lock(&self.0);
+        let mut times = self.0.lock();
         *times = WriteTimes { started: None, finished: Some((now, times.mean(now))) };
     }
 
     /// Returns how long the current write has taken so far, or zero if the writer is idle.
     pub(crate) fn elapsed(&self) -> Duration {
-        lock(&self.0).started.map_or(Duration::ZERO, |since| since.elapsed())
+        self.0.lock().started.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the mean duration of recent writes, including the one in progress. It decays while there are none.
     pub(crate) fn recent_mean(&self, now: Instant) -> Duration {
-        lock(&self.0).mean(now)
+        self.0.lock().mean(now)
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         for (error, code) in [(LogFatal::Io("fdatasync: EIO".to_owned()), 4), (LogFatal::DiskFull, 5)] {
             let (failure_tx, failures) = crossbeam::channel::bounded(1);
             let failure_tx = Mutex::new(failure_tx);
-            let on_failure = OnFailure::new(move |failure: Failure| drop(failure_tx.lock().unwrap().send(failure)));
+            let on_failure = OnFailure::new(move |failure: Failure| drop(failure_tx.lock().send(failure)));
             let log: Arc<dyn LogStore> = Arc::new(FailingLog(error));
             let (metrics, synced) = (LogMetrics::new(), Arc::default());
             let observer = Observer { metrics, on_failure, log: Arc::clone(&log), synced, write_timer: Arc::default() };

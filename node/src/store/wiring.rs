@@ -1,7 +1,7 @@
 //! Creates the state that a store's threads share, and assembles each thread's dependencies from it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::channel::Receiver;
@@ -12,6 +12,7 @@ use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::LogWriter;
+use parking_lot::Mutex;
 
 use super::config::StoreConfig;
 use super::disk::Space;

@@ -5,7 +5,7 @@
 //! only polls.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -19,11 +19,11 @@ use flotilla_system::placement::PlacementHandle;
 use flotilla_types::{StoreId, keys};
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::System;
 use crate::clock::ticks;
-use crate::lock::lock;
 use crate::peer::Peers;
 use crate::store::StoreHandle;
 
@@ -71,7 +71,7 @@ impl NodeLifecycle {
     /// Returns the membership of `store` as of the last read, which is normally at most two seconds old.
     #[must_use]
     pub fn membership(&self, store: StoreId) -> Membership {
-        if self.peers.directory.is_removed(store) { Membership::Removed } else { lock(&self.known).of(store) }
+        if self.peers.directory.is_removed(store) { Membership::Removed } else { self.known.lock().of(store) }
     }
 
     /// Returns a receiver of whether this node is draining. A drain from before its restart does not count.
@@ -97,7 +97,7 @@ impl NodeLifecycle {
     /// Fails if the system range is unavailable or the record is corrupt.
     pub async fn refresh(&self, deadline: Duration) -> Result<(), SystemError> {
         let read = Memberships::read(&self.router, deadline).await?;
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         // Concurrent reads may complete out of order.
         if read.is_newer_than(&known) {
             *known = read;
@@ -167,7 +167,7 @@ impl NodeLifecycle {
         self.refresh(deadline).await?;
         let Some(local) = &self.store else { return Ok(()) };
         let (store, boot) = (local.store(), local.boot());
-        if lock(&self.known).was_drained_before(store, boot) {
+        if self.known.lock().was_drained_before(store, boot) {
             self.nodes.end_drain_after_restart(store, boot, deadline).await?;
             self.refresh(deadline).await?;
         }

@@ -10,7 +10,7 @@ mod catalog;
 mod lifecycle;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_backup::Backups;
@@ -21,6 +21,7 @@ use flotilla_system::events::{self, EventLog};
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::settings::{self, Assignment, ClusterSettings, Overrides};
 use flotilla_types::RangeId;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -29,7 +30,6 @@ use tokio_util::task::TaskTracker;
 
 pub use self::catalog::CatalogCache;
 pub use self::lifecycle::NodeLifecycle;
-use crate::lock::lock;
 use crate::store::StoreHandle;
 
 /// Interval between reads of the settings.
@@ -168,7 +168,7 @@ impl System {
 
     /// Puts `overrides` into effect, unless the same or a later version already is.
     fn apply(&self, overrides: &Overrides) -> Result<(), SystemError> {
-        let mut version = lock(&self.settings_version);
+        let mut version = self.settings_version.lock();
         if *version >= Some(overrides.version) {
             return Ok(());
         }

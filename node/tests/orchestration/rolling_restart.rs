@@ -1,14 +1,15 @@
 //! A rolling restart that is gated by readiness, under traffic that passes through a load balancer.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_client::{Client, Discovery, Options, Readiness, readiness};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_types::keys;
+use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -87,11 +88,11 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     let (is_blocked, current_target) = (Arc::clone(&blocked), Arc::clone(&target));
     let filter = proxy(&mut proxies, move |first| {
         let passes = first == b'P' || !is_blocked.load(Ordering::Relaxed);
-        std::future::ready(current_target.lock().unwrap().filter(|_| passes))
+        std::future::ready(current_target.lock().filter(|_| passes))
     });
     let config = NodeConfig { peer_advertise: Some(filter.await), ..cluster.config(3) };
     let node = start_node(config).await;
-    *target.lock().unwrap() = Some(node.peer_address());
+    *target.lock() = Some(node.peer_address());
     let waits_for_replicas = async || {
         let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
         // The reason names only five ranges, so it omits the new one if all six are behind.

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use flotilla_types::{
     Admin, CheckId, ClusterId, Command, ConfTarget, Key, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, Read, ReadAt, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
+use parking_lot::Mutex;
 
 /// The range that holds all user keys after bootstrap.
 pub const USER: RangeId = RangeId(5);
@@ -204,7 +205,7 @@ impl Endpoint {
     /// Forwards the receiver's clock (docs/design/leases.md, 1.2), and returns the receiver and the message's
     /// timestamp. Returns `None` if either store is down or unready, or the receiver rejects the timestamp.
     fn to(&self, to: StoreId) -> Option<(StoreHandle, Timestamp)> {
-        let up = self.switch.up.lock().unwrap();
+        let up = self.switch.up.lock();
         let sent = up.get(&self.me)?.clock().now().ok()?;
         let receiver = up.get(&to)?.clone();
         drop(up);
@@ -223,7 +224,7 @@ impl Network for Endpoint {
             match self.to(to) {
                 Some((receiver, _)) => receiver.deliver(self.me, messages),
                 None => {
-                    if let Some(me) = self.switch.up.lock().unwrap().get(&self.me) {
+                    if let Some(me) = self.switch.up.lock().get(&self.me) {
                         me.unreachable(to);
                     }
                 }
@@ -313,12 +314,12 @@ impl Cluster {
         let started = tokio::task::spawn_blocking(move || Store::start(dir, config(), ports)).await.unwrap();
         let (store, handle) = started.unwrap();
         self.stores.insert(id, store);
-        self.switch.up.lock().unwrap().insert(id, handle);
+        self.switch.up.lock().insert(id, handle);
     }
 
     /// Simulates a crash: copies the files of the running store, closes the store, and keeps the copy for the restart.
     pub async fn kill(&mut self, id: StoreId) {
-        self.switch.up.lock().unwrap().remove(&id);
+        self.switch.up.lock().remove(&id);
         let copy = tempfile::tempdir().unwrap();
         let (from, to) = (self.dirs[&id].1.clone(), copy.path().join("store"));
         copy_dir(&from, &to);
@@ -328,11 +329,11 @@ impl Cluster {
     }
 
     pub fn handle(&self, id: StoreId) -> StoreHandle {
-        self.switch.up.lock().unwrap()[&id].clone()
+        self.switch.up.lock()[&id].clone()
     }
 
     pub fn handles(&self) -> Vec<StoreHandle> {
-        self.switch.up.lock().unwrap().values().cloned().collect()
+        self.switch.up.lock().values().cloned().collect()
     }
 
     pub async fn write(&self, write: Write) {
@@ -462,7 +463,7 @@ impl Cluster {
     }
 
     pub async fn close(&mut self) {
-        self.switch.up.lock().unwrap().clear();
+        self.switch.up.lock().clear();
         for (_, store) in std::mem::take(&mut self.stores) {
             close(store).await;
         }

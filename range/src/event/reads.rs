@@ -12,11 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_types::{RangeError, RangeId};
+use parking_lot::Mutex;
 
 use super::CallerId;
 use crate::concurrency::latches::LatchId;
@@ -69,11 +70,6 @@ impl From<PoolFull> for RangeError {
 
 type Slot<T> = Mutex<Option<Result<T, PoolFull>>>;
 
-/// Locks a slot. It is only ever assigned as a whole, so a poisoned lock is safe to use.
-fn lock<T>(slot: &Slot<T>) -> MutexGuard<'_, Option<Result<T, PoolFull>>> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Receives the result of a [`ReadTask`]. Dropping it cancels the task, unless that has already started.
 pub struct ReadHandle<T>(Arc<Slot<T>>);
 
@@ -81,13 +77,13 @@ impl<T> ReadHandle<T> {
     /// Returns whether the task was run or rejected.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        lock(&self.0).is_some()
+        self.0.lock().is_some()
     }
 
     /// Removes and returns the result, or returns `None` if the task has not finished.
     #[must_use]
     pub fn take(&self) -> Option<Result<T, PoolFull>> {
-        lock(&self.0).take()
+        self.0.lock().take()
     }
 
     /// Returns the result of the task in `handle` if it has finished, and then clears `handle`.
@@ -125,7 +121,7 @@ impl<T: Send, F: FnOnce(&dyn Reader) -> T + Send> Job for TypedJob<T, F> {
         let Some(slot) = slot.upgrade() else { return 0 };
         let result = snapshot.map(work);
         let bytes = result.as_ref().map_or(0, size);
-        *lock(&slot) = Some(result);
+        *slot.lock() = Some(result);
         bytes
     }
 }

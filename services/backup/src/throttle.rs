@@ -4,10 +4,10 @@
 //! the time that the read took. Foreground traffic makes these reads slower, because the read pool runs scans at a low
 //! CPU priority, and the pauses then grow with them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_system::settings::{self, ClusterSettings};
+use parking_lot::Mutex;
 
 use crate::Result;
 use crate::environment::Environment;
@@ -42,23 +42,19 @@ impl<'a> Throttle<'a> {
         Ok(Self { env, limits: Mutex::new(Limits { settings, rate_allows_at: Duration::ZERO }) })
     }
 
-    fn limits(&self) -> MutexGuard<'_, Limits> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn settings(&self) -> ClusterSettings {
-        self.limits().settings
+        self.limits.lock().settings
     }
 
     pub(crate) async fn reload_settings(&self) -> Result<()> {
         let settings = settings::read(&self.env.router, self.env.deadline()).await?;
-        self.limits().settings = settings;
+        self.limits.lock().settings = settings;
         Ok(())
     }
 
     /// Pauses a worker for `bytes` of data, which took `read_time` to read from the cluster.
     pub(crate) async fn pause(&self, bytes: usize, read_time: Duration) {
-        let pause = self.limits().pause(bytes, read_time, self.env.mono());
+        let pause = self.limits.lock().pause(bytes, read_time, self.env.mono());
         self.env.router.clock().sleep(pause).await;
     }
 }

@@ -11,14 +11,15 @@
 //! Events of different nodes are ordered by their clocks, and an event may become visible after a later one.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, Router};
 use flotilla_types::{BatchOp, Key, KeySpan, NodeId, RangeId, Row, StoreId, Write, nanoseconds};
 use futures::StreamExt;
 use futures::channel::mpsc;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::SystemError;
@@ -209,7 +210,7 @@ impl EventLog {
     /// Queues an event without blocking. If the queue is full, the event is dropped and counted.
     pub fn record(&self, event: Event) {
         let entry = self.stamp(event);
-        if self.queue.lock().unwrap_or_else(PoisonError::into_inner).try_send(entry).is_err() {
+        if self.queue.lock().try_send(entry).is_err() {
             count_dropped(1);
         }
     }
@@ -225,7 +226,7 @@ impl EventLog {
 
     /// Stops queueing events. The writer finishes once it has written those that are queued.
     pub fn close(&self) {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner).close_channel();
+        self.queue.lock().close_channel();
     }
 
     fn stamp(&self, mut event: Event) -> (Key, Event) {

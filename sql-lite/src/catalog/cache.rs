@@ -4,19 +4,19 @@
 //! background task renews it, so a busy node's statements do not wait.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::IdAllocator;
 use flotilla_types::{Key, Timestamp};
 use futures::lock::Mutex as AsyncMutex;
+use parking_lot::Mutex;
 
 use super::keys;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
-use crate::context::lock;
 use crate::error::{Result, error};
 use crate::schema::{Oid, Snapshot};
 
@@ -83,7 +83,7 @@ impl Catalog {
 
     /// Returns the cached version, however old it is, and starts to renew it if half its usable time has passed.
     pub(super) fn cached(&self) -> Option<Version> {
-        let (cached, router) = (lock(&self.0.cached).clone()?, self.router());
+        let (cached, router) = (self.0.cached.lock().clone()?, self.router());
         let remaining = cached.valid_until.since(router.clock().now().ok()?);
         let is_due = !cached.may_change && remaining < (window::lead_time(router) + router.clock().max_offset()) / 2;
         if is_due && !self.0.is_renewing.swap(true, Ordering::AcqRel) {
@@ -103,7 +103,7 @@ impl Catalog {
         if id == Oid::NONE {
             return Some("the catalog, probably because of a schema change".to_owned());
         }
-        let snapshot = lock(&self.0.cached).as_ref()?.snapshot.clone();
+        let snapshot = self.0.cached.lock().as_ref()?.snapshot.clone();
         let descriptor = snapshot.get(id)?;
         let relation = format!("{} \"{}\"", descriptor.kind(), descriptor.header().name);
         let mut secondary = snapshot.table(id).into_iter().flat_map(|table| table.indexes.iter().skip(1));
@@ -117,11 +117,11 @@ impl Catalog {
     async fn read(&self, deadline: Duration) -> Result<Version> {
         ::metrics::counter!("flotilla_sql_catalog_reads_total").increment(1);
         let read = self.router().get(keys::state(), deadline).await?;
-        let find = |number| lock(&self.0.cached).clone().filter(|cached| cached.number == number);
+        let find = |number| self.0.cached.lock().clone().filter(|cached| cached.number == number);
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
         let _loading = if find(state.version).is_none() { Some(self.0.loading.lock().await) } else { None };
         let version = self.version_of(&read, deadline).await?;
-        let mut cached = lock(&self.0.cached);
+        let mut cached = self.0.cached.lock();
         if cached.as_ref().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
             *cached = Some(version.clone());
         }
@@ -147,7 +147,7 @@ impl Catalog {
 
     /// Returns the descriptors of version `number`, which is the current one at timestamp `at`.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        if let Some(cached) = lock(&self.0.cached).as_ref().filter(|cached| cached.number == number) {
+        if let Some(cached) = self.0.cached.lock().as_ref().filter(|cached| cached.number == number) {
             return Ok(cached.snapshot.clone());
         }
         if number == 0 {

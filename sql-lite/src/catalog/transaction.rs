@@ -13,17 +13,18 @@
 //! [`table_lock`]).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use flotilla_kv::{KeyWrite, Router};
 use flotilla_system::auth;
 use flotilla_types::{Isolation, KeySpan, Timestamp, Wait};
+use parking_lot::Mutex;
 
 use super::cache::{Catalog, Version};
 use super::window::{self, State};
 use super::{keys, table_lock};
 use crate::codec::storage_span;
-use crate::context::{Transaction, lock};
+use crate::context::Transaction;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Snapshot};
 
@@ -133,7 +134,7 @@ impl TxnCatalog {
         let Shared { catalog, txn, as_of, view } = &*self.0;
         let follows_changes = txn.isolation() == Isolation::ReadCommitted && as_of.is_none();
         let keeps_version = {
-            let view = lock(view);
+            let view = view.lock();
             view.base.is_some() && (!follows_changes || view.changes.is_some())
         };
         if keeps_version {
@@ -149,19 +150,19 @@ impl TxnCatalog {
         if txn.read_timestamp().await < Some(version.valid_from) {
             Box::pin(txn.forward_to(version.valid_from)).await?;
         }
-        lock(view).base = Some(version);
+        view.lock().base = Some(version);
         self.renew_guards().await
     }
 
     /// Advances the guards' timestamps for the relations that the node's cache shows to be unchanged. This saves a long
     /// transaction the KV requests that would check those guards.
     async fn renew_guards(&self) -> Result<()> {
-        if lock(&self.0.view).used.is_empty() {
+        if self.0.view.lock().used.is_empty() {
             return Ok(());
         }
         let Some(latest) = self.0.catalog.cached() else { return Ok(()) };
         let used = {
-            let mut view = lock(&self.0.view);
+            let mut view = self.0.view.lock();
             if latest.valid_until <= view.renewed_until {
                 return Ok(());
             }
@@ -185,13 +186,13 @@ impl TxnCatalog {
 
     /// Returns the descriptors with the transaction's own changes.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let view = lock(&self.0.view);
+        let view = self.0.view.lock();
         view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone())
     }
 
     /// Returns the catalog version, for the plan cache. Returns `None` if there are uncommitted schema changes.
     pub(crate) fn version(&self) -> Option<u64> {
-        let view = lock(&self.0.view);
+        let view = self.0.view.lock();
         view.base.as_ref().filter(|_| view.changes.is_none()).map(|base| base.number)
     }
 
@@ -200,7 +201,7 @@ impl TxnCatalog {
     /// requests here: if a window was open or announced, or the catalog version's `valid_until` has passed.
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
         let (used, valid_until, may_change) = {
-            let view = lock(&self.0.view);
+            let view = self.0.view.lock();
             let Some(base) = view.base.as_ref().filter(|_| self.0.as_of.is_none()) else { return Ok(()) };
             let Some(version) = version_of(&base.snapshot, id) else { return Ok(()) };
             match view.used.get(&id) {
@@ -210,7 +211,7 @@ impl TxnCatalog {
             }
         };
         self.guard(id, writes, valid_until).await?;
-        lock(&self.0.view).used.insert(id, used);
+        self.0.view.lock().used.insert(id, used);
         if writes && (may_change || valid_until < window::now(self.router())?) {
             // Wait for any schema change that holds the table lock. Otherwise the guard on the lock's key would restart
             // this transaction repeatedly until that schema change ends.
@@ -235,7 +236,7 @@ impl TxnCatalog {
     }
 
     fn change(&self, id: Oid, change: impl FnOnce(&mut Snapshot)) {
-        let mut view = lock(&self.0.view);
+        let mut view = self.0.view.lock();
         let snapshot = view.committed();
         let changes = view.changes.get_or_insert(Changes { snapshot, ids: BTreeSet::new(), scanned: BTreeSet::new() });
         changes.ids.insert(id);
@@ -255,8 +256,8 @@ impl TxnCatalog {
     /// fails with a retryable error if another transaction has written a row since this call.
     pub(crate) async fn lock_table(&self, id: Oid) -> Result<()> {
         let txn = &self.0.txn;
-        let Some(table) = lock(&self.0.view).committed().table(id).cloned() else { return Ok(()) };
-        if lock(&self.0.view).changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
+        let Some(table) = self.0.view.lock().committed().table(id).cloned() else { return Ok(()) };
+        if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
             // The lock is already held. Keep the guard's timestamp: advancing it would hide writes that the first scan
             // did not see.
             return txn.forward_to(window::now(self.router())?).await;
@@ -265,14 +266,14 @@ impl TxnCatalog {
         // start while we wait for the window take the shared lock, and can commit instead of restarting.
         table_lock::request(txn, id).await?;
         window::open(self.router(), txn.deadline()).await?;
-        if !std::mem::replace(&mut lock(&self.0.view).has_table_locks, true) {
+        if !std::mem::replace(&mut self.0.view.lock().has_table_locks, true) {
             self.router().tasks().spawn(Box::pin(keep_window_open(self.router().clone(), Arc::downgrade(&self.0))));
         }
         self.touch(id);
         table_lock::acquire(txn, id).await?;
         let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
-        lock(&self.0.view).changes.iter_mut().for_each(|changes| changes.scanned.extend([id]));
+        self.0.view.lock().changes.iter_mut().for_each(|changes| changes.scanned.extend([id]));
         // If this transaction has truncated or rewritten the table, it scans new storage, to which no other can write.
         if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
             table_lock::wait_for_intents(txn, storage_span(id, storage)).await?;
@@ -283,7 +284,7 @@ impl TxnCatalog {
 
     /// Returns each changed descriptor as it was before the transaction and as it is now.
     pub(crate) fn changes(&self) -> Vec<(Option<Descriptor>, Option<Descriptor>)> {
-        let view = lock(&self.0.view);
+        let view = self.0.view.lock();
         let Some(Changes { snapshot, ids, .. }) = &view.changes else { return Vec::new() };
         let before = view.committed();
         let pairs = ids.iter().map(|id| (before.get(*id).cloned(), snapshot.get(*id).cloned()));
@@ -291,7 +292,7 @@ impl TxnCatalog {
     }
 
     pub(crate) fn savepoint(&self) -> CatalogSavepoint {
-        let view = lock(&self.0.view);
+        let view = self.0.view.lock();
         CatalogSavepoint { changes: view.changes.clone(), used: view.used.clone() }
     }
 
@@ -302,7 +303,7 @@ impl TxnCatalog {
     /// savepoint, and a read refresh alone would not detect a `TRUNCATE` or a dropped column.
     pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
         let unneeded = {
-            let mut view = lock(&self.0.view);
+            let mut view = self.0.view.lock();
             let guarded = view.guarded_spans();
             view.changes.clone_from(&savepoint.changes);
             if self.0.txn.isolation() != Isolation::ReadCommitted {
@@ -327,7 +328,7 @@ impl TxnCatalog {
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
         let changes = {
-            let view = lock(&self.0.view);
+            let view = self.0.view.lock();
             view.changes.clone().zip(view.base.clone())
         };
         if let Some((changes, base)) = changes {

@@ -1,9 +1,10 @@
 //! Everything that binding and expression evaluation may depend on, besides the rows.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use flotilla_kv::Clock;
 use flotilla_system::auth::{self, ADMIN};
+use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
 
 use super::{MemoryBudget, Settings, WorkMeter};

@@ -27,8 +27,3 @@ pub(crate) async fn yield_now() {
     })
     .await;
 }
-
-/// Locks a mutex. A panic fails only its statement, so a poisoned mutex stays in use.
-pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

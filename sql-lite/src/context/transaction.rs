@@ -4,8 +4,8 @@
 //! a check of the guards after every read.
 
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,8 +14,8 @@ use flotilla_kv::{
 };
 use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Strength, Timestamp, Wait};
 use futures::lock::Mutex as AsyncMutex;
+use parking_lot::Mutex;
 
-use super::lock;
 use crate::error::{Result, SqlError, error};
 
 /// Time after which a request to an unavailable range fails. A wait for a lock is repeated instead.
@@ -145,11 +145,11 @@ impl Transaction {
 
     /// Sets the limits for all later calls.
     pub(crate) fn set_limits(&self, limits: TimeLimits) {
-        *lock(&self.0.limits) = limits;
+        *self.0.limits.lock() = limits;
     }
 
     pub(crate) fn limits(&self) -> TimeLimits {
-        *lock(&self.0.limits)
+        *self.0.limits.lock()
     }
 
     /// Returns the deadline for one KV request outside this transaction that starts now. It ignores

@@ -12,15 +12,16 @@ mod explain;
 mod operators;
 pub(crate) mod write;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 pub(crate) use self::explain::{ExplainOptions, explain};
 use self::operators::{Demand, Node, Rows, Runtime};
 use crate::catalog::TxnCatalog;
-use crate::context::{Environment, MemoryBudget, Transaction, lock};
+use crate::context::{Environment, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError};
 use crate::functions::Effect;
 use crate::plan::{Expr, Inputs, Interrupt, Results, Statement, Var, Work};
@@ -124,23 +125,23 @@ impl Execution {
     pub(crate) async fn next_batch(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
         let Some(task) = &mut self.task else { return Ok(None) };
         let batch = &self.batch;
-        lock(batch).rows_max = rows_max.max(1);
+        batch.lock().rows_max = rows_max.max(1);
         let outcome = std::future::poll_fn(|context| match task.as_mut().poll(context) {
-            Poll::Pending if lock(batch).is_full() => Poll::Ready(None),
+            Poll::Pending if batch.lock().is_full() => Poll::Ready(None),
             poll => poll.map(Some),
         });
         if let Some(result) = outcome.await {
             self.task = None;
             result?;
         }
-        let mut batch = lock(batch);
+        let mut batch = batch.lock();
         batch.bytes = 0;
         Ok(Some(std::mem::take(&mut batch.rows)).filter(|rows| !rows.is_empty()))
     }
 
     /// Returns the number of rows that the statement has affected or, for a `SELECT`, returned so far.
     pub(crate) fn row_count(&self) -> u64 {
-        lock(&self.batch).row_count
+        self.batch.lock().row_count
     }
 }
 
@@ -157,7 +158,7 @@ async fn run(
 
     if !(statement.writes && operators::modifies(&statement.plan)) {
         while root.next(&mut runtime).await? {
-            lock(&batch).row_count += 1;
+            batch.lock().row_count += 1;
             let row = runtime.values(&columns).collect();
             send(&batch, row).await;
         }
@@ -171,7 +172,7 @@ async fn run(
     }
     drop(root);
     Box::pin(runtime.finish(&statement.plan)).await?;
-    lock(&batch).row_count = rows.len() as u64;
+    batch.lock().row_count = rows.len() as u64;
     if statement.output.is_some() {
         for index in 0..rows.len() {
             send(&batch, rows.get(index).to_vec()).await;
@@ -183,10 +184,10 @@ async fn run(
 /// Adds a row to the batch. If that fills it, pauses until the next batch is requested.
 async fn send(batch: &Mutex<Batch>, row: Vec<Datum>) {
     {
-        let mut batch = lock(batch);
+        let mut batch = batch.lock();
         batch.bytes += row_bytes(&row);
         batch.rows.push(row);
     }
     // No waker is needed, because `next_batch` polls the task after it has emptied the batch.
-    std::future::poll_fn(|_| if lock(batch).is_full() { Poll::Pending } else { Poll::Ready(()) }).await;
+    std::future::poll_fn(|_| if batch.lock().is_full() { Poll::Pending } else { Poll::Ready(()) }).await;
 }

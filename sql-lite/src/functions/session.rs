@@ -4,7 +4,6 @@ use rand::RngCore;
 
 use super::declared::*;
 use super::{Args, Body, Declared, Effect, Function};
-use crate::context::lock;
 use crate::context::unknown_setting;
 use crate::error::Result;
 use crate::schema::Oid;
@@ -106,7 +105,7 @@ fn current_setting(args: Args<'_>) -> Result<Datum> {
 
 fn random_uuid(args: Args<'_>) -> Result<Datum> {
     let mut bytes = [0; 16];
-    lock(&args.env.rng).fill_bytes(&mut bytes);
+    args.env.rng.lock().fill_bytes(&mut bytes);
     Ok(Datum::Uuid(uuid::Builder::from_random_bytes(bytes).into_uuid().into_bytes()))
 }
 

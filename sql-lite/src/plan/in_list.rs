@@ -1,12 +1,12 @@
 //! Hash sets for long `IN` lists and `= ANY ($1)`, so that testing a row does not cost time for each element.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use super::{Expr, ExprKind, Inputs, Results};
-use crate::context::{Reservation, lock};
+use crate::context::Reservation;
 use crate::value::Datum;
 
 /// Minimum number of elements for which a set is built, as in PostgreSQL.
@@ -27,7 +27,7 @@ impl InLists {
         if matches!(&array.kind, ExprKind::Array(elements) if elements.len() < ELEMENTS_MIN) {
             return None;
         }
-        let mut sets = lock(&self.0);
+        let mut sets = self.0.lock();
         let set = sets.entry(std::ptr::from_ref(array).addr()).or_insert_with(|| Set::new(array, inputs)).as_ref()?;
         Some(match value {
             Datum::Null => Datum::Null,

@@ -15,7 +15,6 @@ use super::shared::Shared;
 use super::transaction::{Block, SqlTransaction, Work, check_writable, needs_block, resolve_as_of};
 use super::{Format, Output, copy, cursor, utility};
 use crate::catalog::Sequences;
-use crate::context::lock;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{self, ExecContext, Execution};
@@ -289,7 +288,7 @@ impl Executor<'_, '_> {
             self.txn.commits_at_once = true;
             self.portals.close_all();
             session.prepared.remove_named();
-            lock(&session.settings).reset_all();
+            session.settings.lock().reset_all();
             session.advisory_locks.lock().await.unlock_all().await;
         }
         if matches!(mode, DiscardMode::DiscardAll | DiscardMode::DiscardSequences) {

@@ -8,7 +8,7 @@ use super::shared::Shared;
 use super::signal::{Signal, SignalOutcome};
 use super::transaction::check_writable;
 use crate::catalog::AdvisoryKey;
-use crate::context::{Environment, lock};
+use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{Effects, ExecContext};
 use crate::functions::Effect;
@@ -121,7 +121,7 @@ fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> 
         return Err(error!(NULL_VALUE_NOT_ALLOWED, "SET requires parameter name"));
     }
     let (name, value) = (name.as_str()?, if value.is_null() { None } else { Some(value.as_str()?) });
-    let mut settings = lock(&session.settings);
+    let mut settings = session.settings.lock();
     settings.set(name, value, is_local, true)?;
     Ok(settings.current().get(name).into())
 }

@@ -1,7 +1,7 @@
 //! The state that the sessions of a node share, and the opening of a session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use flotilla_backup::SqlCatalog;
@@ -11,6 +11,7 @@ use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
 use flotilla_types::{Locality, StoreId};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
@@ -21,7 +22,7 @@ use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::{StatementTotals, Statistics};
 use crate::catalog::Catalog;
-use crate::context::{MemoryBudget, lock};
+use crate::context::MemoryBudget;
 use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
 use crate::restore::RestoreCatalog;
@@ -156,7 +157,7 @@ impl Engine {
     /// Returns whether a session of this engine has the process id.
     #[must_use]
     pub fn has_session(&self, process_id: i32) -> bool {
-        lock(&self.0.sessions).contains_key(&process_id)
+        self.0.sessions.lock().contains_key(&process_id)
     }
 
     /// Returns up to `limit` sessions of any user that are not idle, beginning with the oldest statement.
@@ -185,13 +186,13 @@ impl Engine {
             return Err(error!(INVALID_CATALOG_NAME, "database \"{name}\" does not exist"));
         };
         let settings = SessionSettings::new(&options.user, node.is_admin(&options.user), &options.settings)?;
-        let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *lock(&node.rng)));
+        let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *node.rng.lock()));
         let shared = Arc::new(Shared::new(Arc::clone(node), options, database.header().id, settings, rng));
         if !shared.environment(snapshot.clone()).has_privilege(&shared.user, database.header(), Privilege::Connect) {
             return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"")
                 .with_detail("User does not have CONNECT privilege."));
         }
-        lock(&node.sessions).insert(shared.process_id, Arc::downgrade(&shared));
+        node.sessions.lock().insert(shared.process_id, Arc::downgrade(&shared));
         metrics::gauge!("flotilla_sql_sessions").increment(1);
         Ok(Session::new(shared))
     }
@@ -218,15 +219,15 @@ impl NodeState {
     }
 
     pub(super) fn session(&self, process_id: i32) -> Option<Arc<Shared>> {
-        lock(&self.sessions).get(&process_id)?.upgrade()
+        self.sessions.lock().get(&process_id)?.upgrade()
     }
 
     pub(super) fn sessions(&self) -> Vec<Arc<Shared>> {
-        lock(&self.sessions).values().filter_map(Weak::upgrade).collect()
+        self.sessions.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     pub(super) fn remove_session(&self, process_id: i32) {
-        lock(&self.sessions).remove(&process_id);
+        self.sessions.lock().remove(&process_id);
         metrics::gauge!("flotilla_sql_sessions").decrement(1);
     }
 }

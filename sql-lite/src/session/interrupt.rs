@@ -5,8 +5,8 @@
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,8 +15,9 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 
-use crate::context::{lock, statement_timeout};
+use crate::context::statement_timeout;
 use crate::error::{Result, SqlError, error};
 
 /// Interrupts a session from another task.
@@ -56,8 +57,8 @@ impl CancelHandle {
 
     /// Cancels the running statement, and ends the session with `reason`.
     pub fn terminate(&self, reason: SqlError) {
-        lock(&self.0.reason).get_or_insert(reason);
-        lock(&self.0.alive).take();
+        self.0.reason.lock().get_or_insert(reason);
+        self.0.alive.lock().take();
         self.0.statement.wake();
     }
 
@@ -70,7 +71,7 @@ impl CancelHandle {
     /// Returns why the session must end, if it must. A statement can fail with this before `terminated` completes.
     #[must_use]
     pub fn termination(&self) -> Option<SqlError> {
-        lock(&self.0.reason).clone()
+        self.0.reason.lock().clone()
     }
 
     /// Forgets a cancel request that arrived while no statement was running.
@@ -92,7 +93,7 @@ impl CancelHandle {
     /// Fails if [`Self::race`] would drop its work now. This is for the parts of that work that cannot yield.
     pub(super) fn check_running(&self, clock: &dyn Clock) -> Result<()> {
         self.check()?;
-        let deadline = *lock(&self.0.deadline);
+        let deadline = *self.0.deadline.lock();
         if deadline.is_some_and(|deadline| clock.mono() >= deadline) { Err(statement_timeout()) } else { Ok(()) }
     }
 
@@ -103,7 +104,7 @@ impl CancelHandle {
         deadline: Option<Duration>,
         mut work: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
-        *lock(&self.0.deadline) = deadline;
+        *self.0.deadline.lock() = deadline;
         let mut timer = None;
         poll_fn(|context| {
             if let Poll::Ready(result) = work.poll_unpin(context) {

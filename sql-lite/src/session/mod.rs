@@ -59,7 +59,7 @@ use self::runner::Runner;
 use self::shared::Shared;
 pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 pub use self::statistics::StatementTotals;
-use crate::context::{Settings, lock};
+use crate::context::Settings;
 use crate::error::{Result, SqlError, error};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
@@ -335,7 +335,7 @@ impl Session {
     fn begin_message(&self) -> (Arc<Shared>, Option<Duration>) {
         let shared = Arc::clone(&self.shared);
         shared.cancel.reset();
-        lock(&shared.activity).statement_time = shared.node.wall_time();
+        shared.activity.lock().statement_time = shared.node.wall_time();
         let deadline = shared.current_settings().statement_timeout.map(|timeout| shared.node.now() + timeout);
         (shared, deadline)
     }
@@ -368,7 +368,7 @@ impl Session {
     }
 
     fn show_idle(&self) {
-        lock(&self.shared.activity).state = match self.status() {
+        self.shared.activity.lock().state = match self.status() {
             TransactionStatus::Idle => "idle",
             TransactionStatus::InTransaction => "idle in transaction",
             TransactionStatus::Failed => "idle in transaction (aborted)",

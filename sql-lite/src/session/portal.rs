@@ -5,13 +5,15 @@
 //! rollback to a savepoint cannot change what an older portal that is not materialized reads.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::Format;
 use super::prepared::Prepared;
 use super::rows::{Columns, Rows};
 use super::shared::Shared;
-use crate::context::{Reservation, TimeLimits, lock};
+use crate::context::{Reservation, TimeLimits};
 use crate::error::{Result, SqlError, error};
 use crate::value::Datum;
 
@@ -57,7 +59,7 @@ pub(super) struct CursorList(Mutex<Vec<Weak<Cursor>>>);
 
 impl CursorList {
     pub(super) fn add(&self, cursor: &Arc<Cursor>) {
-        let mut cursors = lock(&self.0);
+        let mut cursors = self.0.lock();
         cursors.retain(|cursor| cursor.strong_count() > 0);
         cursors.push(Arc::downgrade(cursor));
     }
@@ -68,7 +70,7 @@ impl CursorList {
             let (name, text) = (name.as_str().into(), text.as_str().into());
             vec![name, text, is_holdable.into(), is_binary.into(), false.into(), Datum::Timestamp(time)]
         };
-        lock(&self.0).iter().filter_map(Weak::upgrade).map(row).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).map(row).collect()
     }
 }
 

@@ -1,14 +1,15 @@
 //! Prepared statements, which the protocol's `Parse` message and the `PREPARE` statement create in one namespace.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::Format;
 use super::query::{Query, Scope};
 use super::rows::{Columns, format_at, output_columns};
-use crate::context::{Environment, Reservation, lock};
+use crate::context::{Environment, Reservation};
 use crate::error::{Result, error};
 use crate::plan::Statement;
 use crate::value::{Datum, Type, collect_row, decode_utf8, from_binary, from_text};
@@ -94,7 +95,7 @@ pub(super) struct PreparedStatements(Mutex<BTreeMap<String, Registration>>);
 
 impl PreparedStatements {
     pub(super) fn insert(&self, name: &str, registration: Registration) -> Result<()> {
-        let mut statements = lock(&self.0);
+        let mut statements = self.0.lock();
         if !name.is_empty() && statements.contains_key(name) {
             return Err(error!(DUPLICATE_PREPARED_STATEMENT, "prepared statement \"{name}\" already exists"));
         }
@@ -110,7 +111,7 @@ impl PreparedStatements {
     }
 
     pub(super) fn get(&self, name: &str) -> Result<Arc<Prepared>> {
-        match lock(&self.0).get(name) {
+        match self.0.lock().get(name) {
             Some(registration) => Ok(Arc::clone(&registration.statement)),
             None if name.is_empty() => {
                 Err(error!(INVALID_SQL_STATEMENT_NAME, "unnamed prepared statement does not exist"))
@@ -120,12 +121,12 @@ impl PreparedStatements {
     }
 
     pub(super) fn remove(&self, name: &str) {
-        lock(&self.0).remove(name);
+        self.0.lock().remove(name);
     }
 
     /// Removes all statements that have a name.
     pub(super) fn remove_named(&self) {
-        lock(&self.0).retain(|name, _| name.is_empty());
+        self.0.lock().retain(|name, _| name.is_empty());
     }
 
     /// Returns the rows of `pg_prepared_statements`.
@@ -140,6 +141,6 @@ impl PreparedStatements {
                 registration.is_from_sql.into(),
             ]
         };
-        lock(&self.0).iter().filter(|(name, _)| !name.is_empty()).map(row).collect()
+        self.0.lock().iter().filter(|(name, _)| !name.is_empty()).map(row).collect()
     }
 }

@@ -4,12 +4,13 @@
 //! larger than its plan, so a query drops it once it has a plan, and parses its text again if it needs a new one.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
-use crate::context::{Environment, MemoryBudget, Reservation, Settings, lock};
+use crate::context::{Environment, MemoryBudget, Reservation, Settings};
 use crate::error::{Result, SqlError};
 use crate::parse::{self, Ast, Parsed};
 use crate::plan::{Expr, ExprKind, Node, Plan, Statement};
@@ -142,14 +143,14 @@ impl Query {
     /// Returns the plan of [`Self::plannable`], from the cache if nothing that it depends on has changed. `types` is
     /// `None` if the statement may not have parameters.
     pub(super) fn plan(&self, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
-        if let Some(cached) = lock(&self.plan).as_ref().filter(|cached| cached.is_valid(types, scope)) {
+        if let Some(cached) = self.plan.lock().as_ref().filter(|cached| cached.is_valid(types, scope)) {
             return Ok(Arc::clone(&cached.statement));
         }
         let unsupported = || SqlError::unsupported("this kind of statement as a query");
         if !self.node().is_some_and(has_plan) {
             return self.plan_tree(self.plannable().ok_or_else(unsupported)?, types, scope);
         }
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.lock();
         match &*tree {
             Some(Tree { node, .. }) => self.plan_tree(node, types, scope).inspect(|_| *tree = None),
             // An offset would point into the statement's own text instead of the query string.
@@ -171,7 +172,7 @@ impl Query {
     pub(super) fn plan_tree(&self, node: &NodeEnum, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
         let statement = plan(node, types, &scope.env)?;
         let memory = scope.env.memory.reserve_bytes(self.parsed.text.len() + plan_bytes(&statement))?;
-        *lock(&self.plan) = Some(CachedPlan {
+        *self.plan.lock() = Some(CachedPlan {
             statement: Arc::clone(&statement),
             declared: types.map(<[Type]>::to_vec),
             snapshot: scope.env.snapshot.clone(),
@@ -194,7 +195,7 @@ impl Query {
     /// Returns whether the query holds a syntax tree that may be large.
     fn has_large_tree(&self) -> bool {
         self.parsed.text.len() > SHORT_TEXT_BYTES_MAX
-            && (!self.node().is_some_and(has_plan) || lock(&self.tree).is_some())
+            && (!self.node().is_some_and(has_plan) || self.tree.lock().is_some())
     }
 
     const fn kind(&self) -> &'static str {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::engine::NodeState;
 use super::shared::Shared;
-use crate::context::lock;
 
 /// A session that runs a statement or has an open transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub(super) fn busy_sessions(node: &NodeState, limit: usize) -> Vec<BusySession> 
 }
 
 fn describe(session: &Shared, now: i64) -> Option<BusySession> {
-    let activity = lock(&session.activity);
+    let activity = session.activity.lock();
     let query = activity.query.as_ref().filter(|_| activity.state != "idle")?;
     Some(BusySession {
         process_id: session.process_id,

@@ -29,7 +29,7 @@ use super::statistics::StatementKey;
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus};
-use crate::context::{lock, yield_now};
+use crate::context::yield_now;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 
@@ -185,7 +185,7 @@ impl Runner {
     /// Shows `query` as the session's running statement in `pg_stat_activity`.
     fn show_activity(&self, query: &Query) {
         let summary = Arc::clone(query.summary());
-        let mut activity = lock(&self.session.activity);
+        let mut activity = self.session.activity.lock();
         activity.state = "active";
         activity.statement_time = self.session.node.wall_time();
         activity.query = Some(summary);
@@ -194,7 +194,7 @@ impl Runner {
     /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statement statistics.
     fn record_statistics(&self, request: &mut Request<'_>, failed: bool) {
         let Shared { node, user, database, activity, .. } = &*self.session;
-        let Some(query) = lock(activity).query.clone() else { return };
+        let Some(query) = activity.lock().query.clone() else { return };
         let key = StatementKey { text: Arc::clone(&query.normalized), user: Arc::clone(user), database: *database };
         let (time, usage) = request.end_statement();
         node.statistics.record(key, query.kind, time, usage, failed);
@@ -258,7 +258,7 @@ impl Runner {
         }
         if chain {
             self.txn.insert(SqlTransaction::begin(&self.session, Block::Explicit)).as_of = as_of;
-            lock(&self.session.settings).set_modes(modes);
+            self.session.settings.lock().set_modes(modes);
         }
         Ok(if commits { "COMMIT" } else { "ROLLBACK" })
     }
@@ -284,7 +284,7 @@ impl Runner {
         }
         // No retry may go back to a point before the commit.
         session.note_side_effect();
-        lock(&session.settings).commit();
+        session.settings.lock().commit();
         self.end_transaction(true).await;
         let Some(Work { mut schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
         if changed_roles {
@@ -299,7 +299,7 @@ impl Runner {
 
     async fn roll_back(&mut self) {
         if let Some(txn) = &mut self.txn {
-            *lock(&self.session.settings) = txn.settings_before.clone();
+            *self.session.settings.lock() = txn.settings_before.clone();
             txn.discard_work().await;
         }
         self.end_transaction(false).await;
@@ -308,7 +308,7 @@ impl Runner {
     async fn end_transaction(&mut self, is_committed: bool) {
         self.portals.end_transaction(is_committed);
         if self.txn.take().is_some() {
-            lock(&self.session.activity).transaction_time = None;
+            self.session.activity.lock().transaction_time = None;
             self.session.advisory_locks.lock().await.end_transaction().await;
         }
     }
@@ -329,7 +329,7 @@ impl Runner {
 
 impl Attempt {
     fn begin(session: &Shared, txn: &SqlTransaction, request: &Request<'_>) -> Self {
-        let settings = lock(&session.settings).clone();
+        let settings = session.settings.lock().clone();
         Self { checkpoint: request.checkpoint(), settings, is_first: txn.work.is_none() }
     }
 
@@ -344,7 +344,7 @@ impl Attempt {
         if !request.may_retry(self.checkpoint, &error) || !txn.undo_statement(self.is_first).await {
             return Err(error);
         }
-        *lock(&session.settings) = self.settings;
+        *session.settings.lock() = self.settings;
         request.rewind(self.checkpoint).await
     }
 }

@@ -1,10 +1,11 @@
 //! The part of a session that its running statements, and other sessions of the node, can reach.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::lock::Mutex as AsyncMutex;
+use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
 
 use super::engine::NodeState;
@@ -14,7 +15,7 @@ use super::query::Summary;
 use super::settings::SessionSettings;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences};
-use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter, lock};
+use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter};
 use crate::error::Result;
 use crate::introspection;
 use crate::schema::{Oid, Snapshot};
@@ -88,12 +89,12 @@ impl Shared {
 
     /// Returns the settings that are in effect.
     pub(super) fn current_settings(&self) -> Arc<Settings> {
-        Arc::clone(lock(&self.settings).current())
+        Arc::clone(self.settings.lock().current())
     }
 
     /// Returns the environment of the current statement.
     pub(super) fn environment(self: &Arc<Self>, snapshot: Snapshot) -> Environment {
-        let Activity { transaction_time, statement_time, .. } = *lock(&self.activity);
+        let Activity { transaction_time, statement_time, .. } = *self.activity.lock();
         Environment {
             snapshot,
             database: self.database,
@@ -144,7 +145,7 @@ impl Shared {
 
     fn activity_row(&self, snapshot: &Snapshot) -> Vec<Datum> {
         let application = self.current_settings().get("application_name");
-        let activity = lock(&self.activity);
+        let activity = self.activity.lock();
         vec![
             self.database.into(),
             snapshot.get(self.database).map(|database| database.header().name.as_str()).into(),
@@ -173,7 +174,7 @@ impl SessionState for Shared {
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
         let only_user = (!self.node.is_admin(&self.user)).then_some(&*self.user);
         match table {
-            SessionTable::Settings => lock(&self.settings).catalog_rows(),
+            SessionTable::Settings => self.settings.lock().catalog_rows(),
             SessionTable::PreparedStatements => self.prepared.rows(),
             SessionTable::Cursors => self.cursors.rows(),
             SessionTable::StatementStatistics => self.node.statistics.rows(only_user),

@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use md5::{Digest, Md5};
+use parking_lot::Mutex;
 
-use crate::context::lock;
 use crate::error::SqlError;
 use crate::schema::{Oid, role_oid};
 use crate::value::Datum;
@@ -68,7 +68,7 @@ impl Statistics {
     pub(super) fn record(&self, key: StatementKey, kind: &'static str, time: Duration, usage: Usage, failed: bool) {
         metrics::counter!("flotilla_sql_statements_total", "kind" => kind).increment(1);
         metrics::histogram!("flotilla_sql_statement_seconds").record(time);
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();
             kept.sort_by_key(|(_, totals)| totals.calls);
@@ -91,7 +91,7 @@ impl Statistics {
             let Totals { calls, errors, time, time_max, usage: Usage { rows, retries, .. }, .. } = *totals;
             StatementTotals { statement: Arc::clone(&key.text), calls, errors, retries, rows, time, time_max }
         };
-        let mut top: Vec<_> = lock(&self.0).iter().map(describe).collect();
+        let mut top: Vec<_> = self.0.lock().iter().map(describe).collect();
         top.sort_by_key(|totals| Reverse(totals.time));
         top.truncate(limit);
         top
@@ -99,7 +99,7 @@ impl Statistics {
 
     /// Returns the rows of `pg_stat_statements` for one user, or for all.
     pub(super) fn rows(&self, user: Option<&str>) -> Vec<Vec<Datum>> {
-        let entries = lock(&self.0);
+        let entries = self.0.lock();
         let visible = entries.iter().filter(|(key, _)| user.is_none_or(|user| *key.user == *user));
         visible.map(|(key, totals)| totals.row(key)).collect()
     }

@@ -12,7 +12,7 @@ use super::fences::Fences;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use crate::catalog::{CatalogSavepoint, TxnCatalog};
-use crate::context::{Environment, TimeLimits, Transaction, TransactionModes, lock};
+use crate::context::{Environment, TimeLimits, Transaction, TransactionModes};
 use crate::ddl::SchemaChanges;
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
@@ -145,8 +145,8 @@ pub(super) struct SqlTransaction {
 
 impl SqlTransaction {
     pub(super) fn begin(session: &Shared, block: Block) -> Self {
-        let settings_before = lock(&session.settings).clone();
-        let mut activity = lock(&session.activity);
+        let settings_before = session.settings.lock().clone();
+        let mut activity = session.activity.lock();
         activity.transaction_time = Some(activity.statement_time);
         Self {
             block,
@@ -234,7 +234,7 @@ impl SqlTransaction {
             Some(work) => Some(work.mark().await?),
             None => None,
         };
-        let settings = lock(&session.settings).clone();
+        let settings = session.settings.lock().clone();
         self.savepoints.push(NamedSavepoint { name: name.to_owned(), mark, settings, portal_number });
         Ok(())
     }
@@ -257,7 +257,7 @@ impl SqlTransaction {
         if let (Some(work), Some(mark)) = (&mut self.work, &savepoint.mark) {
             work.roll_back_to(mark).await?;
         }
-        *lock(&session.settings) = savepoint.settings.clone();
+        *session.settings.lock() = savepoint.settings.clone();
         (self.block, self.statement_start) = (Block::Explicit, None);
         Ok(savepoint.portal_number)
     }

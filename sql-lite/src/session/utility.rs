@@ -10,7 +10,7 @@ use super::rows::{Columns, Tag, named_columns};
 use super::settings::{constant_text, value_text};
 use super::shared::Shared;
 use super::transaction::{SqlTransaction, needs_block, resolve_as_of};
-use crate::context::{Environment, Settings, lock, unknown_setting};
+use crate::context::{Environment, Settings, unknown_setting};
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Deferral, Oid};
@@ -32,12 +32,12 @@ pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) 
     }
     let is_started = executor.txn.is_started();
     let assign =
-        |name: &str, value: Option<&str>| lock(&session.settings).set(name, value, statement.is_local, is_started);
+        |name: &str, value: Option<&str>| session.settings.lock().set(name, value, statement.is_local, is_started);
     match kind {
         VariableSetKind::VarSetValue => assign(name, Some(&value_text(name, &statement.args)?))?,
         VariableSetKind::VarSetDefault | VariableSetKind::VarReset => assign(name, None)?,
         VariableSetKind::VarSetCurrent => assign(name, session.current_settings().get(name).as_deref())?,
-        VariableSetKind::VarResetAll => lock(&session.settings).reset_all(),
+        VariableSetKind::VarResetAll => session.settings.lock().reset_all(),
         VariableSetKind::VarSetMulti if name == "TRANSACTION" => {
             set_modes(session, executor.txn, &statement.args, executor.call.query.parsed.as_of.as_deref())?;
         }
@@ -60,7 +60,7 @@ pub(super) fn set_modes(
     as_of: Option<&str>,
 ) -> Result<()> {
     for mode in definitions(modes) {
-        lock(&session.settings).set(&mode.defname, mode_value(mode)?.as_deref(), true, txn.is_started())?;
+        session.settings.lock().set(&mode.defname, mode_value(mode)?.as_deref(), true, txn.is_started())?;
     }
     if let Some(time) = as_of {
         if txn.is_started() {

@@ -13,9 +13,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::{DB, ReadOptions};
 use rpds::RedBlackTreeSetSync;
 
@@ -117,12 +117,12 @@ impl LockIndex {
     /// Like [`LockKeys::cursor`], for a reader of the live state.
     pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
         // Reads of other keys do not take the mutex.
-        keys::holds_only_locks(lower, upper).then(|| lock(&self.live).cursor(reader, lower, upper))?
+        keys::holds_only_locks(lower, upper).then(|| self.live.lock().cursor(reader, lower, upper))?
     }
 
     /// Calls `snapshot`, which takes a snapshot of the database, and returns it with its lock keys.
     pub(super) fn snapshot<T>(&self, snapshot: impl FnOnce() -> T) -> (T, LockKeys) {
-        let live = lock(&self.live);
+        let live = self.live.lock();
         (snapshot(), live.clone())
     }
 
@@ -136,7 +136,7 @@ impl LockIndex {
         if changes.peek().is_none() {
             return write();
         }
-        let mut live = lock(&self.live);
+        let mut live = self.live.lock();
         write()?;
         changes.for_each(|change| live.apply(change));
         Ok(())
@@ -144,12 +144,12 @@ impl LockIndex {
 
     /// Records the span that the SST called `name` will replace.
     pub(super) fn add_file(&self, name: String, span: PhysicalSpan) {
-        lock(&self.files).insert(name, span);
+        self.files.lock().insert(name, span);
     }
 
     /// Removes the recorded spans of the SSTs whose name starts with `prefix`.
     pub(super) fn discard_files(&self, prefix: &str) {
-        lock(&self.files).retain(|name, _| !name.starts_with(prefix));
+        self.files.lock().retain(|name, _| !name.starts_with(prefix));
     }
 
     /// Calls `ingest`, which ingests the named SSTs into `db`, and indexes the locks in their spans again.
@@ -157,14 +157,14 @@ impl LockIndex {
         let locks_in = |name: &String| {
             let (first, last) = keys::all_locks();
             // A file from before a restart has no recorded span, and may hold any keys.
-            let (start, end) = lock(&self.files).remove(name).unwrap_or_else(keys::all_locks);
+            let (start, end) = self.files.lock().remove(name).unwrap_or_else(keys::all_locks);
             Some((start.max(first), end.min(last))).filter(|(start, end)| start < end)
         };
         let spans: Vec<_> = names.iter().filter_map(locks_in).collect();
-        lock(&self.live).loading.extend(spans.iter().cloned());
+        self.live.lock().loading.extend(spans.iter().cloned());
         let result = ingest();
         for span in &spans {
-            lock(&self.live).remove_span(&span.0, &span.1);
+            self.live.lock().remove_span(&span.0, &span.1);
             self.load(db, span);
         }
         result
@@ -172,7 +172,7 @@ impl LockIndex {
 
     /// Indexes the keys that did not fit earlier, if half of the index is free again.
     pub(super) fn load_overflow(&self, db: &DB) {
-        let mut live = lock(&self.live);
+        let mut live = self.live.lock();
         let has_capacity = live.bytes <= live.bytes_max / 2;
         let Some(span) = live.overflow.take_if(|_| has_capacity) else { return };
         live.loading.push(span.clone());
@@ -184,7 +184,7 @@ impl LockIndex {
     /// meanwhile, and index their own keys.
     fn load(&self, db: &DB, span: &PhysicalSpan) {
         let unloaded = self.insert_from(db, span).err();
-        let mut live = lock(&self.live);
+        let mut live = self.live.lock();
         let position = live.loading.iter().position(|loading| loading == span);
         live.loading.swap_remove(position.expect("only the load of a span takes it off the list"));
         if let Some(start) = unloaded {
@@ -204,13 +204,13 @@ impl LockIndex {
         iterator.seek(start);
         while let Some(key) = iterator.key() {
             key.clone_into(&mut position);
-            if !lock(&self.live).try_insert(key) {
+            if !self.live.lock().try_insert(key) {
                 return Err(position);
             }
             // A write may have deleted the key after the iterator was created. Check without the mutex first, so that
             // live keys do not block writes. Check again under the mutex, because the key may have been rewritten.
             if is_deleted(key) {
-                let mut live = lock(&self.live);
+                let mut live = self.live.lock();
                 if is_deleted(key) {
                     live.remove(key);
                 }
@@ -289,11 +289,6 @@ fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Locks a mutex. No update of the index panics halfway, so a poisoned mutex is safe to use.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -340,7 +335,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), 100);
         write(&engine, 0..300, true);
-        assert_eq!(lock(&engine.locks.live).keys.size(), 100);
+        assert_eq!(engine.locks.live.lock().keys.size(), 100);
         write(&engine, 0..10, false);
         write(&engine, 100..290, false);
         engine.maintain();
@@ -377,7 +372,7 @@ mod tests {
         });
         assert_eq!(counts, [40; 50]);
         engine.maintain();
-        let live = lock(&engine.locks.live);
+        let live = engine.locks.live.lock();
         assert_eq!((live.bytes, &live.overflow, live.loading.len()), (0, &None, 0));
     }
 }

@@ -19,7 +19,6 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
-use crate::runtime::time::lock;
 use crate::services::Services;
 use crate::setup::{datacenter, draw_setting};
 use crate::world::World;
@@ -110,7 +109,7 @@ impl Administrator {
             let result = perform(&services, &request).await.map_err(|error| error.to_string());
             // Most clean-ups have nothing to do, and would push everything else out of the trace's tail.
             if result.is_err() || !matches!(request, Request::CleanUp { .. }) {
-                lock(&changes).push((request.counters(), describe(&request), result));
+                changes.lock().push((request.counters(), describe(&request), result));
             }
             drop(running);
         });

@@ -1,7 +1,7 @@
 //! A simulated cluster for scripted tests, which inject specific faults and assert specific outcomes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,10 +14,10 @@ use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
+use parking_lot::Mutex;
 
 use crate::run::final_checks::recovery;
 use crate::runtime::disk::Disk;
-use crate::runtime::time::lock;
 use crate::setup::Setup;
 use crate::sql::new_engine;
 use crate::world::World;
@@ -38,13 +38,13 @@ impl<T> Pending<T> {
     /// Returns whether the call has completed and its result has not been taken yet.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        lock(&self.0).is_some()
+        self.0.lock().is_some()
     }
 
     /// Takes the result. Returns `None` if the call is still running or the result was already taken.
     #[must_use]
     pub fn take(&self) -> Option<Completion<T>> {
-        lock(&self.0).take()
+        self.0.lock().take()
     }
 }
 
@@ -261,7 +261,7 @@ impl Cluster {
         let (task_slot, future) = (Arc::clone(&slot), call(router, deadline));
         self.world.executor.spawn(StoreId(gateway), async move {
             let result = future.await;
-            *lock(&task_slot) = Some(Completion { result, at: clock.mono() });
+            *task_slot.lock() = Some(Completion { result, at: clock.mono() });
         });
         Some(Pending(slot))
     }
@@ -355,7 +355,7 @@ impl Cluster {
     pub fn step_clock(&mut self, store: u64, by_ms: i64) {
         let now = self.world.now();
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
-            lock(&host.wall).step(now, by_ms);
+            host.wall.lock().step(now, by_ms);
         }
     }
 

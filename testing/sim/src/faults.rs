@@ -7,7 +7,6 @@ use flotilla_types::{Locality, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::runtime::time::lock;
 use crate::setup::datacenter;
 use crate::world::World;
 use crate::world::crash_trigger::{CrashTrigger, Step};
@@ -192,11 +191,11 @@ impl World {
             }
             Fault::Step(store, by_ms) => {
                 self.trace.count(if by_ms.abs() > 125 { "clock steps over 125 ms" } else { "clock steps" });
-                self.update_host(*store, |host| lock(&host.wall).step(now, *by_ms));
+                self.update_host(*store, |host| host.wall.lock().step(now, *by_ms));
             }
             Fault::Drift(store, rate) => {
                 self.trace.count(if *rate == 0.0 { "frozen clocks" } else { "drifting clocks" });
-                self.update_host(*store, |host| lock(&host.wall).set_rate(now, *rate));
+                self.update_host(*store, |host| host.wall.lock().set_rate(now, *rate));
             }
             Fault::FullDisk(store) => {
                 self.trace.count("full disks");
@@ -238,7 +237,7 @@ impl World {
             }
             Fault::SlowDisk(store) => self.update_host(*store, |host| host.disk.set_slow(false)),
             Fault::Step(store, _) | Fault::Drift(store, _) => {
-                self.update_host(*store, |host| lock(&host.wall).reset(now))
+                self.update_host(*store, |host| host.wall.lock().reset(now))
             }
             Fault::FullDisk(store) => self.set_disk_full(*store, false),
             Fault::PinnedLog(store) => self.update_host(*store, |host| host.is_pinned = false),
@@ -280,7 +279,7 @@ impl World {
             host.is_pinned = false;
             host.disk.stalled_until = Duration::ZERO;
             host.disk.set_slow(false);
-            lock(&host.wall).reset(now);
+            host.wall.lock().reset(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.set_disk_full(store, false);

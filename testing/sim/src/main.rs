@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
 use flotilla_sim::{Options, Report, SqlSeeds, run};
+use parking_lot::Mutex;
 
 /// Run simulated Flotilla clusters under random faults and check their correctness.
 ///
@@ -107,7 +107,7 @@ fn main() -> ExitCode {
             });
         }
     });
-    let totals = totals.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let totals = totals.into_inner();
     for (name, count) in &totals.counts {
         println!("{count:>12}  {name}");
     }
@@ -142,7 +142,7 @@ fn main() -> ExitCode {
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
-    let mut totals = totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut totals = totals.lock();
     totals.operations += report.operations;
     totals.transactions += report.transactions.0;
     totals.committed += report.transactions.1;

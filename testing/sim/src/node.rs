@@ -5,7 +5,7 @@
 //! directly: each call appends [`HostOutput`]s to an [`Env`], and the world handles them afterwards.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use flotilla_types::{
     Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
     ReplicaHash, StoreHealth, StoreId, Timestamp,
 };
+use parking_lot::Mutex;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -40,7 +41,7 @@ use crate::clock_monitor::ClockMonitor;
 use crate::runtime::disk::{Disk, Submitter};
 use crate::runtime::network::Packet;
 use crate::runtime::read_pool::{Progress, ReadPool};
-use crate::runtime::time::{NodeClock, Time, WallClock, lock};
+use crate::runtime::time::{NodeClock, Time, WallClock};
 use crate::runtime::transport::{Outbox, SimTransport};
 use crate::services::Services;
 
@@ -701,6 +702,6 @@ impl Host {
     }
 
     pub(crate) fn wall(&self) -> WallClock {
-        *lock(&self.wall)
+        *self.wall.lock()
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the production SQL engine on a simulated node, in place of the node's wire protocol and its cache of roles.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -11,10 +11,9 @@ use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-
-use crate::runtime::time::lock;
 
 const MEMORY_BYTES: usize = 256 << 20;
 
@@ -55,13 +54,13 @@ struct StoredRoles {
 
 impl Roles for StoredRoles {
     fn current(&self) -> Arc<auth::Catalog> {
-        Arc::clone(&lock(&self.cached))
+        Arc::clone(&self.cached.lock())
     }
 
     fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Ok(Some(catalog)) = auth::read_if_newer(&self.router, &self.current(), deadline).await {
-                *lock(&self.cached) = Arc::new(catalog);
+                *self.cached.lock() = Arc::new(catalog);
             }
         })
     }

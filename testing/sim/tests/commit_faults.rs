@@ -4,13 +4,14 @@
 //! In every case the transaction must be atomic, the result reported to the client must be correct, and a retry with
 //! the same request id must take effect exactly once.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig, TxnHandle, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Strength, Wait, keys};
+use parking_lot::Mutex;
 
 const LONG: Duration = Duration::from_secs(20);
 /// Number of steps to keep testing after the client has its response, so that asynchronous cleanup is also disrupted.
@@ -86,7 +87,7 @@ async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle:
     let value = Some(Bytes::from_static(b"1"));
     txn.get_and_lock(keys[0].clone(), Strength::Exclusive, Wait::Block, deadline).await?;
     txn.write(keys[0].clone(), value.clone(), Wait::Block, deadline).await?;
-    *handle.lock().unwrap() = txn.handle();
+    *handle.lock() = txn.handle();
     let savepoint = txn.savepoint()?;
     txn.write(rolled_back_key(&keys), value.clone(), Wait::Block, deadline).await?;
     txn.rollback_to(savepoint)?;
@@ -231,7 +232,7 @@ impl Case {
     fn committed(&mut self, result: &Option<Result<(), KvError>>, handle: &Handle) -> bool {
         let handle = match result {
             Some(Ok(())) => return true,
-            None => handle.lock().unwrap().clone(),
+            None => handle.lock().clone(),
             Some(Err(KvError::CommitUnknown { handle, .. })) => Some((**handle).clone()),
             Some(Err(_)) => None,
         };

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use flotilla_system::versions::{VersionHost, VersionReport, Versions};
 use flotilla_types::{ClusterVersion, Contact, Locality, Member, StoreId, StoreUuid, VersionRange};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join};
+use parking_lot::Mutex;
 
 const CURRENT: ClusterVersion = VersionRange::BINARY.max;
 /// A version that exists only in tests.
@@ -50,7 +51,7 @@ struct Machines(Arc<Mutex<BTreeMap<u64, Machine>>>);
 
 impl Machines {
     fn with<T>(&self, action: impl FnOnce(&mut BTreeMap<u64, Machine>) -> T) -> T {
-        action(&mut self.0.lock().unwrap())
+        action(&mut self.0.lock())
     }
 
     fn get(&self, store: u64) -> Machine {

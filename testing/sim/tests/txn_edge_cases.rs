@@ -1,7 +1,7 @@
 //! Transaction edge cases that the random workloads rarely or never produce: duplicate and invalid request ids, crashes
 //! during a parallel commit, and reads implied by failed operations.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{
     BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, KeySpan, Outcome, RequestId, Strength, Wait, Write, keys,
 };
+use parking_lot::Mutex;
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -359,14 +360,14 @@ fn outcome_query_of_strict_transaction_waits_out_max_offset() {
         async move {
             let mut txn = router.begin(TxnOptions { strict: true, ..TxnOptions::default() })?;
             txn.write(key("a"), Some(Bytes::from_static(b"1")), Wait::Block, deadline).await?;
-            *handle.lock().unwrap() = txn.handle();
+            *handle.lock() = txn.handle();
             txn.commit(deadline).await.map(drop)
         }
     };
     let committed = cluster.start(1, LONG, commit).unwrap();
     // After 100 ms the record is committed and the gateway is in its commit wait.
     cluster.run_for(Duration::from_millis(100));
-    let handle = known.lock().unwrap().clone().unwrap();
+    let handle = known.lock().clone().unwrap();
     let query = move |router: Router, deadline: Duration| {
         let handle = handle.clone();
         async move {

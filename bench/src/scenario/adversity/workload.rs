@@ -13,12 +13,13 @@
 //! The counters cause occasional conflicts, and reveal a transaction that was applied twice.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{Branch, Client, Error, Transact, TxnOptions};
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -105,7 +106,7 @@ impl Workload for RecordedMix {
         let operation = self.next_operation(context.scheduled, context.random);
         let (kind, result) = (operation.kind, self.execute(client, &operation).await);
         let failure = |error: &TargetError| Failure { message: error.to_string(), ambiguous: error.is_ambiguous() };
-        let mut recorded = self.recorded();
+        let mut recorded = self.recorded.lock();
         if kind != Get && result.is_ok() {
             recorded.last_write.extend(operation.ranges.iter().map(|range| (*range, operation.id)));
         }
@@ -123,7 +124,7 @@ impl RecordedMix {
 
     /// Returns all operations in the order in which they ended.
     pub(super) fn into_history(self) -> Vec<Operation> {
-        self.recorded.into_inner().unwrap_or_else(PoisonError::into_inner).history
+        self.recorded.into_inner().history
     }
 
     fn next_operation(&self, scheduled: Instant, random: &mut StdRng) -> Operation {
@@ -163,12 +164,8 @@ impl RecordedMix {
     }
 
     fn last_written_key(&self, range: u64) -> Bytes {
-        let last = self.recorded().last_write.get(&range).copied();
+        let last = self.recorded.lock().last_write.get(&range).copied();
         last.map_or_else(|| self.keyspace.first_key(range), |id| self.keyspace.record(range, id))
-    }
-
-    fn recorded(&self) -> MutexGuard<'_, Recorded> {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,11 +7,12 @@
 //! connection or a timeout, its outcome is ambiguous: the operation fails, and its session is discarded.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_client::args::SecurityArgs;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::session::{Endpoint, Session};
@@ -173,6 +174,6 @@ impl Pool {
     }
 
     fn idle(&self) -> MutexGuard<'_, VecDeque<Session>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_client::Security;
 use flotilla_client::args::SecurityArgs;
 use flotilla_security::tls::{ALPN_SQL, client_config};
 use futures::SinkExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::types::ToSql;
@@ -155,6 +156,6 @@ impl Session {
     }
 
     fn statements(&self) -> MutexGuard<'_, HashMap<String, Statement>> {
-        self.0.statements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.statements.lock()
     }
 }

@@ -7,9 +7,9 @@
 mod store;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use flotilla_client::Client;
+use parking_lot::Mutex;
 use rand::Rng;
 
 use self::store::{AccountStore, Balances};
@@ -94,7 +94,7 @@ impl Bank {
         self.checks.fetch_add(1, Ordering::Relaxed);
         if total != Some(self.total) {
             self.checks_wrong.fetch_add(1, Ordering::Relaxed);
-            let mut wrong = self.wrong_totals.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut wrong = self.wrong_totals.lock();
             if wrong.len() < WRONG_TOTALS_MAX {
                 note!("invariant violated: the total balance is {total:?}, expected {}", self.total);
                 wrong.push(total);
@@ -110,7 +110,7 @@ impl Bank {
             final_total: balances.iter().flatten().sum(),
             checks: self.checks.into_inner(),
             checks_wrong: self.checks_wrong.into_inner(),
-            wrong_totals: self.wrong_totals.into_inner().unwrap_or_else(PoisonError::into_inner),
+            wrong_totals: self.wrong_totals.into_inner(),
         }
     }
 }

@@ -21,11 +21,11 @@ mod steps;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use flotilla_client::{Client, TxnOptions};
 use flotilla_types::nanoseconds;
+use parking_lot::Mutex;
 use rand::Rng;
 use serde::Serialize;
 
@@ -129,7 +129,7 @@ impl HistoryRecorder {
     }
 
     fn record(&self, round: u64, entry: HistoryEntry) {
-        self.rounds.lock().unwrap_or_else(PoisonError::into_inner).entry(round).or_default().push(entry);
+        self.rounds.lock().entry(round).or_default().push(entry);
     }
 
     /// Reads all objects a final time, so that no lost write goes unnoticed, and then checks each round. Prints the
@@ -155,7 +155,7 @@ impl HistoryRecorder {
             self.record(number, entry);
         }
         let mut findings = ConsistencyFindings::default();
-        for (number, entries) in self.rounds.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        for (number, entries) in self.rounds.into_inner() {
             entries.iter().for_each(|entry| count_outcome(&mut findings, entry));
             let result = check_round(&entries);
             findings.undecided += result.undecided;

@@ -14,11 +14,12 @@ mod terminal;
 mod transactions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub(crate) use self::check::check;
 pub(crate) use self::load::load;
+use parking_lot::{Mutex, MutexGuard};
+
 use self::scale::Scale;
 use self::terminal::Terminal;
 use super::sweep::each_load;
@@ -71,7 +72,7 @@ struct Tpcc {
 
 impl Tpcc {
     fn terminal(&self, client: u32) -> MutexGuard<'_, Terminal> {
-        self.terminals[client as usize].lock().unwrap_or_else(PoisonError::into_inner)
+        self.terminals[client as usize].lock()
     }
 }
 

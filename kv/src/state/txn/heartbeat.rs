@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Poll;
 
 use flotilla_types::Key;
 use futures::future::{Either, select};
 use futures::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The state that a transaction shares with its heartbeat task and the registry.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl Heartbeat {
 
     /// Returns the keys that the transaction has, or may have, locked.
     pub(crate) fn locks(&self) -> MutexGuard<'_, BTreeSet<Key>> {
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locks.lock()
     }
 
     /// Returns the key of the transaction record, or `None` before the heartbeats have started.

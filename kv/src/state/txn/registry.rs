@@ -9,12 +9,13 @@
 //! therefore be listed briefly after it has ended. Non-transactional requests are not listed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
 use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, TxnId};
 use metrics::{Gauge, gauge};
+use parking_lot::Mutex;
 
 use super::heartbeat::Heartbeat;
 use crate::KvError;
@@ -159,14 +160,10 @@ pub(crate) struct Waits {
 type Edge = (TxnId, TxnId, Key);
 
 impl Waits {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Edge, (Duration, Duration)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a push and returns its edge, or `None` if the pusher is not a transaction.
     pub(crate) fn record_push(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
         let edge = (push.pusher.as_ref()?.id, push.pushee.id, keys.first()?.clone());
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.len() >= WAITS_MAX && !known.contains_key(&edge) {
             known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
         }
@@ -183,12 +180,12 @@ impl Waits {
     /// Removes the wait, unless the push failed or the pusher has to keep waiting.
     pub(crate) fn record_result(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
         if !matches!(result, Ok(PushResult::Waiting { .. }) | Err(_)) {
-            self.known().remove(edge);
+            self.known.lock().remove(edge);
         }
     }
 
     pub(crate) fn list(&self, mono: Duration) -> Vec<LockWait> {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
         let wait = |((waiter, holder, key), (first, _)): (&Edge, &(Duration, Duration))| LockWait {
             waiter: *waiter,

@@ -26,14 +26,15 @@ mod unbuffered;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use metrics::{Counter, Gauge};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::Status;
@@ -42,7 +43,6 @@ pub(super) use self::receive::RequestBody;
 pub(super) use self::send::{Reserved, Responses};
 pub(super) use self::unbuffered::{Unbuffered, unbuffered_response};
 use super::status::{error_status, overloaded};
-use crate::lock::lock;
 
 /// Results of up to this size are never delayed or rejected.
 const TINY_BYTES: usize = 1 << 10;
@@ -133,7 +133,7 @@ impl Buffers {
         let short = self.0.stall_timeout / SHORTAGE_DIVISOR;
         // The short timeout applies for twice its length after a denial, so that the stalled streams that hold the
         // memory exceed it and are checked in that time.
-        let was_denied = lock(&self.0.denied_at).is_some_and(|at| at.elapsed() < short * 2);
+        let was_denied = self.0.denied_at.lock().is_some_and(|at| at.elapsed() < short * 2);
         if was_denied || self.0.waiting.load(Ordering::Relaxed) > 0 { short } else { self.0.stall_timeout }
     }
 
@@ -190,7 +190,7 @@ impl Reservation {
             bytes > self.bytes && level != Level::Full && self.buffers.0.waiting.load(Ordering::Relaxed) > 0;
         let is_granted = !must_queue && self.grow_below(bytes, level);
         if !is_granted {
-            *lock(&self.buffers.0.denied_at) = Some(Instant::now());
+            *self.buffers.0.denied_at.lock() = Some(Instant::now());
             self.buffers.0.shortages.increment(1);
         }
         is_granted

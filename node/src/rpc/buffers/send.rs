@@ -14,7 +14,7 @@
 //! the most of them are closed.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
@@ -22,13 +22,13 @@ use flotilla_client::progress::PIECE_BYTES;
 use futures::task::AtomicWaker;
 use hyper::Response;
 use hyper::body::{Body as _, Frame};
+use parking_lot::Mutex;
 use slab::Slab;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::{Buffers, Reservation, SMALL_BYTES, receive, response_dropped, stalled, unbuffered};
-use crate::lock::lock;
 
 /// The memory that a queued piece needs besides its data, including its share of the stream's state.
 const PIECE_OVERHEAD_BYTES: usize = 1 << 10;
@@ -66,7 +66,7 @@ impl Responses {
             response.map(|body| {
                 let source = Source { body, rest: Bytes::new(), memory: buffers.reservation(), reserved, may_idle };
                 let delivery = Arc::new_cyclic(|delivery| Delivery {
-                    key: lock(&responses.deliveries).insert(Weak::clone(delivery)),
+                    key: responses.deliveries.lock().insert(Weak::clone(delivery)),
                     responses: Arc::clone(&responses),
                     source: Mutex::new(Ok(source)),
                     queued: Mutex::new(Queued { memory: buffers.reservation(), moved_at: Instant::now() }),
@@ -82,11 +82,11 @@ impl Responses {
         let mut share = AbandonedShare { total: &self.buffers.0.abandoned, bytes: 0 };
         loop {
             sleep(self.buffers.check_interval()).await;
-            let deliveries: Vec<_> = lock(&self.deliveries).iter().filter_map(|(_, entry)| entry.upgrade()).collect();
+            let deliveries: Vec<_> = self.deliveries.lock().iter().filter_map(|(_, entry)| entry.upgrade()).collect();
             let (timeout, mut abandoned) = (self.buffers.stall_timeout(), 0);
             for delivery in deliveries {
                 let (bytes, moved_at) = {
-                    let queued = lock(&delivery.queued);
+                    let queued = delivery.queued.lock();
                     (queued.memory.bytes, queued.moved_at)
                 };
                 if bytes > 0 && moved_at.elapsed() >= timeout {
@@ -116,7 +116,7 @@ struct AbandonedShare<'a> {
 impl AbandonedShare<'_> {
     /// Updates this part, and returns the new totals.
     fn set(&mut self, bytes: usize) -> (usize, usize) {
-        let (before, mut total) = (std::mem::replace(&mut self.bytes, bytes), lock(&self.total.0));
+        let (before, mut total) = (std::mem::replace(&mut self.bytes, bytes), self.total.0.lock());
         *total = (total.0 + bytes - before, total.1 + usize::from(bytes > 0) - usize::from(before > 0));
         *total
     }
@@ -153,7 +153,7 @@ struct Queued {
 impl Delivery {
     /// Drops the source and replaces it with `status`, unless that has been done before.
     fn end(&self, status: impl FnOnce() -> Option<Status>) {
-        let mut source = lock(&self.source);
+        let mut source = self.source.lock();
         if source.is_ok() {
             *source = Err(status());
         }
@@ -162,7 +162,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        lock(&self.responses.deliveries).remove(self.key);
+        self.responses.deliveries.lock().remove(self.key);
     }
 }
 
@@ -217,7 +217,7 @@ impl hyper::body::Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.0.waker.register(context.waker());
-        let frame = match &mut *lock(&self.0.source) {
+        let frame = match &mut *self.0.source.lock() {
             Ok(source) => ready!(source.poll_piece(context)),
             Err(status) => status.take().map(Err),
         };
@@ -247,7 +247,7 @@ struct Piece {
 
 impl Piece {
     fn new(bytes: Bytes, delivery: Arc<Delivery>) -> Self {
-        let mut queued = lock(&delivery.queued);
+        let mut queued = delivery.queued.lock();
         let before = queued.memory.bytes;
         if before == 0 {
             queued.moved_at = Instant::now();
@@ -266,7 +266,7 @@ impl AsRef<[u8]> for Piece {
 
 impl Drop for Piece {
     fn drop(&mut self) {
-        let mut queued = lock(&self.delivery.queued);
+        let mut queued = self.delivery.queued.lock();
         let after = queued.memory.bytes - self.bytes.len() - PIECE_OVERHEAD_BYTES;
         queued.memory.resize(after);
         queued.moved_at = Instant::now();

@@ -6,20 +6,20 @@
 //! sends that body instead of tonic's.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes};
 use futures::future::ready;
 use futures::stream::{self, BoxStream, Empty, Stream, StreamExt as _};
 use hyper::body::Frame;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::Reserved;
 use super::receive::PREFIX_BYTES;
-use crate::lock::lock;
 use crate::rpc::status::internal;
 
 /// The stream type that a service declares for a response from [`unbuffered_response`].
@@ -44,7 +44,7 @@ pub(crate) fn unbuffered_response<M: Message + 'static>(
 /// Replaces the body of a response from [`unbuffered_response`] with its own. Returns false for any other response.
 pub(super) fn install_body(response: &mut hyper::Response<Body>) -> bool {
     let Some(OwnBody(body)) = response.extensions_mut().remove() else { return false };
-    std::mem::swap(response.body_mut(), &mut lock(&body));
+    std::mem::swap(response.body_mut(), &mut body.lock());
     true
 }
 

@@ -4,7 +4,7 @@
 //! user without a password and a wrong password get the same error after the same work.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use flotilla_proto::reason::Reason;
@@ -12,11 +12,11 @@ use flotilla_proto::v1;
 use flotilla_security::password::Password;
 use flotilla_system::auth::{Catalog, NAME_BYTES_MAX};
 use flotilla_types::milliseconds;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::hashing::HashingPool;
 use crate::auth::{Source, Throttle, audit};
-use crate::lock::lock;
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, retryable_status};
 
@@ -76,14 +76,14 @@ impl Logins {
         // Attempts that were sent concurrently may have failed while this one was queued.
         self.check_throttle(&source)?;
         if let Some(token) = catalog.log_in(user, password, SystemTime::now() + TOKEN_LIFETIME) {
-            lock(&self.throttle).record_success(&source);
+            self.throttle.lock().record_success(&source);
             audit::password_login(user, remote, Ok(()));
             return Ok(v1::LoginResponse {
                 token: token.expose().to_owned(),
                 lifetime_ms: milliseconds(TOKEN_LIFETIME),
             });
         }
-        lock(&self.throttle).record_failure(source, Instant::now());
+        self.throttle.lock().record_failure(source, Instant::now());
         let cause = match catalog.roles().get(user) {
             Some(role) if role.has_password() => "wrong password",
             Some(role) if role.login => "the user has no password",
@@ -94,7 +94,7 @@ impl Logins {
     }
 
     fn check_throttle(&self, source: &Source) -> Result<(), Status> {
-        let Some(delay) = lock(&self.throttle).delay(source, Instant::now()) else { return Ok(()) };
+        let Some(delay) = self.throttle.lock().delay(source, Instant::now()) else { return Ok(()) };
         audit::throttled_login();
         let text = format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil());
         Err(retryable_status(Reason::LoginThrottled, &text, delay))

@@ -15,8 +15,8 @@
 //! the HLC upper bound rises.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -30,6 +30,7 @@ use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Command, RangeError, StoreId};
 use metrics::{Counter, Histogram};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::callers::{Callers, RangeResult, WriteSample};
@@ -37,7 +38,6 @@ use super::leaderless::{Leaderless, LeaderlessTracker};
 use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
 use super::responses::ResponseDispatcher;
 use crate::clock::NodeClock;
-use crate::lock::lock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::liveness::LivenessMailbox;
@@ -440,7 +440,7 @@ impl RaftStoreLoop {
             let view = self.view.load_full();
             let leaderless = state.leaderless.update(self.raftstore.leaderless(view.as_ref()), self.clock.mono());
             self.metrics.leaderless.set(leaderless.count as f64);
-            *lock(&self.leaderless) = leaderless;
+            *self.leaderless.lock() = leaderless;
         }
         if state.gauges_at.elapsed() >= GAUGE_INTERVAL {
             state.gauges_at = Instant::now();

@@ -9,7 +9,6 @@
 //! variable only if the raftstore is waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_range::event::{AppendSeq, Event, FlushMark};
@@ -19,9 +18,8 @@ use flotilla_types::{
     Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
     RangeSettings, ReportCursor, StoreId,
 };
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
-
-use crate::lock::lock;
 
 /// Maximum number of queued requests.
 const REQUESTS_MAX: usize = 16 << 10;
@@ -164,12 +162,8 @@ impl Mailbox {
         Self { store, request_bytes_max, message_bytes_max, state: Mutex::default(), filled: Condvar::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     fn put(&self, change: impl FnOnce(&mut Batch)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         change(&mut state.batch);
         self.wake(state);
     }
@@ -183,7 +177,7 @@ impl Mailbox {
     }
 
     pub(crate) fn persisted(&self, seq: AppendSeq) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.batch.persisted = state.batch.persisted.max(Some(seq));
         if state.awaits_log {
             self.wake(state);
@@ -250,7 +244,7 @@ impl Mailbox {
 
     /// Queues as many of a peer's messages as fit, and returns the number dropped.
     pub(crate) fn messages(&self, from: StoreId, messages: Vec<PeerMessage>) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut dropped = 0;
         if state.closed {
             return messages.len();
@@ -272,7 +266,7 @@ impl Mailbox {
     /// Queues a request. Fails if the queue is full or the mailbox is closed.
     pub(crate) fn request(&self, queued: QueuedRequest) -> Result<(), RangeError> {
         let bytes = queued.request.approximate_bytes();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(self.stopped());
         }
@@ -289,7 +283,7 @@ impl Mailbox {
 
     /// Queues a query. If the queue is full or closed, the query is dropped, which closes its response channel.
     pub(crate) fn query(&self, query: Query) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.closed && state.batch.queries.len() < QUERIES_MAX {
             state.batch.queries.push(query);
             self.wake(state);
@@ -303,7 +297,7 @@ impl Mailbox {
 
     /// Rejects further requests, messages and queries. The raftstore thread exits after processing the queued input.
     pub(crate) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.closed = true;
         self.wake(state);
     }
@@ -346,7 +340,7 @@ impl Mailbox {
         awaits_log: bool,
         mut take: impl FnMut(&mut Batch, bool) -> bool,
     ) -> Result<(), Closed> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.awaits_log = awaits_log;
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
@@ -366,7 +360,7 @@ impl Mailbox {
 
     fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
         state.waiting = true;
-        let mut state = self.filled.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0;
+        self.filled.wait_for(&mut state, time);
         state.waiting = false;
         state
     }

@@ -1,7 +1,7 @@
 //! Sends snapshots. Each transfer has its own thread, because it spends most of its time blocked on the receiver.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,8 @@ use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::keys;
 use flotilla_types::{SNAPSHOTS_SENT_MAX, StoreId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::lock::lock;
 use crate::ports::Network;
 use crate::store::fatal::OnFailure;
 use crate::store::metrics;
@@ -62,7 +62,7 @@ impl SendManager {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Starts sending the range's data from `snapshot`. The raftstore always receives `Event::SnapshotSent`, even if
@@ -142,7 +142,7 @@ impl SendManager {
             if self.stopping.load(Ordering::Relaxed) || remaining.is_zero() {
                 return !self.stopping.load(Ordering::Relaxed);
             }
-            state = self.stopped.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
+            self.stopped.wait_for(&mut state, remaining);
         }
     }
 

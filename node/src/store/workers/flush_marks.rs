@@ -5,9 +5,8 @@
 //! back the count of completed changes until it finishes.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
 
-use crate::lock::lock;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Thread-safe counters of started and completed engine changes.
 #[derive(Debug, Default)]
@@ -25,7 +24,7 @@ struct State {
 
 impl FlushMarks {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Records a completed write of `bytes` bytes.

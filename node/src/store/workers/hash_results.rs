@@ -1,13 +1,12 @@
 //! Holds the replica hashes that the hasher has computed, until the consistency checker fetches them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use flotilla_range::check::ChunkedHash;
 use flotilla_types::{CheckId, RangeId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-
-use crate::lock::lock;
 
 /// Maximum number of results kept. The checker fetches each result within seconds, so few are needed at once.
 const RESULTS_MAX: usize = 1024;
@@ -30,7 +29,7 @@ struct State {
 
 impl HashResults {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     pub(crate) fn put(&self, range: RangeId, check: CheckId, chunked: ChunkedHash) {

@@ -1,9 +1,8 @@
 //! A token bucket that limits a byte rate.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::lock::lock;
+use parking_lot::Mutex;
 
 /// Burst size after an idle period, as a duration at the configured rate. It is large enough to amortise a thread
 /// wake-up.
@@ -25,7 +24,7 @@ impl RateLimiter {
     /// Reserves `bytes`, and returns how long the caller must wait before using them.
     pub(crate) fn reserve(&self, bytes: usize, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
-        let mut paid = lock(&self.paid_until);
+        let mut paid = self.paid_until.lock();
         let earliest = now.checked_sub(BURST).unwrap_or(now);
         *paid = (*paid).max(earliest) + cost;
         paid.saturating_duration_since(now)

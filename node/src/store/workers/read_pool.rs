@@ -12,15 +12,15 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use flotilla_range::event::{Event, FinishedRead, ReadClass, ReadTask};
 use flotilla_storage::engine::{Engine, Reader};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use parking_lot::{Condvar, Mutex};
 
 use super::threads::Workers;
-use crate::lock::lock;
 use crate::store::StartError;
 use crate::store::raftstore::mailbox::Mailbox;
 
@@ -118,7 +118,7 @@ impl ReadPool {
 impl Drop for ReadPool {
     fn drop(&mut self) {
         for queue in [&self.point, &self.scan, &self.background] {
-            lock(&queue.state).closed = true;
+            queue.state.lock().closed = true;
             queue.changed.notify_all();
         }
     }
@@ -172,7 +172,7 @@ impl Queue {
 
     /// Queues a task, or returns it if the queue is full.
     fn push(&self, queued: Queued) -> Result<(), ReadTask> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // While all threads wait for the disk, expired tasks would otherwise keep their snapshots and fill the queue.
         while state.tasks.front().is_some_and(|oldest| oldest.task.is_cancelled()) {
             state.tasks.pop_front();
@@ -189,7 +189,7 @@ impl Queue {
     }
 
     fn release(&self, bytes: usize) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let was_full = state.result_bytes > self.result_bytes_max;
         state.result_bytes -= bytes;
         drop(state);
@@ -202,7 +202,8 @@ impl Queue {
     fn pop(&self) -> Option<Queued> {
         let must_wait =
             |state: &mut State| !state.closed && (state.tasks.is_empty() || state.result_bytes > self.result_bytes_max);
-        let mut state = self.changed.wait_while(lock(&self.state), must_wait).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, must_wait);
         let queued = if state.closed { None } else { state.tasks.pop_front() };
         self.length.set(state.tasks.len() as f64);
         queued
@@ -216,7 +217,7 @@ impl Queue {
             drop(snapshot);
             self.wait.record(started.duration_since(queued_at));
             self.run.record(started.elapsed());
-            lock(&self.state).result_bytes += finished.bytes;
+            self.state.lock().result_bytes += finished.bytes;
             mailbox.push_event(Event::ReadFinished(finished));
         }
     }
@@ -316,7 +317,7 @@ mod tests {
         assert_eq!(case.wait(&case.submit(ReadClass::Point, |_| 1)).0, Err(PoolFull));
         drop(queued);
         let accepted = case.submit(ReadClass::Point, |_| 1);
-        assert_eq!(lock(&case.pool.point.state).tasks.len(), 1);
+        assert_eq!(case.pool.point.state.lock().tasks.len(), 1);
         drop(unblock);
         assert_eq!(case.wait(&accepted).0, Ok(1));
         case.stop();

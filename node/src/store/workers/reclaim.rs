@@ -6,16 +6,16 @@
 //! limits it to a tenth of the time. Spans whose deleted entries slow down scans are compacted within the same limit.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_storage::engine::Engine;
 use flotilla_storage::keys::{self, PhysicalSpan};
 use flotilla_types::{Key, KeySpan};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::io::IoQueue;
 use super::is_backlogged;
-use crate::lock::lock;
 
 /// Maximum number of pending spans of each kind. Further spans are left to RocksDB's automatic compactions.
 const PENDING_MAX: usize = 4096;
@@ -130,7 +130,7 @@ fn best_run(garbage: impl Iterator<Item = (KeySpan, u64)>) -> Option<(KeySpan, u
 
 impl Reclaim {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Prevents further compactions from starting.

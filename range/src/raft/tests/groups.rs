@@ -214,7 +214,7 @@ fn a_restarted_follower_catches_up_from_its_log() {
 fn start_fails_if_log_and_state_contradict_each_other() {
     let disk = SharedDisk::default();
     disk.create(ReplicaId(1), INIT);
-    let good = disk.0.lock().unwrap().head.unwrap();
+    let good = disk.0.lock().head.unwrap();
     let d = descriptor(&[ReplicaKind::Voter]);
     let start = |head: LogHead, applied: LogPos, commit: u64| {
         let boot = GroupBoot {

@@ -15,7 +15,7 @@ fn half_cached_log() -> LogView {
     let disk = SharedDisk::default();
     disk.create(ReplicaId(1), INIT);
     disk.write(&[LogOp::Append { range: RANGE, entries: (1..=3).map(entry).map(to_log).collect() }]);
-    let head = disk.0.lock().unwrap().head.unwrap();
+    let head = disk.0.lock().head.unwrap();
     let mut log = LogView::new(RANGE, Arc::new(disk), head.hard, ConfState::default(), INIT, head.last, INIT);
     log.append((4..=6).map(entry).collect());
     log

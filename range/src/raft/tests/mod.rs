@@ -11,7 +11,7 @@ mod log;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use flotilla_types::{
     Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
     Term, Timestamp,
 };
+use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 
@@ -83,7 +84,7 @@ struct SharedDisk(Arc<Mutex<Disk>>);
 
 impl LogRead for SharedDisk {
     fn entries(&self, _: RangeId, from: LogIndex, to: LogIndex, _: usize) -> Result<Vec<LogEntry>, ReadLogError> {
-        let disk = self.0.lock().unwrap();
+        let disk = self.0.lock();
         Ok(disk.entries.iter().filter(|e| e.pos.index >= from && e.pos.index < to).cloned().collect())
     }
 }
@@ -93,10 +94,10 @@ impl SharedDisk {
         let hard = HardState { term: at.term, vote: ReplicaId(0), commit: at.index };
         let split_origin: Option<SplitOrigin> = None;
         let head = LogHead { replica, split_origin, hard, hard_last: at, lead_support: None, trunc: at, last: at };
-        self.0.lock().unwrap().head = Some(head);
+        self.0.lock().head = Some(head);
     }
     fn write(&self, ops: &[LogOp]) {
-        let mut disk = self.0.lock().unwrap();
+        let mut disk = self.0.lock();
         let mut head = disk.head.unwrap();
         for op in ops {
             match op {
@@ -199,7 +200,7 @@ impl Net {
     }
 
     fn boot(&mut self, store: u64, d: &RangeDescriptor, disk: SharedDisk, applied: LogPos, lease: LeaseState) {
-        let head = disk.0.lock().unwrap().head.unwrap();
+        let head = disk.0.lock().head.unwrap();
         let boot = GroupBoot {
             range: RANGE,
             me: ReplicaId(store),

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, WatchCursor, WatchRequest};
@@ -14,6 +13,7 @@ use flotilla_types::{Timestamp, nanoseconds};
 use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, select};
 use futures::{FutureExt, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::claim::{Batch, FULL_SCAN_INTERVAL};
 use super::{COMMIT_WINDOW, ClaimedTask, LEASE_ALLOWED, Queue, parse_index_key};
@@ -48,7 +48,7 @@ pub(crate) struct Dispatchers(Mutex<BTreeMap<Name, mpsc::Sender<Worker>>>);
 
 impl Dispatchers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, mpsc::Sender<Worker>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,12 +1,13 @@
 //! The interface through which the rest of a node reaches its placement driver.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{ClusterSnapshot, Config, Driver, HotRange, Member, RangePage, RangeQuery, Status};
 use flotilla_types::{KeySpan, RangeDescriptor};
 use futures::channel::{mpsc, oneshot};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::{Host, config, until};
@@ -209,7 +210,7 @@ impl PlacementHandle {
     }
 
     fn send(&self, request: Request) -> Result<(), DriverError> {
-        let sent = self.requests.lock().unwrap_or_else(PoisonError::into_inner).try_send(request);
+        let sent = self.requests.lock().try_send(request);
         sent.map_err(|error| if error.is_full() { DriverError::Busy } else { DriverError::NotDriver })
     }
 }

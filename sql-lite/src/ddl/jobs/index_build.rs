@@ -14,7 +14,7 @@
 //! writers cannot add one, because they find its key taken.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
@@ -22,6 +22,7 @@ use flotilla_system::jobs::{Control, JobContext, JobId, JobKind, JobState, JobUp
 use flotilla_system::{SystemError, auth};
 use flotilla_types::{Key, Strength, Wait};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 use serde::{Deserialize, Serialize};

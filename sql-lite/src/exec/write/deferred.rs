@@ -1,14 +1,15 @@
 //! Decides when the checks of foreign keys run, and keeps those that wait for the commit.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use flotilla_types::Isolation;
+use parking_lot::Mutex;
 use rpds::{ListSync, RedBlackTreeMapSync};
 
 use super::foreign_key::{Checks, KeyChecks, KeyId};
 use super::reference::Reference;
-use crate::context::{Reservation, lock};
+use crate::context::Reservation;
 use crate::error::Result;
 use crate::exec::ExecContext;
 use crate::schema::{Deferral, ForeignKey, Oid};
@@ -54,7 +55,7 @@ impl DeferredChecks {
         deferred: bool,
         context: &ExecContext,
     ) -> Result<()> {
-        match (constraints, &mut lock(&self.0).state) {
+        match (constraints, &mut self.0.lock().state) {
             (Some(keys), state) => keys.iter().for_each(|key| state.defers_key.insert_mut(*key, deferred)),
             (None, state) => (state.defers_all, state.defers_key) = (Some(deferred), RedBlackTreeMapSync::default()),
         }
@@ -62,12 +63,12 @@ impl DeferredChecks {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.0).state.pending.is_empty()
+        self.0.lock().state.pending.is_empty()
     }
 
     /// Returns whether checks of the foreign key with this id wait for the commit.
     pub(crate) fn has_pending(&self, key: Oid) -> bool {
-        lock(&self.0).state.pending.iter().any(|(id, _)| id.key == key)
+        self.0.lock().state.pending.iter().any(|(id, _)| id.key == key)
     }
 
     /// Runs all pending checks, before the commit.
@@ -76,11 +77,11 @@ impl DeferredChecks {
     }
 
     pub(crate) fn savepoint(&self) -> DeferredSavepoint {
-        DeferredSavepoint(lock(&self.0).state.clone())
+        DeferredSavepoint(self.0.lock().state.clone())
     }
 
     pub(crate) fn rollback_to(&self, savepoint: &DeferredSavepoint) {
-        let Shared { state, memory } = &mut *lock(&self.0);
+        let Shared { state, memory } = &mut *self.0.lock();
         if let Some(memory) = memory {
             memory.shrink(state.pending_bytes.saturating_sub(savepoint.0.pending_bytes));
         }
@@ -92,7 +93,7 @@ impl DeferredChecks {
         for (id, checks) in checks.by_key {
             let snapshot = context.catalog.snapshot();
             let Some((table, key)) = id.resolve(&snapshot) else { continue };
-            if lock(&self.0).state.defers(key) {
+            if self.0.lock().state.defers(key) {
                 self.defer(id, checks, context)?;
             } else {
                 checks.run(&Reference::new(table, key, &snapshot)?, context).await?;
@@ -102,7 +103,7 @@ impl DeferredChecks {
     }
 
     fn defer(&self, id: KeyId, checks: KeyChecks, context: &ExecContext) -> Result<()> {
-        let Shared { state, memory } = &mut *lock(&self.0);
+        let Shared { state, memory } = &mut *self.0.lock();
         let bytes = checks.size_bytes();
         memory.get_or_insert_with(|| context.memory.reserve()).grow(bytes)?;
         state.pending_bytes += bytes;

@@ -6,7 +6,6 @@ use std::f64::consts::LN_2;
 
 use rand::RngCore;
 
-use crate::context::lock;
 use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
 use crate::value::float::check_range;
@@ -113,6 +112,6 @@ pub(super) fn atan2(args: Args<'_>) -> Result<Datum> {
 /// Returns a uniformly distributed number from 0 up to but excluding 1.
 pub(super) fn random(args: Args<'_>) -> Result<Datum> {
     const BITS: u32 = f64::MANTISSA_DIGITS;
-    let bits = lock(&args.env.rng).next_u64() >> (u64::BITS - BITS);
+    let bits = args.env.rng.lock().next_u64() >> (u64::BITS - BITS);
     Ok((bits as f64 / (1_u64 << BITS) as f64).into())
 }

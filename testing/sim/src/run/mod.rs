@@ -7,11 +7,12 @@
 pub(crate) mod final_checks;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
 use flotilla_types::{Isolation, Key, Keyspace, StoreId, nanoseconds};
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -19,7 +20,6 @@ use self::final_checks::{coordination, placement, recovery, sql};
 use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
 use crate::faults::{self, Fault, Profile};
-use crate::runtime::time::lock;
 use crate::setup::Setup;
 use crate::sql::with_stack;
 use crate::workload::coordination::{CoordinationWorkload, POLL_INTERVAL, Phase};
@@ -250,7 +250,7 @@ impl Run {
     /// Returns an error message if too little work has completed for the checks to be meaningful.
     fn insufficient_progress(&self) -> Option<String> {
         let committed = |record: &&transactions::Record| matches!(record.status, TxnStatus::Committed(_));
-        let (operations, committed) = (self.operations, lock(&self.txns).iter().filter(committed).count());
+        let (operations, committed) = (self.operations, self.txns.lock().iter().filter(committed).count());
         (operations < OPERATIONS_MIN || committed < COMMITTED_MIN)
             .then(|| format!("too little progress: {operations} operations and {committed} commits"))
     }
@@ -354,7 +354,7 @@ impl Run {
         let [Some(router), Some(other)] = routers else { return };
         let boot = self.world.hosts.get(&gateway).map_or(0, |host| host.disk.boot);
         let index = {
-            let mut log = lock(&self.txns);
+            let mut log = self.txns.lock();
             log.push(transactions::new_record(name, self.world.now(), Isolation::Serializable));
             log.len() - 1
         };
@@ -368,19 +368,19 @@ impl Run {
     fn reap_transactions(&mut self) {
         for client in 0..TXN_CLIENTS {
             let Some((gateway, boot, index)) = self.transacting[client] else { continue };
-            let open = lock(&self.txns)[index].status == TxnStatus::Open;
+            let open = self.txns.lock()[index].status == TxnStatus::Open;
             if open && !self.is_dead(gateway, boot) {
                 continue;
             }
             self.transacting[client] = None;
             if open {
                 self.world.trace.count("transactions whose gateway crashed");
-                let mut log = lock(&self.txns);
+                let mut log = self.txns.lock();
                 (log[index].status, log[index].ended_at) = (TxnStatus::Unknown, self.world.now());
             } else {
                 self.world.trace.hash_event(self.world.time.now(), &[client as u64, index as u64]);
                 let (committed, lasted) = {
-                    let record = &lock(&self.txns)[index];
+                    let record = &self.txns.lock()[index];
                     (matches!(record.status, TxnStatus::Committed(_)), record.ended_at.saturating_sub(record.began))
                 };
                 // Sometimes crash the gateway right after it acknowledged a commit, so that other nodes must finish the
@@ -392,7 +392,7 @@ impl Run {
                 }
             }
             if self.world.trace.verbose {
-                let line = format!("x{client} #{index} via {gateway}: {:?}", lock(&self.txns)[index]);
+                let line = format!("x{client} #{index} via {gateway}: {:?}", self.txns.lock()[index]);
                 self.world.note(&line);
             }
             let pause = Duration::from_millis(self.world.random.random_range(1..120));
@@ -415,7 +415,7 @@ impl Run {
     fn resolve_transactions(&mut self) {
         let up = self.world.up();
         let unknown: Vec<usize> = {
-            let log = lock(&self.txns);
+            let log = self.txns.lock();
             (0..log.len()).filter(|index| transactions::may_resolve(&log[*index], self.world.now())).collect()
         };
         for index in unknown.into_iter().take(16) {
@@ -428,7 +428,7 @@ impl Run {
     }
 
     fn draw(&mut self) -> Op {
-        let past_scans = lock(&self.past_scans);
+        let past_scans = self.past_scans.lock();
         // Multi-range scans have no guarantees if clock skew exceeds the maximum offset.
         if !past_scans.is_empty() && !self.profile.excessive_skew && self.world.random.random_bool(0.15) {
             let protected: Vec<_> = past_scans.iter().filter(|past| past.protected_until.is_some()).collect();
@@ -448,7 +448,7 @@ impl Run {
         self.reap_transactions();
         self.fail_orphaned_operations();
         self.world.count_changes();
-        let ended: Vec<Completion> = std::mem::take(&mut *lock(&self.completions));
+        let ended: Vec<Completion> = std::mem::take(&mut *self.completions.lock());
         for ended in ended {
             let Some(open) = self.clients[ended.client].take() else { continue };
             if let Some(remark) = ended.remark.as_ref().filter(|remark| remark.starts_with("VIOLATION")) {
@@ -554,14 +554,14 @@ impl Run {
                 self.world.executor.spawn(gateway, async move {
                     let split = async { router.split(&at, ids.next(&router, deadline).await?, deadline).await };
                     let done = split.await.map(drop).map_err(|error| error.to_string());
-                    lock(&changes).push((["splits", "splits failed"], format!("split at {at}"), done));
+                    changes.lock().push((["splits", "splits failed"], format!("split at {at}"), done));
                 });
             }
             1 => {
                 let to = all[self.world.random.random_range(0..all.len())];
                 self.world.executor.spawn(gateway, async move {
                     let done = router.transfer(&at, to, deadline).await.map_err(|error| error.to_string());
-                    lock(&changes).push((["transfers", "transfers failed"], format!("transfer {at} to {to}"), done));
+                    changes.lock().push((["transfers", "transfers failed"], format!("transfer {at} to {to}"), done));
                 });
             }
             _ => {
@@ -575,7 +575,7 @@ impl Run {
                     let description = format!("move {at} to {:?}", target.voters);
                     let done = router.change_replicas(&at, target, deadline).await;
                     let done = done.map(drop).map_err(|error| error.to_string());
-                    lock(&changes).push((["membership changes", "membership changes failed"], description, done));
+                    changes.lock().push((["membership changes", "membership changes failed"], description, done));
                 });
             }
         }
@@ -649,7 +649,7 @@ impl Run {
             self.world.fail(violation);
         }
         self.world.trace.add("histories undecided", self.history.undecided);
-        let log = std::mem::take(&mut *lock(&self.txns));
+        let log = std::mem::take(&mut *self.txns.lock());
         for (name, count) in one_shots::count(&log) {
             self.world.trace.add(name, count);
         }

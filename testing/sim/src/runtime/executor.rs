@@ -4,14 +4,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use flotilla_types::StoreId;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-
-use crate::runtime::time::lock;
+use parking_lot::Mutex;
 
 type Ready = Arc<Mutex<VecDeque<u64>>>;
 
@@ -22,7 +21,7 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        lock(&self.ready).push_back(self.task);
+        self.ready.lock().push_back(self.task);
     }
 }
 
@@ -47,13 +46,13 @@ impl Executor {
         let task = self.next;
         let waker = Waker::from(Arc::new(TaskWaker { task, ready: Arc::clone(&self.ready) }));
         self.tasks.insert(task, Task { owner, future: future.boxed(), waker });
-        lock(&self.ready).push_back(task);
+        self.ready.lock().push_back(task);
     }
 
     /// Polls tasks until none is ready.
     pub(crate) fn run(&mut self) {
         loop {
-            let next = lock(&self.ready).pop_front();
+            let next = self.ready.lock().pop_front();
             let Some(id) = next else { return };
             let Some(task) = self.tasks.get_mut(&id) else { continue };
             if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready() {

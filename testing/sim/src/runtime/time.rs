@@ -5,8 +5,8 @@
 //! from that wall clock ([`NodeClock`]).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_kv::Clock;
@@ -14,17 +14,13 @@ use flotilla_types::{ClockError, Hlc, Timestamp, nanoseconds};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 /// Maximum clock offset that the simulated cluster is configured to tolerate.
 pub(crate) const MAX_OFFSET: Duration = Duration::from_millis(250);
 
 /// Wall clock reading at the start of every run, as a realistic offset from the Unix epoch.
 const START: Duration = Duration::from_secs(1_700_000_000);
-
-/// Locks a mutex, ignoring poisoning. A run is single-threaded; its mutexes exist only to satisfy `Send` bounds.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 type Timers = BTreeMap<(Duration, u64), oneshot::Sender<()>>;
 
@@ -47,7 +43,7 @@ impl Time {
 
     /// Returns the deadline of the earliest timer, after discarding cancelled timers ahead of it.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
-        let mut timers = lock(&self.timers);
+        let mut timers = self.timers.lock();
         while timers.1.first_key_value().is_some_and(|(_, sleeper)| sleeper.is_canceled()) {
             timers.1.pop_first();
         }
@@ -57,7 +53,7 @@ impl Time {
     /// Fires all timers that are due.
     pub(crate) fn fire(&self) {
         let now = self.now();
-        let mut timers = lock(&self.timers);
+        let mut timers = self.timers.lock();
         while timers.1.first_key_value().is_some_and(|((at, _), _)| *at <= now) {
             if let Some((_, sleeper)) = timers.1.pop_first() {
                 // The send fails only if the sleep was cancelled.
@@ -68,7 +64,7 @@ impl Time {
 
     pub(crate) fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         let (sleeper, woken) = oneshot::channel();
-        let mut timers = lock(&self.timers);
+        let mut timers = self.timers.lock();
         timers.0 += 1;
         let seq = timers.0;
         timers.1.insert((self.now() + time, seq), sleeper);
@@ -133,40 +129,40 @@ impl NodeClock {
     }
 
     pub(crate) fn physical(&self) -> Duration {
-        lock(&self.wall).read(self.time.now())
+        self.wall.lock().read(self.time.now())
     }
 
     /// Returns an HLC reading that may be sent to other nodes. Fails if it exceeds the durable upper bound.
     pub(crate) fn reading(&self) -> Result<Timestamp, ClockError> {
-        lock(&self.hlc).now(self.physical())
+        self.hlc.lock().now(self.physical())
     }
 
     /// Returns an HLC reading without checking the upper bound. It must not leave the store.
     pub(crate) fn peek(&self) -> Timestamp {
-        lock(&self.hlc).peek(self.physical())
+        self.hlc.lock().peek(self.physical())
     }
 
     pub(crate) fn forward(&self, remote: Timestamp) -> Result<(), ClockError> {
-        lock(&self.hlc).forward(remote, self.physical())
+        self.hlc.lock().forward(remote, self.physical())
     }
 
     pub(crate) fn raise_bound(&self, bound: Timestamp) {
-        lock(&self.hlc).raise_bound(bound);
+        self.hlc.lock().raise_bound(bound);
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        *lock(&self.suspended)
+        *self.suspended.lock()
     }
 
     pub(crate) fn suspend(&self, suspended: bool) {
-        *lock(&self.suspended) = suspended;
+        *self.suspended.lock() = suspended;
     }
 }
 
 impl Clock for NodeClock {
     fn now(&self) -> Result<Timestamp, ClockError> {
         if self.is_suspended() {
-            let mut hlc = lock(&self.hlc);
+            let mut hlc = self.hlc.lock();
             let reading = hlc.peek(self.physical());
             return Err(ClockError::BeyondBound { reading, bound: hlc.bound() });
         }

@@ -4,7 +4,7 @@
 //! in every step, after it has run the executor.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{AttemptProgress, SendError, Tasks, Transport};
@@ -16,10 +16,10 @@ use flotilla_types::{
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use crate::runtime::control::{Call, Message, Responder};
 use crate::runtime::network::CallId;
-use crate::runtime::time::lock;
 
 /// A store's response to an RPC, or the reason that the RPC failed.
 pub(crate) type RpcResult = Result<RangeReply, SendError>;
@@ -103,23 +103,23 @@ pub(crate) struct Outbox(Arc<Mutex<Inner>>);
 
 impl Outbox {
     pub(crate) fn take(&self) -> Vec<TaskOutput> {
-        std::mem::take(&mut lock(&self.0).outputs)
+        std::mem::take(&mut self.0.lock().outputs)
     }
 
     /// Queues an output for the world.
     pub(crate) fn push(&self, output: TaskOutput) {
-        lock(&self.0).outputs.push(output);
+        self.0.lock().outputs.push(output);
     }
 
     /// Sets what the router of `gateway` learns about the other stores.
     pub(crate) fn set_peers(&self, gateway: StoreId, peers: Vec<PeerStatus>) {
-        lock(&self.0).peers.insert(gateway, peers);
+        self.0.lock().peers.insert(gateway, peers);
     }
 
     /// Registers an RPC from `gateway`. Returns its id and the receiver for its response.
     pub(crate) fn call(&self, gateway: StoreId) -> (CallId, oneshot::Receiver<RpcResult>) {
         let (sender, receiver) = oneshot::channel();
-        let mut inner = lock(&self.0);
+        let mut inner = self.0.lock();
         inner.next += 1;
         let call = CallId(inner.next);
         inner.calls.insert(call, (gateway, sender));
@@ -140,7 +140,7 @@ impl Outbox {
 
     /// Completes an RPC. Does nothing if the RPC is unknown or already complete.
     pub(crate) fn complete(&self, call: CallId, result: RpcResult) {
-        let found = lock(&self.0).calls.remove(&call);
+        let found = self.0.lock().calls.remove(&call);
         if let Some((_, waiting)) = found {
             // The send fails if the router has stopped waiting.
             let _ = waiting.send(result);
@@ -149,7 +149,7 @@ impl Outbox {
 
     /// Drops the in-flight RPCs of a crashed gateway.
     pub(crate) fn forget(&self, gateway: StoreId) {
-        lock(&self.0).calls.retain(|_, (owner, _)| *owner != gateway);
+        self.0.lock().calls.retain(|_, (owner, _)| *owner != gateway);
     }
 }
 
@@ -192,7 +192,7 @@ impl Transport for SimTransport {
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
-        lock(&self.outbox.0).peers.get(&self.gateway).cloned().unwrap_or_default()
+        self.outbox.0.lock().peers.get(&self.gateway).cloned().unwrap_or_default()
     }
 
     fn round_trip(&self, to: StoreId) -> Option<Duration> {
@@ -206,7 +206,7 @@ impl Transport for SimTransport {
 
     fn root(&self, _: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
         let (result, receiver) = oneshot::channel();
-        lock(&self.outbox.0).outputs.push(TaskOutput::FirstRange { gateway: self.gateway, result });
+        self.outbox.0.lock().outputs.push(TaskOutput::FirstRange { gateway: self.gateway, result });
         receiver.map(|got| got.unwrap_or_else(|_| Err("the gateway has crashed".to_owned()))).boxed()
     }
 }

@@ -2,15 +2,15 @@
 //! connections.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Clock;
 use flotilla_types::{Locality, PeerStatus, StoreId};
 use futures::future::{Either, join_all, select};
+use parking_lot::Mutex;
 
 use crate::runtime::control::Call;
-use crate::runtime::time::lock;
 use crate::runtime::transport::Outbox;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl Peers {
 
     /// Returns all members, including this store.
     pub(super) fn members(&self) -> Vec<(StoreId, Locality)> {
-        lock(&self.directory).clone().into_iter().collect()
+        self.directory.lock().clone().into_iter().collect()
     }
 
     pub(crate) fn statuses(&self) -> Vec<PeerStatus> {
@@ -53,13 +53,13 @@ impl Peers {
             let is_down = link.is_refused || link.round_trip.is_none() || silence > SILENCE_MAX;
             PeerStatus { store: *store, unreachable_for: is_down.then_some(silence), round_trip: link.round_trip }
         };
-        lock(&self.links).iter().map(status).collect()
+        self.links.lock().iter().map(status).collect()
     }
 
     pub(super) async fn ping_for_ever(self: Arc<Self>) {
         loop {
             let pause = self.clock.sleep(PING_INTERVAL);
-            let others: Vec<_> = lock(&self.directory).keys().copied().filter(|peer| *peer != self.store).collect();
+            let others: Vec<_> = self.directory.lock().keys().copied().filter(|peer| *peer != self.store).collect();
             let pings = join_all(others.into_iter().map(|peer| self.ping(peer)));
             if let Either::Left((_, pause)) = select(pings, pause).await {
                 pause.await;
@@ -70,10 +70,10 @@ impl Peers {
 
     async fn ping(&self, peer: StoreId) {
         let sent = self.clock.mono();
-        lock(&self.links).entry(peer).or_insert(Link { is_refused: false, last_response: sent, round_trip: None });
+        self.links.lock().entry(peer).or_insert(Link { is_refused: false, last_response: sent, round_trip: None });
         let response = self.outbox.control(self.store, peer, Call::Ping).await;
         let now = self.clock.mono();
-        lock(&self.links).entry(peer).and_modify(|link| match response {
+        self.links.lock().entry(peer).and_modify(|link| match response {
             Ok(()) => *link = Link { is_refused: false, last_response: now, round_trip: Some(now - sent) },
             Err(_) => link.is_refused = true,
         });

@@ -18,7 +18,6 @@ use flotilla_kv::KvError;
 use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
 use rand::Rng;
 
-use crate::runtime::time::lock;
 use crate::workload::transactions::{Record, Session, TXN_CLIENTS, TxnStatus, key};
 
 pub(crate) const COUNTERS: u8 = 2;
@@ -108,7 +107,7 @@ impl Session {
         let group = self.record.began.as_secs() / GROUP_DURATION.as_secs();
         let own = member(self.record.client, group);
         let wrote = |record: &Record| record.status != TxnStatus::Aborted && record.writes.contains_key(&own);
-        let done = lock(&self.log).iter().any(wrote);
+        let done = self.log.lock().iter().any(wrote);
         if !done && self.random.random_bool(0.5) {
             return self.write(&own, Bytes::from_static(b"+"), Wait::Block).await;
         }

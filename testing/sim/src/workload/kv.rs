@@ -5,18 +5,18 @@
 //! timestamp must return the same rows.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_check::Seen;
 use flotilla_kv::{KvError, ProtectRequest, Router, ScanRequest};
 use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys};
+use parking_lot::Mutex;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::history::Observation;
-use crate::runtime::time::lock;
 
 /// Number of keys. It is small so that clients contend.
 pub(crate) const KEYS: u8 = 12;
@@ -191,7 +191,7 @@ pub(crate) async fn perform(router: Router, client: usize, op: Op, completions: 
         Op::Write(write) => self::write(&router, write).await,
         Op::DeleteRange(span) => delete_range(&router, &op, span).await,
     };
-    lock(&completions).push(Completion { client, observation, known, at, remark });
+    completions.lock().push(Completion { client, observation, known, at, remark });
 }
 
 /// The `observation`, `known`, `at` and `remark` fields of a `Completion`.
@@ -258,7 +258,7 @@ async fn chunks(
 fn remember(past_scans: &PastScans, span: &KeySpan, at: Timestamp, rows: &[Row]) {
     let mut rows = rows.to_vec();
     rows.sort_by(|a, b| a.key.cmp(&b.key));
-    let mut past_scans = lock(past_scans);
+    let mut past_scans = past_scans.lock();
     past_scans.push_back(PastScan { span: span.clone(), at, rows, protected_until: None });
     if past_scans.len() > PAST_SCANS_MAX {
         past_scans.pop_front();
@@ -302,7 +302,7 @@ async fn protect(router: &Router, past: &PastScan, past_scans: &PastScans) -> Ou
     for _ in 0..=RETRIES {
         match router.protect(request.clone(), router.clock().mono() + TIMEOUT).await {
             Ok(protection) => {
-                lock(past_scans).push_back(PastScan { protected_until: Some(protection.expires), ..past.clone() });
+                past_scans.lock().push_back(PastScan { protected_until: Some(protection.expires), ..past.clone() });
                 remark = PROTECTED.to_owned();
                 break;
             }

@@ -14,7 +14,6 @@ use futures::future::join;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::runtime::time::lock;
 use crate::workload::grow_only::{self, COUNTERS, counter, number};
 use crate::workload::transactions::{Log, Record, TIMEOUT, TxnStatus, end, key, new_record};
 
@@ -79,7 +78,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
     let one_shot = draw(&mut random, index, (compared, value));
     record.one_shot = Some((id, one_shot.clone()));
     // Save the record before sending, in case the gateway crashes and this task is dropped.
-    lock(&log)[index] = record.clone();
+    log.lock()[index] = record.clone();
     for _ in 0..ATTEMPTS {
         let short_timeout = random.random_bool(0.03);
         let timeout = if short_timeout { Duration::from_millis(random.random_range(1..100)) } else { TIMEOUT };
@@ -193,7 +192,7 @@ fn record_commit(record: &mut Record, one_shot: &ConditionalTxn, succeeded: bool
 
 /// Resends an ambiguous one-shot transaction with the same request id to determine its outcome.
 pub(crate) async fn resolve(router: Router, log: Log, index: usize, id: RequestId, one_shot: ConditionalTxn) {
-    let mut record = lock(&log)[index].clone();
+    let mut record = log.lock()[index].clone();
     let done = router.transact(id, &one_shot, router.clock().mono() + TIMEOUT).await;
     record.was_ambiguous = true;
     if record_result(&mut record, &one_shot, done) {

@@ -10,7 +10,7 @@
 //! - the history shows none of the phenomena in Adya's thesis that its isolation levels forbid.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,10 +19,10 @@ use flotilla_kv::{AsOf, GetManyRequest, KeyWrite, KvError, Router, ScanRequest, 
 use flotilla_types::{
     ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
 };
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::runtime::time::lock;
 use crate::workload::grow_only::{self, Added, number};
 use crate::workload::one_shots;
 
@@ -439,7 +439,7 @@ pub(crate) async fn perform(
         return end(&log, index, &router, record);
     }
     // Save the record before committing, in case the gateway crashes and this task is dropped.
-    lock(&log)[index] = Record { status: TxnStatus::Open, ..record.clone() };
+    log.lock()[index] = Record { status: TxnStatus::Open, ..record.clone() };
     record.status = match txn.commit(deadline).await {
         Ok(committed) => {
             if oldest.is_some_and(|oldest| committed.at < oldest) {
@@ -475,7 +475,7 @@ pub(crate) fn new_record(client: u64, began: Duration, isolation: Isolation) -> 
 }
 
 pub(crate) fn end(log: &Log, index: usize, router: &Router, record: Record) {
-    lock(log)[index] = Record { ended_at: router.clock().mono(), ..record };
+    log.lock()[index] = Record { ended_at: router.clock().mono(), ..record };
 }
 
 /// Returns whether a transaction's outcome is unknown and can now be determined.
@@ -489,13 +489,13 @@ pub(crate) fn may_resolve(record: &Record, now: Duration) -> bool {
 
 /// Determines the outcome of an ambiguous transaction and updates its record. Leaves the record unchanged on failure.
 pub(crate) async fn resolve(router: Router, log: Log, index: usize) {
-    let one_shot = lock(&log)[index].one_shot.clone();
+    let one_shot = log.lock()[index].one_shot.clone();
     if let Some((id, one_shot)) = one_shot {
         return one_shots::resolve(router, log, index, id, one_shot).await;
     }
-    let Some(handle) = lock(&log)[index].handle.clone() else {
+    let Some(handle) = log.lock()[index].handle.clone() else {
         // Without a handle, the transaction either wrote nothing or never started to commit.
-        lock(&log)[index].status = TxnStatus::Aborted;
+        log.lock()[index].status = TxnStatus::Aborted;
         return;
     };
     let deadline = router.clock().mono() + TIMEOUT;
@@ -505,7 +505,7 @@ pub(crate) async fn resolve(router: Router, log: Log, index: usize) {
             Outcome::Aborted => TxnStatus::Aborted,
         };
         // The transaction's end time is now, because it may have committed after its client gave up.
-        let record = lock(&log)[index].clone();
+        let record = log.lock()[index].clone();
         end(&log, index, &router, Record { status, ..record });
     }
 }

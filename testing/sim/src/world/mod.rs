@@ -15,7 +15,7 @@ mod invariants;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,7 @@ use flotilla_types::{
     RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
 };
 use futures::channel::oneshot;
+use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -43,7 +44,7 @@ use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
 use crate::runtime::control::Message;
 use crate::runtime::executor::Executor;
 use crate::runtime::network::{CallId, Delivery, Network, Packet};
-use crate::runtime::time::{Time, lock};
+use crate::runtime::time::Time;
 use crate::runtime::transport::{Outbox, TaskOutput};
 use crate::services::Directory;
 use crate::setup::Setup;
@@ -180,7 +181,7 @@ impl World {
     /// Adds a machine and schedules its start. With `system_records`, it gets a replica of each initial range, and
     /// those records. Otherwise its disk is empty.
     pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
-        lock(&self.directory).insert(store, locality.clone());
+        self.directory.lock().insert(store, locality.clone());
         let mut host = Host::new(store, locality, self.has_driver);
         host.watch = self.watch;
         if let Some(records) = system_records {
@@ -334,7 +335,7 @@ impl World {
             HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
             HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
             HostOutput::Version(change) => {
-                let recorded = lock(&self.versions).record(change, self.now());
+                let recorded = self.versions.lock().record(change, self.now());
                 recorded.unwrap_or_else(|violation| self.fail(format!("{violation} (on {store})")));
             }
             HostOutput::Count(name, by) => {
@@ -610,11 +611,11 @@ impl World {
         let slot = Arc::new(Mutex::new(None));
         let task_slot = Arc::clone(&slot);
         self.executor.spawn(store, async move {
-            *lock(&task_slot) = response.await.ok();
+            *task_slot.lock() = response.await.ok();
         });
         let limit = self.now() + timeout;
-        while lock(&slot).is_none() && self.step(limit).is_some() {}
-        let result = lock(&slot).take()?;
+        while slot.lock().is_none() && self.step(limit).is_some() {}
+        let result = slot.lock().take()?;
         let text = |reply: RangeReply| match reply.reply {
             Reply::Get(row) => row.map(|row| String::from_utf8_lossy(&row.value).into_owned()),
             _ => None,
@@ -722,7 +723,7 @@ impl World {
 
     /// Logs and counts the administrative requests that have finished since the last call.
     pub(crate) fn count_changes(&mut self) {
-        let ended = std::mem::take(&mut *lock(&self.changes));
+        let ended = std::mem::take(&mut *self.changes.lock());
         for ([succeeded, failed], description, result) in ended {
             self.trace.count(if result.is_ok() { succeeded } else { failed });
             self.note(&format!("{description}: {}", result.err().as_deref().unwrap_or("done")));
@@ -768,7 +769,7 @@ impl World {
         if let Some(services) = node.services.as_ref().filter(|_| range == RangeId::SYSTEM) {
             services.placement.wake();
         }
-        let mut unpublished = lock(&node.unpublished);
+        let mut unpublished = node.unpublished.lock();
         if unpublished.get(&range).is_some_and(|known| known.generation > descriptor.generation) {
             return;
         }
@@ -779,7 +780,7 @@ impl World {
         let (router, pending) = (node.router.clone(), Arc::clone(&node.unpublished));
         self.executor.spawn(store, async move {
             loop {
-                let Some(newest) = lock(&pending).get(&range).cloned() else { return };
+                let Some(newest) = pending.lock().get(&range).cloned() else { return };
                 let deadline = router.clock().mono() + Duration::from_secs(10);
                 let done = router.update_meta_record(newest.clone(), deadline).await.is_ok();
                 if done && mark_published(&pending, &newest) {
@@ -800,7 +801,7 @@ fn commits(command: &Command) -> bool {
 /// Removes a range from the unpublished set after its meta record was written. Returns `false`, and keeps the range, if
 /// a newer descriptor has arrived in the meantime.
 fn mark_published(unpublished: &Mutex<BTreeMap<RangeId, RangeDescriptor>>, written: &RangeDescriptor) -> bool {
-    let mut unpublished = lock(unpublished);
+    let mut unpublished = unpublished.lock();
     let published = unpublished.get(&written.range).is_none_or(|newest| newest.generation == written.generation);
     if published {
         unpublished.remove(&written.range);

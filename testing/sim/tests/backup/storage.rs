@@ -1,13 +1,14 @@
 //! Backup storage in memory, with fault injection. Several simulated clusters can share it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_backup::{Storage, StorageError, StorageFuture, StorageProvider};
 use flotilla_kv::Clock;
 use futures::channel::oneshot;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The only URL that can be opened.
 pub(crate) const URL: &str = "memory://backups";
@@ -55,7 +56,7 @@ pub(super) fn is_data(path: &str) -> bool {
 
 impl MemoryStorage {
     fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Returns the interface for a node that has this clock.

@@ -1,9 +1,10 @@
 //! Runs the sqllogictest files of `sql-lite/cases`, each in a new cluster. `CASES=name` selects files by their name.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use flotilla_sql_lite::{Output, SqlError};
+use parking_lot::Mutex;
 use sqllogictest::{DB, DBOutput, DefaultColumnType, Runner};
 
 use super::harness::{Connection, SqlCluster, with_stack};
@@ -18,7 +19,7 @@ impl DB for Database {
     type ColumnType = DefaultColumnType;
 
     fn run(&mut self, sql: &str) -> Result<DBOutput<DefaultColumnType>, SqlError> {
-        let client = self.cluster.lock().unwrap().try_run(&self.connection, sql)?;
+        let client = self.cluster.lock().try_run(&self.connection, sql)?;
         let columns = client.output.iter().rev().find_map(|message| match message {
             Output::RowDescription(columns) => Some(columns.len()),
             _ => None,
@@ -46,7 +47,7 @@ fn failures_of(file: &Path) -> Vec<String> {
     let cluster = Arc::new(Mutex::new(SqlCluster::new(1)));
     let mut nodes = (1..=3).cycle();
     let mut runner = Runner::new(move || {
-        let connection = cluster.lock().unwrap().connect(nodes.next().unwrap());
+        let connection = cluster.lock().connect(nodes.next().unwrap());
         std::future::ready(Ok(Database { cluster: Arc::clone(&cluster), connection }))
     });
     let records = sqllogictest::parse_file(file).unwrap();

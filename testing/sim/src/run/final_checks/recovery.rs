@@ -2,17 +2,17 @@
 //! holds, and records a failure if a time limit passes first.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_range::check::hash;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::locks;
 use flotilla_types::{Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, StoreId};
+use parking_lot::Mutex;
 
 use crate::node::LIVENESS;
 use crate::run::Run;
-use crate::runtime::time::lock;
 use crate::world::World;
 
 /// Time after healing within which every range must have a leader.
@@ -182,10 +182,10 @@ pub(super) fn call<T: Send + 'static>(
     let task_slot = Arc::clone(&slot);
     run.world.executor.spawn(store, async move {
         let result = task.await;
-        *lock(&task_slot) = Some(result);
+        *task_slot.lock() = Some(result);
     });
-    within(run, time, |_| lock(&slot).is_some());
-    lock(&slot).take()
+    within(run, time, |_| slot.lock().is_some());
+    slot.lock().take()
 }
 
 fn find_mismatch(records: &[RangeDescriptor], descriptors: &BTreeMap<RangeId, RangeDescriptor>) -> Option<String> {

@@ -9,13 +9,14 @@ mod messaging;
 mod watchers;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::{CoordinationError, Coordinator, Name};
 use flotilla_kv::{KvError, Router, WatchConfig, WatchCursor};
 use flotilla_types::{Key, KeySpan, StoreId, Timestamp, keys};
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -24,7 +25,6 @@ use super::slot::Slot;
 use super::transactions::TIMEOUT;
 use crate::checks::versions::Versions;
 use crate::node::gc_config;
-use crate::runtime::time::lock;
 use crate::trace::Trace;
 use crate::world::World;
 
@@ -136,7 +136,7 @@ impl Client {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        lock(&self.shared)
+        self.shared.lock()
     }
 
     fn phase(&self) -> Phase {
@@ -165,15 +165,15 @@ impl Client {
     }
 
     fn chance(&self, probability: f64) -> bool {
-        lock(&self.random).random_bool(probability)
+        self.random.lock().random_bool(probability)
     }
 
     fn draw(&self, range: Range<u8>) -> u8 {
-        lock(&self.random).random_range(range)
+        self.random.lock().random_range(range)
     }
 
     fn draw_duration(&self, milliseconds: Range<u64>) -> Duration {
-        Duration::from_micros(lock(&self.random).random_range(milliseconds.start * 1000..milliseconds.end * 1000))
+        Duration::from_micros(self.random.lock().random_range(milliseconds.start * 1000..milliseconds.end * 1000))
     }
 
     /// Sleeps for a random time, unless the run is ending.
@@ -218,12 +218,12 @@ impl CoordinationWorkload {
     }
 
     pub(crate) fn enter(&self, phase: Phase) {
-        lock(&self.shared).phase = phase;
+        self.shared.lock().phase = phase;
     }
 
     /// Collects what the clients have reported, checks the memory of watches, and starts the tasks that are due.
     pub(crate) fn poll(&mut self, world: &mut World) {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         shared.notes.drain(..).for_each(|line| world.note(&line));
         shared.counts.drain(..).for_each(|(name, by)| world.trace.add(name, by));
         shared.violations.drain(..).for_each(|violation| world.fail(violation));
@@ -260,13 +260,13 @@ impl CoordinationWorkload {
 
     /// Returns a key of the coordination keyspace that was written recently.
     pub(crate) fn draw_key(&self, random: &mut ChaCha8Rng) -> Option<Key> {
-        let (versions, span) = (lock(&self.versions), coordination_keyspace());
+        let (versions, span) = (self.versions.lock(), coordination_keyspace());
         versions.newest_first(&span).take(random.random_range(1..100)).last().map(|position| position.key.clone())
     }
 
     /// Returns the span and the cursor of each watcher, or `None` for one that has to start a new watch.
     pub(crate) fn watcher_positions(&self) -> Vec<Option<(KeySpan, WatchCursor)>> {
-        lock(&self.shared).positions.to_vec()
+        self.shared.lock().positions.to_vec()
     }
 
     /// Fails if a client's task is running.
@@ -277,7 +277,7 @@ impl CoordinationWorkload {
 
     /// Fails if the history violates an invariant, or if a session, task or message is left.
     pub(crate) fn check_history(&self) -> Result<(), String> {
-        let (shared, versions) = (lock(&self.shared), lock(&self.versions));
+        let (shared, versions) = (self.shared.lock(), self.versions.lock());
         for (key, at, value) in &shared.acknowledged {
             if versions.row_at(key, *at) != Some((*at, value)) {
                 return Err(format!("no store has the acknowledged write of {value:?} to {key} at {at}"));
@@ -290,7 +290,7 @@ impl CoordinationWorkload {
 
     /// Counts the events that no client observes.
     pub(crate) fn count_history(&self, trace: &mut Trace) {
-        trace.add("sessions expired", lock(&self.shared).locks.abandoned_sessions() as u64);
-        trace.add("dead letters", messaging::dead_letters(&lock(&self.versions)) as u64);
+        trace.add("sessions expired", self.shared.lock().locks.abandoned_sessions() as u64);
+        trace.add("dead letters", messaging::dead_letters(&self.versions.lock()) as u64);
     }
 }

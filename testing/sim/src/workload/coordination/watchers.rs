@@ -11,7 +11,7 @@ use flotilla_kv::{
 use flotilla_types::{Change, KeySpan, Wait, keys};
 
 use super::{Client, Phase, coordination_keyspace, watched_keyspace};
-use crate::runtime::time::{MAX_OFFSET, lock};
+use crate::runtime::time::MAX_OFFSET;
 use crate::workload::{kv, transactions};
 use crate::world::World;
 
@@ -25,7 +25,7 @@ pub(super) async fn watch(client: &Client, index: usize) -> Result<(), KvError> 
     let mut watch = client.router.watch(request.clone(), client.deadline()).await?;
     match &request.after {
         Some(cursor) => client.count("watches resumed within a timestamp", usize::from(cursor.is_partial())),
-        None => lock(&client.versions).mark_resolved(&request.span, watch.cursor()),
+        None => client.versions.lock().mark_resolved(&request.span, watch.cursor()),
     }
     let (close_at, is_slow) = (client.now() + client.draw_duration(500..10_000), client.chance(0.3));
     let mut stalls = client.chance(0.15);
@@ -106,7 +106,7 @@ async fn draw_request(client: &Client, index: usize) -> Result<(WatchRequest, Op
         4..6 if span.is_point() || client.limits == WatchConfig::default() => {
             Some(WatchCursor::after(client.router.clock().now()?.minus(client.draw_duration(0..30_000))))
         }
-        _ => lock(&client.versions).newest_first(&span).take(client.draw(1..30).into()).last().cloned(),
+        _ => client.versions.lock().newest_first(&span).take(client.draw(1..30).into()).last().cloned(),
     };
     Ok((request(span, after), None))
 }
@@ -130,7 +130,7 @@ fn check_batch(client: &Client, request: &WatchRequest, after: &WatchCursor, bat
     if cursor <= after || events.iter().any(|event| WatchCursor::after_change(&event.change) <= *after) {
         return Err("W1: the cursor or an event is not above the previous cursor".to_owned());
     }
-    let mut versions = lock(&client.versions);
+    let mut versions = client.versions.lock();
     versions.mark_resolved(&request.span, cursor);
     let event = |change: &Change| {
         let previous = versions.row_at(&change.key, change.timestamp.prev()).filter(|_| request.previous_values);
@@ -152,7 +152,7 @@ fn check_batch(client: &Client, request: &WatchRequest, after: &WatchCursor, bat
 fn check_scan(client: &Client, span: &KeySpan, chunk: &ScanChunk) -> Result<(), String> {
     let scanned = KeySpan { start: span.start.clone(), end: chunk.resume.clone().unwrap_or_else(|| span.end.clone()) };
     let found: Vec<_> = chunk.rows.iter().map(|row| (row.key.clone(), row.timestamp)).collect();
-    let expected = lock(&client.versions).rows_at(&scanned, chunk.timestamp);
+    let expected = client.versions.lock().rows_at(&scanned, chunk.timestamp);
     client.count("scans continued by a watch", 1);
     if found == expected { Ok(()) } else { Err(format!("W2: the scan found {found:?} instead of {expected:?}")) }
 }
@@ -172,7 +172,7 @@ fn check_error(client: &Client, cursor: &WatchCursor, error: &KvError) {
 
 /// Checks that no gateway's watches use more memory than they may.
 pub(super) fn check_memory(world: &mut World) {
-    let largest = lock(&world.versions).largest_bytes();
+    let largest = world.versions.lock().largest_bytes();
     let violation = world.hosts.values().find_map(|host| {
         let (stats, max) = (host.node.as_ref()?.router.watch_stats(), host.watch.memory_max);
         // A backlog keeps one change, however large that is.

@@ -1,19 +1,19 @@
 //! A session of the workload. It runs transactions in all their forms, records their outcomes, and reports every error
 //! that neither a fault nor a concurrent transaction explains.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState, TransactionStatus};
 use flotilla_types::StoreId;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::Shared;
 use super::model::{Outcome, TxnId};
-use crate::runtime::time::lock;
 use crate::services::Services;
 use crate::sql::Recorder;
 
@@ -153,7 +153,7 @@ impl Client {
     }
 
     pub(super) fn shared(&self) -> MutexGuard<'_, Shared> {
-        lock(&self.gateway.shared)
+        self.gateway.shared.lock()
     }
 
     pub(super) const fn router(&self) -> &Router {
@@ -270,7 +270,7 @@ impl Gateway {
     fn report(&self, client: usize, request: &str, error: Option<&SqlError>, expected: &[SqlState]) {
         let response = error.map_or_else(|| "ok".to_owned(), SqlError::to_string);
         let line = format!("client {client} on {}: {request}: {response}", self.store);
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         if let Some(state) = error.map(|error| error.state) {
             let counter = |errors: &[(SqlState, &'static str)]| errors.iter().find(|it| it.0 == state).map(|it| it.1);
             shared.counts.extend(counter(&TRANSIENT_ERRORS).or_else(|| counter(&OTHER_ERRORS)));

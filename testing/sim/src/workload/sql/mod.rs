@@ -18,11 +18,12 @@ mod schema_changes;
 mod writes;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_system::jobs::JobId;
 use flotilla_types::StoreId;
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -31,7 +32,6 @@ use self::client::{Client, Gateway};
 use self::model::Model;
 use self::schema_changes::Template;
 use super::slot::Slot;
-use crate::runtime::time::lock;
 use crate::world::World;
 
 /// The kind of the jobs that build indexes.
@@ -106,7 +106,7 @@ impl SqlWorkload {
 
     /// Collects what the clients have reported, and starts the sessions that are due. Called after every event.
     pub(crate) fn poll(&mut self, world: &mut World, is_ending: bool, may_crash: bool) {
-        lock(&self.shared).is_ending = is_ending;
+        self.shared.lock().is_ending = is_ending;
         self.collect(world, may_crash);
         for (client, role) in ROLES.into_iter().enumerate() {
             let pause = Duration::from_millis(if role == Role::SchemaChecker { 0 } else { 50 });
@@ -126,7 +126,7 @@ impl SqlWorkload {
     }
 
     fn has_work(&self, role: Role) -> bool {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         match role {
             Role::FirstSchemaChanger => true,
             Role::SchemaChecker => std::mem::take(&mut shared.wants_audit),
@@ -141,7 +141,7 @@ impl SqlWorkload {
     }
 
     fn collect(&mut self, world: &mut World, may_crash: bool) {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock();
         shared.notes.drain(..).for_each(|line| world.note(&line));
         shared.counts.drain(..).for_each(|name| world.trace.count(name));
         shared.violations.drain(..).for_each(|violation| world.fail(format!("SQL: {violation}")));
@@ -161,7 +161,7 @@ impl SqlWorkload {
 
     /// Returns the client that has sent `COMMIT` since the last call, with its gateway.
     pub(crate) fn take_committing(&mut self) -> Option<(usize, StoreId)> {
-        let client = lock(&self.shared).committing.take()?;
+        let client = self.shared.lock().committing.take()?;
         Some((client, self.clients[client].gateway()?))
     }
 
@@ -190,7 +190,7 @@ impl SqlWorkload {
 
 /// Connects, and runs a few operations. The client has reported any unexpected error, so errors are ignored here.
 async fn run_session(gateway: Gateway, id: usize, role: Role) {
-    let has_tables = lock(&gateway.shared).has_tables;
+    let has_tables = gateway.shared.lock().has_tables;
     let Ok(mut client) = Client::connect(gateway, id, has_tables).await else { return };
     if !has_tables {
         let _ = schema_changes::create_tables(&mut client).await;
@@ -216,5 +216,5 @@ async fn run_session(gateway: Gateway, id: usize, role: Role) {
 async fn poll_jobs(Gateway { services, shared, .. }: Gateway) {
     let jobs = services.jobs.unfinished(services.deadline()).await.unwrap_or_default();
     let builds = jobs.iter().filter(|job| job.kind == INDEX_BUILD);
-    lock(&shared).build_owners.extend(builds.filter_map(|job| Some((job.id, StoreId::from(job.lease?.node)))));
+    shared.lock().build_owners.extend(builds.filter_map(|job| Some((job.id, StoreId::from(job.lease?.node)))));
 }
