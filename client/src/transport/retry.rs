@@ -36,7 +36,7 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::RequestId;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::failure::{Failure, Next};
 use super::grpc::kv_client;

@@ -19,6 +19,9 @@ use crate::{KvError, Router, WatchCursor};
 /// The size of one range's response, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
 
+/// Changes, and the range from which they were read.
+type Page = (Vec<Change>, Arc<RangeDescriptor>);
+
 /// The position of a scan for the stored changes of a span.
 pub struct ChangeScan {
     rest: KeySpan,
@@ -53,7 +56,7 @@ impl ChangeScan {
         router: &'a Router,
         after: Timestamp,
         up_to: Timestamp,
-    ) -> BoxFuture<'a, Result<(Vec<Change>, Arc<RangeDescriptor>), KvError>> {
+    ) -> BoxFuture<'a, Result<Page, KvError>> {
         Box::pin(async move {
             let (rest, start_up_to) = (&self.rest, self.start_up_to);
             let bytes_max = PAGE_BYTES.min(router.shared.config.watch.batch_bytes) as u64;

@@ -7,7 +7,7 @@ use flotilla_proto::v1;
 use futures::stream;
 
 use super::{LONG, acquire, clients, next, session, start, task, wait_for_waiters};
-use crate::test_node::{eventually, reason, text};
+use crate::test_node::{eventually, reason, soon, text};
 
 #[tokio::test]
 async fn invalid_arguments_are_rejected() {
@@ -83,6 +83,6 @@ async fn waits_outlast_the_default_timeout_but_not_that_of_the_client() {
     let at = ok!(node, Queues.enqueue, EnqueueRequest { queue: "q".into(), tasks: vec![task("")] }).timestamp.unwrap();
     assert_eq!(claim.await.unwrap().unwrap().tasks.len(), 1);
     let progress = async { while next(&mut watch).await.cursor.unwrap().timestamp.unwrap().wall < at.wall {} };
-    crate::lifecycle::soon("the cursor of an idle watch to advance", progress).await;
+    soon("the cursor of an idle watch to advance", progress).await;
     server.node.stop().await.unwrap();
 }
