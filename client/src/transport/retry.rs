@@ -634,7 +634,7 @@ mod tests {
         let result = retry(&pool, &options, policy, Some(&key), |node, _| {
             attempts.fetch_add(1, Ordering::Relaxed);
             let cut_off = Status::with_error_details(
-                Code::Unavailable,
+                tonic::Code::Unavailable,
                 "no leader",
                 ErrorDetails::with_error_info(Reason::RangeUnavailable.as_str(), DOMAIN, HashMap::new()),
             );
