@@ -25,7 +25,7 @@ fn change_default(option: Arg) -> Arg {
         "sql_listen" => {
             option.default_value("127.0.0.1:5432").help("Address on which to serve SQL with the PostgreSQL protocol")
         }
-        // The watermark and the size of the Raft log follow from the reserve: at most 512 MiB each, on any disk.
+        // The Raft log, and the free space below which writes are rejected, are each at most eight times the reserve.
         "disk_reserve" => option
             .default_value("64MiB")
             .help("Disk space reserved so that the Raft log stays writable when the disk fills up"),

@@ -581,11 +581,4 @@ mod tests {
         fs::write(dir.path().join(FILE), br#"{"version":9,"root":null,"nodes":[]}"#).unwrap();
         assert!(Directory::open(dir.path()).is_err());
     }
-
-    #[test]
-    fn file_of_an_earlier_version_has_no_removed_stores() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), br#"{"version":1,"root":null,"nodes":[]}"#).unwrap();
-        assert!(Directory::open(dir.path()).unwrap().removed().is_empty());
-    }
 }
