@@ -98,10 +98,12 @@ test-scenarios: rocksdb
 	cargo test --workspace --test versus -- --ignored
 	@echo result failed=0
 
+# The workspace enables all features of the SDK, so the SDK is checked again as applications build it.
 lint: rocksdb
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
+	cargo clippy --package flotilla-client -- -D warnings
 	cargo test --workspace --test lints
 
 shell: rocksdb
