@@ -39,7 +39,7 @@ use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Gateway, Node, NodeError, Progress, single_node};
 use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
-use flotilla_storage::scheduling;
+use flotilla_storage::os::scheduling;
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};

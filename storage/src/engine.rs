@@ -10,12 +10,15 @@
 //!
 //! Any call may block on disk I/O, so never call the engine from a tokio thread.
 
+pub mod nonblocking;
+pub(crate) mod sst;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::SstFile;
+use self::sst::SstFile;
 use crate::gc::GcThresholds;
 use crate::keys::PhysicalSpan;
 

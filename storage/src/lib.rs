@@ -6,11 +6,11 @@
 //! | engine | trait | on disk | in memory | durable |
 //! |---|---|---|---|---|
 //! | KV: applied state | [`engine::Engine`] | [`rocks`] (RocksDB, no WAL) | [`memory`] | after a flush |
-//! | Log: entries, votes | [`log::LogStore`] | [`raft_log`] (raft-engine) | [`memory_log`] | after each write |
+//! | Log: entries, votes | [`log::LogStore`] | [`raft_log`] (raft-engine) | [`log::memory`] | after each write |
 //!
 //! [`keys`] defines the key layout of the KV engine. [`mvcc`], [`locks`] and [`state`] read and encode the versions,
-//! locks and per-range records stored there, and [`gc`] removes old versions during compactions. [`writer`] is the
-//! thread that group-commits the Raft log. [`flush_mark`] reports how much of the KV engine is durable.
+//! locks and per-range records stored there, and [`gc`] removes old versions during compactions. [`log::writer`] is
+//! the thread that group-commits the Raft log. [`flush_mark`] reports how much of the KV engine is durable.
 //!
 //! # Invariants
 //!
@@ -28,26 +28,17 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod engine;
-pub mod exit;
 pub mod flush_mark;
 pub mod gc;
 pub mod keys;
 pub mod locks;
 pub mod log;
 pub mod memory;
-pub mod memory_log;
 pub mod mvcc;
-pub mod nonblocking;
-pub mod open_files;
-mod preflight;
+pub mod os;
 pub mod raft_log;
-pub mod reserve;
 pub mod rocks;
-pub mod scheduling;
-mod sst;
 pub mod state;
-mod sync_mark;
 mod version_flags;
-pub mod writer;
 
-pub use sst::SstFile;
+pub use engine::sst::SstFile;

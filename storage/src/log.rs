@@ -1,11 +1,14 @@
 //! The interface of the Raft log store (docs/design/durability.md, "Log").
 //!
 //! One log store holds the entries, hard state, lead support and split origin of every replica on a store, plus some
-//! store-wide metadata. Both implementations, [`crate::raft_log`] and [`crate::memory_log`], guarantee the following:
+//! store-wide metadata. Both implementations, [`crate::raft_log`] and [`crate::log::memory`], guarantee the following:
 //! - A [`LogBatch`] is atomic.
 //! - When [`LogStore::write`] returns, the batch survives a power loss.
 //!
 //! Only the log writer thread calls `write`, one batch at a time. A write error is fatal and is never retried.
+
+pub mod memory;
+pub mod writer;
 
 use std::time::Duration;
 

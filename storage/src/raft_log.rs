@@ -17,6 +17,8 @@
 //! (keep it out of all Raft groups), because it may have forgotten votes and acknowledged entries.
 
 mod files;
+mod preflight;
+mod sync_mark;
 #[cfg(test)]
 mod tests;
 
@@ -37,7 +39,6 @@ use crate::log::{
     HardState, LeadSupport, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey,
     ReadLogError, SplitOrigin,
 };
-use crate::{preflight, sync_mark};
 
 const STORE_GROUP: u64 = 0;
 const SEQ: &[u8] = b"seq";

@@ -29,7 +29,7 @@ use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, S
 use crate::gc::{Collector, GcThresholds, SnapshotGuard};
 use crate::keys;
 use crate::keys::PhysicalSpan;
-use crate::open_files;
+use crate::os::open_files;
 
 use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use flotilla_storage::log::memory::MemoryLog;
+use flotilla_storage::log::writer::{LogObserver, LogPriority, LogWriter, Submission, panic_message};
 use flotilla_storage::log::{
     HardState, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey, ReadLogError,
 };
-use flotilla_storage::memory_log::MemoryLog;
 use flotilla_storage::raft_log::{EngineLog, Tail};
-use flotilla_storage::writer::{LogObserver, LogPriority, LogWriter, Submission, panic_message};
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreUuid, Term};
 use parking_lot::{Condvar, Mutex};
 

@@ -24,7 +24,7 @@ use flotilla_kv::TxnConfig;
 use flotilla_proto::convert::port;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
-use flotilla_storage::writer::LogPriority;
+use flotilla_storage::log::writer::LogPriority;
 use flotilla_types::{Locality, VersionRange};
 use humantime::parse_duration;
 use thiserror::Error;

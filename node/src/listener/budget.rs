@@ -4,8 +4,8 @@
 //! not create their next file, and the node would have to exit. Each consumer therefore has a fixed share, and clients
 //! get what remains.
 
-pub use flotilla_storage::open_files::limit as open_file_limit;
-use flotilla_storage::open_files::storage_share;
+pub use flotilla_storage::os::open_files::limit as open_file_limit;
+use flotilla_storage::os::open_files::storage_share;
 use thiserror::Error;
 
 /// The lowest supported limit. It is the default soft limit on Linux.

@@ -14,7 +14,7 @@ use std::panic::PanicHookInfo;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use flotilla_storage::writer::panic_message;
+use flotilla_storage::log::writer::panic_message;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::filter_fn;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_range::raft::GroupConfig;
+use flotilla_storage::log::writer::LogPriority;
 use flotilla_storage::rocks::RocksOptions;
-use flotilla_storage::writer::LogPriority;
 
 use super::disk::{RealSpace, SpaceProbe};
 use super::fatal::OnFailure;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError};
-use flotilla_storage::reserve::Reserve;
+use flotilla_storage::os::reserve::Reserve;
 use metrics::gauge;
 use parking_lot::Mutex;
 use rustix::fs::statvfs;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Once};
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::log::LogFatal;
-use flotilla_storage::{exit, open_files};
+use flotilla_storage::os::{exit, open_files};
 use thiserror::Error;
 
 use super::fault_marker::{FaultMarkers, WRITE_TIMEOUT};

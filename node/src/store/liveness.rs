@@ -20,7 +20,7 @@ use flotilla_range::liveness::{
     LivenessNow, LogWriteSeq, SupportView, SuspendReason,
 };
 use flotilla_storage::log::LogOp;
-use flotilla_storage::writer::{LogWriter, Submission};
+use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 use parking_lot::{Condvar, Mutex};
 

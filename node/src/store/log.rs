@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_range::raft::LogRead;
+use flotilla_storage::log::writer::LogObserver;
 use flotilla_storage::log::{LogEntry, LogFatal, LogStore, ReadLogError};
-use flotilla_storage::writer::LogObserver;
 use flotilla_types::{LogIndex, RangeId};
 use parking_lot::Mutex;
 
@@ -107,8 +107,8 @@ impl LogRead for LogReader {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_storage::log::writer::{LogPriority, LogWriter, Submission};
     use flotilla_storage::log::{LogBatch, LogHead, LogSeq, MetaKey};
-    use flotilla_storage::writer::{LogPriority, LogWriter, Submission};
 
     use super::*;
     use crate::store::Failure;

@@ -33,7 +33,7 @@ mod workers;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use flotilla_storage::writer::LogWriter;
+use flotilla_storage::log::writer::LogWriter;
 
 pub use command::StoreCommand;
 pub use config::StoreConfig;

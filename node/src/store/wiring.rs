@@ -9,9 +9,9 @@ use flotilla_range::liveness::{ClockWatch, Liveness, LivenessNow, SupportView};
 use flotilla_range::raft::GroupConfig;
 use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_storage::engine::Engine;
+use flotilla_storage::log::writer::LogWriter;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
-use flotilla_storage::writer::LogWriter;
 use parking_lot::Mutex;
 
 use super::config::StoreConfig;

@@ -4,8 +4,8 @@
 use std::cell::Cell;
 
 use flotilla_storage::engine::Reader;
+use flotilla_storage::engine::nonblocking::NonBlocking;
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_storage::nonblocking::NonBlocking;
 use flotilla_types::{Change, FeedReply, Key, LockRecord, RangeReply, Read, Reply, Row, TxnOpResult};
 
 use super::outcome::{EvalError, Evaluated};

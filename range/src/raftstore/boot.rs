@@ -250,9 +250,9 @@ fn check_log(head: Option<&LogHead>, me: ReplicaId, applied: LogPos) -> Result<L
 #[cfg(test)]
 pub(crate) mod tests {
     use flotilla_storage::engine::Engine;
+    use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::log::{LogBatch, LogStore};
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_storage::memory_log::MemoryLog;
     use flotilla_types::{LogIndex, Term};
 
     use super::*;

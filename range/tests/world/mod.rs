@@ -31,12 +31,12 @@ use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
+use flotilla_storage::engine::nonblocking::NonBlocking;
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader, WriteBatch};
 use flotilla_storage::keys::{PhysicalSpan, RangeRecord};
+use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory::MemoryEngine;
-use flotilla_storage::memory_log::MemoryLog;
-use flotilla_storage::nonblocking::NonBlocking;
 use flotilla_storage::state::{Applied, LeaseState, encode_replica_id};
 use flotilla_types::{
     Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Protection, Protections,

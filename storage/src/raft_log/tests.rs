@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::memory_log::MemoryLog;
+use crate::log::memory::MemoryLog;
 
 /// The first three ranges share a head group.
 const RANGES: [RangeId; 4] = [RangeId(1), RangeId(1 + HEAD_GROUPS), RangeId(1 + 2 * HEAD_GROUPS), RangeId(2)];

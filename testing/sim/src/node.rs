@@ -26,8 +26,8 @@ use flotilla_range::stats::measure::measure;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys;
+use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
-use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
     Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
     ReplicaHash, StoreHealth, StoreId, Timestamp,

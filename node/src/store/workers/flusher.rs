@@ -282,8 +282,8 @@ mod tests {
     use std::io::Write as _;
     use std::path::Path;
 
+    use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_storage::memory_log::MemoryLog;
     use flotilla_storage::rocks::{RocksEngine, RocksOptions};
     use flotilla_types::StoreId;
 

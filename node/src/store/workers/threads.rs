@@ -3,7 +3,7 @@
 use std::thread::JoinHandle;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
-use flotilla_storage::writer::panic_message;
+use flotilla_storage::log::writer::panic_message;
 
 use crate::store::StartError;
 use crate::store::fatal::{Failure, OnFailure};

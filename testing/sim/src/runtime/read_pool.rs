@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_range::event::{FinishedRead, ReadClass, ReadTask};
 use flotilla_storage::engine::Reader;
-use flotilla_storage::nonblocking::NonBlocking;
+use flotilla_storage::engine::nonblocking::NonBlocking;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

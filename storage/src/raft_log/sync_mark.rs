@@ -23,7 +23,7 @@ const RECORD_BYTES: usize = 28;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An open sync mark file.
-pub(crate) struct SyncMark {
+pub(super) struct SyncMark {
     file: File,
     store: StoreUuid,
     synced_at: Instant,
@@ -31,14 +31,14 @@ pub(crate) struct SyncMark {
 
 impl SyncMark {
     /// Opens or creates the mark and returns it with the last recorded batch. Slots of another store are ignored.
-    pub(crate) fn open(path: &Path, store: StoreUuid) -> io::Result<(Self, LogSeq)> {
+    pub(super) fn open(path: &Path, store: StoreUuid) -> io::Result<(Self, LogSeq)> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let newest = (0..2).filter_map(|slot| read_slot(&file, slot, store)).max().unwrap_or_default();
         Ok((Self { file, store, synced_at: Instant::now() }, newest))
     }
 
     /// Records that batch `seq` has been synced.
-    pub(crate) fn record(&mut self, seq: LogSeq) -> io::Result<()> {
+    pub(super) fn record(&mut self, seq: LogSeq) -> io::Result<()> {
         let mut bytes = [0; RECORD_BYTES];
         bytes[..16].copy_from_slice(&self.store.0);
         bytes[16..24].copy_from_slice(&seq.0.to_be_bytes());

@@ -15,7 +15,7 @@ use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use crossbeam::select;
 
 use crate::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
-use crate::scheduling;
+use crate::os::scheduling;
 
 /// Capacity of each submission queue. The raftstore submits once per iteration, so only a stalled disk fills it.
 const QUEUE_CAPACITY: usize = 1024;
@@ -42,7 +42,7 @@ pub enum SubmitError {
 }
 
 /// The CPU priority (nice value) of the writer thread. With either value, the thread opts out of `SCHED_BATCH` (see
-/// [`crate::scheduling`]).
+/// [`crate::os::scheduling`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogPriority {
     /// A higher priority than the process's other threads. Logs a warning if the system does not permit it.
@@ -224,7 +224,7 @@ fn estimated_bytes(ops: &[LogOp]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory_log::MemoryLog;
+    use crate::log::memory::MemoryLog;
 
     struct PanickingObserver(Sender<LogFatal>);
 

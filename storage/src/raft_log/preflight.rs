@@ -12,7 +12,7 @@ use crate::log::LogFatal;
 ///
 /// # Errors
 /// Fails if a file is missing from the sequence, or on an I/O error.
-pub(crate) fn check(dir: &Path) -> Result<(), LogFatal> {
+pub(super) fn check(dir: &Path) -> Result<(), LogFatal> {
     let io = |error: std::io::Error| LogFatal::Io(format!("check the log files: {error}"));
     let name = |entry: std::io::Result<DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     let names: Vec<String> = fs::read_dir(dir).and_then(|entries| entries.map(name).collect()).map_err(io)?;
