@@ -1,5 +1,5 @@
-# Every target first installs the system packages that it needs. The profiles and the choice of RocksDB are explained in
-# docs/design/adr/0002-build-profiles.md.
+# Every target first installs the system packages that it needs. The profiles and the prebuilt libraries are explained
+# in docs/design/adr/0002-build-profiles.md.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/flotilla/target
 # Cargo rebuilds the C libraries whenever these values change, even if they name the same compiler.
 export CC := ccache cc
@@ -9,6 +9,11 @@ export CXX := ccache c++
 ROCKSDB_VERSION := $(shell sed -n '/^name = "librocksdb-sys"/ { n; s/.*+\(.*\)"/\1/p }' Cargo.lock)
 ROCKSDB_PREFIX := $(HOME)/.cache/flotilla/rocksdb-$(ROCKSDB_VERSION)
 export ROCKSDB_LIB_DIR := $(ROCKSDB_PREFIX)/lib
+# The distribution's jemalloc. Its folder goes on the linker's search path, so it must not hold another RocksDB.
+export JEMALLOC_OVERRIDE := $(HOME)/.cache/flotilla/jemalloc/libjemalloc_pic.a
+
+# bin/ links to the programs of `build` or of `dist-binaries`, whichever ran last. This folder always has the latter.
+DIST_DIR := $(abspath $(CARGO_TARGET_DIR))/dist
 
 NODES ?= 6
 SEEDS ?= 1000
@@ -16,7 +21,7 @@ FIRST_SEED ?= 0
 SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo dev test test-scenarios rocksdb shell
+.PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-backup e2e-console e2e-recover
@@ -29,7 +34,7 @@ Usage: make TARGET [VARIABLE=value ...]
   test               Run the tests and a short end-to-end run.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy and the dependency rules.
-  shell              Start a shell in which cargo shares RocksDB and the compiled crates with these targets.
+  shell              Start a shell in which cargo shares the libraries and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
   dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
                      Debian package bin/flotilla_*.deb.
@@ -80,7 +85,7 @@ demo: dev
 	@bin/dev/flotilla demo --nodes $(NODES)
 
 # Every target passes --workspace. With -p, Cargo would enable fewer features, and compile many crates a second time.
-dev: rocksdb
+dev: libraries
 	cargo build --workspace --bin flotilla
 	@$(call link,debug,flotilla,bin/dev)
 
@@ -88,50 +93,51 @@ dev: rocksdb
 test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
 # `cargo test` also builds the programs.
-test: rocksdb
+test: libraries
 	scripts/run-tests --workspace
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
-test-scenarios: rocksdb
+test-scenarios: libraries
 	cargo test --workspace --no-run
 	cargo test --workspace --test versus -- --ignored
 	@echo result failed=0
 
 # The workspace enables all features of the SDK, so the SDK is checked again as applications build it.
-lint: rocksdb
+lint: libraries
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --package flotilla-client -- -D warnings
 	cargo test --workspace --test lints
 
-shell: rocksdb
+shell: libraries
 	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
 
-build: rocksdb
+build: libraries
 	cargo build --release --workspace --bin flotilla --bin flotilla-bench
 	@$(call link,release,flotilla flotilla-bench,bin)
 
 dist: dist-binaries
-	@deploy/debian/build bin bin
+	@deploy/debian/build $(DIST_DIR) bin
 
-# Without ROCKSDB_LIB_DIR, librocksdb-sys compiles RocksDB and links it statically.
+# Without these two variables, Cargo compiles RocksDB and jemalloc from source and links them statically.
 dist-binaries: packages
-	env -u ROCKSDB_LIB_DIR CARGO_INCREMENTAL=0 cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
+	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE CARGO_INCREMENTAL=0 \
+		cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
 	@$(call link,dist,flotilla flotilla-bench,bin)
 
 image: dist-binaries
-	@deploy/docker/build bin $(IMAGE) $(BASE)
+	@deploy/docker/build $(DIST_DIR) $(IMAGE) $(BASE)
 
-sim: rocksdb
+sim: libraries
 	cargo build --release --workspace --bin flotilla-sim
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS) $(ARGS)
 
-fuzz: rocksdb
+fuzz: libraries
 	@scripts/fuzz $(SECONDS) $(TARGET)
 
-random-sql: rocksdb
+random-sql: libraries
 	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test --workspace --tests -- --nocapture \
 		fuzz::tests::random functions::tests::random sql::random
 
@@ -140,9 +146,9 @@ e2e: build
 ifdef SCENARIO
 	@testing/e2e/run $(SCENARIO) $(ARGS)
 else
-	@testing/e2e/run load
-	@testing/e2e/run bank
-	@testing/e2e/run histories
+	@testing/e2e/run load $(ARGS)
+	@testing/e2e/run bank $(ARGS)
+	@testing/e2e/run histories $(ARGS)
 endif
 
 e2e-placement: build
@@ -164,9 +170,9 @@ e2e-sql: build
 ifdef SCENARIO
 	@testing/e2e/run sql/$(SCENARIO) $(ARGS)
 else
-	@testing/e2e/run sql/clients
-	@testing/e2e/run sql/faults
-	@testing/e2e/run sql/space
+	@testing/e2e/run sql/clients $(ARGS)
+	@testing/e2e/run sql/faults $(ARGS)
+	@testing/e2e/run sql/space $(ARGS)
 endif
 
 sqllogictest: build
@@ -177,18 +183,19 @@ e2e-monitoring: build
 
 # These run the programs in containers, which do not have this machine's RocksDB.
 e2e-compose e2e-kubernetes e2e-systemd: e2e-%: dist-binaries
-	@testing/e2e/run deploy/$* $(ARGS)
+	@FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/$* $(ARGS)
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
 bench: dist-binaries
-	@bin/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
+	@$(DIST_DIR)/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
 
-instruction-count: rocksdb
+instruction-count: libraries
 	@scripts/instruction-count $(ARGS)
 
-rocksdb: packages
+libraries: packages
 	@scripts/install-rocksdb $(ROCKSDB_VERSION) $(ROCKSDB_PREFIX)
+	@install --compare -D --mode=644 "$$(cc -print-file-name=libjemalloc_pic.a)" $(JEMALLOC_OVERRIDE)
 
 # What testing/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
 ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring

@@ -50,10 +50,11 @@ use tokio::signal::unix::{SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Makes jemalloc's thread caches four times as large as the default. A busy node has hundreds of requests in flight,
-/// and their memory is often freed by a thread other than the one that allocated it.
+/// and their memory is often freed by a thread other than the one that allocated it. Background threads return
+/// unused memory even when the node is idle.
 #[expect(unsafe_code, reason = "jemalloc reads its options from this symbol at startup")]
 #[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_SETTINGS: &[u8; 52] = b"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000\0";
+static ALLOCATOR_SETTINGS: &[u8; 75] = b"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000,background_thread:true\0";
 
 /// Number of tasks that tokio polls between two checks for I/O and timer events. A high value lets a busy node collect
 /// more events per check and process them as a batch.
