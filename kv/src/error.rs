@@ -23,6 +23,8 @@ pub enum RetryReason {
     Pushed,
     /// The response to one of the transaction's operations was lost.
     ResponseLost,
+    /// The caller dropped the future of a write or a locking read before it had finished.
+    Interrupted,
 }
 
 impl RetryReason {
@@ -35,6 +37,7 @@ impl RetryReason {
             Self::WriteTooOld => "write_too_old",
             Self::Pushed => "pushed",
             Self::ResponseLost => "response_lost",
+            Self::Interrupted => "interrupted",
         }
     }
 }

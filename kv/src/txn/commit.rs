@@ -126,12 +126,14 @@ impl Txn {
     /// Commits a transaction whose fences have been checked.
     pub(super) fn commit_now(&mut self, deadline: Duration) -> BoxFuture<'_, Result<Committed, KvError>> {
         Box::pin(async move {
+            self.state.check_not_interrupted()?;
             if self.state.has_failed() {
                 return Err(KvError::TxnFailed);
             }
             let at = match self.meta.clone() {
                 None => {
                     assert!(self.buffer.is_empty(), "transaction {} has buffered writes but no record", self.id);
+                    // Guards and the commit deadline do not apply without a record; see the module `guards`.
                     let read = self.timestamps()?.read;
                     self.state.commit_read_only();
                     metrics::count_commit("read_only");
@@ -250,7 +252,7 @@ impl Txn {
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
                 Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
                     // Every duplicate of the request fails too, so the record need not confirm this.
-                    self.state.reject_commit();
+                    self.state.record_final_rejection();
                     metrics::count_refresh(false);
                     return Err(refresh_failed(key, other));
                 }

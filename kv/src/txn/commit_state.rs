@@ -6,19 +6,25 @@
 //!    │  ▲                                │   │  │    confirm_abort
 //!    │  │ recover                        │   │  └───────────────► Aborted
 //!    │  │                                │   │       abandon
-//!    │ fail        reject_commit         │   └──────────────────► Unknown
-//!    ▼  │          (of the only request) │
+//!    │ fail      record_final_rejection  │   └──────────────────► Unknown
+//!    ▼  │        (if only one was sent)  │
 //!   Failed ◄─────────────────────────────┘
 //! ```
+//!
+//! A *step* is one call by the client, and may send several requests. The *record* is the transaction record.
 //!
 //! In addition, `abandon` leads from `Active` and `Failed` to `Aborted`, and `commit_read_only` from `Active` to
 //! `Committed`. Any other transition is a bug in the coordinator, and panics. A client that uses a transaction in the
 //! wrong state gets an error from [`CommitState::check_active`] instead.
+//!
+//! A caller can cancel a step by dropping its future, which runs none of the step's error handling. So a write or a
+//! locking read sets a flag before it first waits, and clears it when it has a result. The steps of a transaction never
+//! overlap, so a later call that finds the flag set knows that the step was interrupted.
 
 use flotilla_types::{Key, TxnMeta};
 
 use super::metrics::Cause;
-use crate::KvError;
+use crate::{KvError, RetryReason};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Phase {
@@ -50,11 +56,13 @@ pub(super) struct CommitState {
     /// Whether a write or a locking read ended with an unknown outcome. If its key was already locked, the lock may now
     /// have a higher timestamp than the coordinator knows.
     has_ambiguous_op: bool,
+    /// Whether a write or a locking read has started and not finished. It stays set if that step is interrupted.
+    has_unfinished_write: bool,
 }
 
 impl CommitState {
     pub(super) fn is_active(&self) -> bool {
-        self.phase == Phase::Active
+        self.phase == Phase::Active && !self.has_unfinished_write
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -89,11 +97,37 @@ impl CommitState {
 
     /// Returns an error unless the transaction can take another step.
     pub(super) fn check_active(&self) -> Result<(), KvError> {
+        self.check_not_interrupted()?;
         match self.phase {
             Phase::Active => Ok(()),
             Phase::Failed => Err(KvError::TxnFailed),
             _ => Err(KvError::Invalid { message: "the transaction has ended".to_owned() }),
         }
+    }
+
+    /// Returns `RetryTxn` if the future of a write or a locking read was dropped.
+    ///
+    /// Any subset of that step's requests may take effect, even later, so a commit could apply a part of the step. A
+    /// rollback to a savepoint does not help: as after a lost response, a request may have raised the timestamp of an
+    /// existing lock without the coordinator's knowledge.
+    pub(super) fn check_not_interrupted(&self) -> Result<(), KvError> {
+        if !self.has_unfinished_write {
+            return Ok(());
+        }
+        let message = "a write or a locking read was cancelled, and may have taken effect in part".to_owned();
+        Err(KvError::RetryTxn { reason: RetryReason::Interrupted, message, key: None, other: None })
+    }
+
+    /// Records that a write or a locking read is about to send requests. The transaction counts as interrupted until
+    /// [`Self::finish_write`], which must follow on every path, including errors.
+    pub(super) fn start_write(&mut self) {
+        assert!(self.is_active(), "a transaction cannot start a write in state {self:?}");
+        self.has_unfinished_write = true;
+    }
+
+    /// Records that the step has a result, which may be an error. May be called without [`Self::start_write`].
+    pub(super) fn finish_write(&mut self) {
+        self.has_unfinished_write = false;
     }
 
     /// Records that an operation is about to be sent. `lock` is `None` if it locks nothing.
@@ -149,8 +183,13 @@ impl CommitState {
         self.staging_sent = true;
     }
 
-    /// Records that the last commit request was rejected, and that every duplicate of it will be rejected too.
-    pub(super) fn reject_commit(&mut self) {
+    /// Records that the range rejected the last commit request for a reason that cannot go away, such as a newer
+    /// version of a key that the transaction has read. No delayed duplicate of that request can commit either.
+    ///
+    /// If it was the only commit request, the transaction has certainly not committed. It becomes `Failed`, and the
+    /// error can be reported without asking the record. Otherwise it stays `Committing`, because a duplicate of an
+    /// earlier request may still succeed.
+    pub(super) fn record_final_rejection(&mut self) {
         let next = if self.commit_requests > 1 { Phase::Committing } else { Phase::Failed };
         self.transition("have its commit rejected", &[Phase::Committing], next);
         self.commit_requests -= 1;
@@ -204,17 +243,17 @@ mod tests {
         for send in [State::send_commit, State::send_staging] {
             assert!(after(&[send, FAIL]).may_have_committed());
             assert!(after(&[send, State::abandon]).may_have_committed());
-            assert!(after(&[send, State::send_commit, State::reject_commit]).may_have_committed());
+            assert!(after(&[send, State::send_commit, State::record_final_rejection]).may_have_committed());
             assert!(!after(&[send, State::confirm_abort]).may_have_committed());
         }
-        assert!(!after(&[State::send_commit, State::reject_commit, State::abandon]).may_have_committed());
+        assert!(!after(&[State::send_commit, State::record_final_rejection, State::abandon]).may_have_committed());
     }
 
     #[test]
     fn illegal_transitions_panic() {
         let cases: &[(&[Step], Step)] = &[
             (&[], State::commit),
-            (&[], State::reject_commit),
+            (&[], State::record_final_rejection),
             (&[FAIL], State::send_commit),
             (&[FAIL], State::commit_read_only),
             (&[State::send_staging], State::send_staging),

@@ -19,7 +19,7 @@ impl Txn {
     /// rollback to a savepoint keeps the fence.
     ///
     /// Call this before the first step. The transaction then reads above the token, and so sees everything that was
-    /// committed under earlier tokens.
+    /// committed under earlier tokens. If it neither writes nor locks, the fence is checked once, after all its reads.
     ///
     /// # Errors
     /// Returns `Fenced` for a token in the future.

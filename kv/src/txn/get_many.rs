@@ -111,8 +111,11 @@ impl Txn {
                 self.require_record(first)?;
                 self.track_locks(stored.iter().cloned())?;
                 self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
+                self.state.start_write();
             }
-            for (key, read) in self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await? {
+            let found = self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await;
+            self.state.finish_write();
+            for (key, read) in found? {
                 match read {
                     KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
                     KeyRead::Absent => {}

@@ -5,6 +5,11 @@
 //! costs nothing. To go above it, the coordinator refreshes the span, at every isolation level.
 //!
 //! The *commit deadline* is a timestamp above which the transaction must not commit at all.
+//!
+//! Both restrict the timestamp at which writes take effect, so a commit checks them only if the transaction has a
+//! record. Without one, it has neither written nor locked a key, and has already returned all its results. The caller
+//! validates those with [`Txn::check_guards`] before it uses them. Another check at the commit could only cost a round
+//! trip, or fail a READ COMMITTED transaction whose results were all valid.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +39,8 @@ impl Txn {
     /// Makes the transaction depend on the contents of `span`, which the caller knows to be unchanged up to
     /// `valid_until`. A commit above that timestamp fails with `RetryTxn` if another transaction has written to the
     /// span since. Guarding the same span again can only raise its timestamp.
+    ///
+    /// A transaction that neither writes nor locks commits without this check. Use [`Self::check_guards`] for reads.
     pub fn guard(&mut self, span: KeySpan, valid_until: Timestamp) {
         let known = self.guards.spans.entry(span).or_default();
         *known = valid_until.max(*known);
@@ -61,6 +68,7 @@ impl Txn {
     }
 
     /// Makes the commit fail with `RetryTxn` instead of using a timestamp above `at`. Replaces an earlier deadline.
+    /// Has no effect on a transaction that neither writes nor locks.
     pub fn set_commit_deadline(&mut self, at: Timestamp) {
         self.guards.commit_deadline = Some(at);
     }

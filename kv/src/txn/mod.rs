@@ -109,6 +109,11 @@ pub struct Savepoint {
 }
 
 /// An interactive transaction. Dropping it without a commit rolls it back.
+///
+/// # Cancellation
+/// Dropping the future of a read that takes no locks leaves the transaction usable. Dropping that of a write or a
+/// locking read while it waits does not: later steps, rollbacks to savepoints and the commit then fail with `RetryTxn`
+/// ([`RetryReason::Interrupted`]), and only a complete rollback remains.
 pub struct Txn {
     router: Router,
     options: TxnOptions,
@@ -354,7 +359,8 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
-    /// Returns `RetryTxn` if a write had an unknown outcome, and `TxnAborted` if the transaction was aborted.
+    /// Returns `RetryTxn` if a write or a locking read was cancelled or had an unknown outcome, and `TxnAborted` if the
+    /// transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has_savepoint(savepoint) {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
@@ -362,6 +368,7 @@ impl Txn {
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
+        self.state.check_not_interrupted()?;
         if self.state.has_ambiguous_op() {
             // The ambiguous operation may have raised the timestamp of an existing lock above the commit timestamp.
             // Lock resolution assumes that such a lock was left by a delayed duplicate request and discards it, which

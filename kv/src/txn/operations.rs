@@ -370,7 +370,17 @@ impl Txn {
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.state.check_active()?;
         let before = self.seq;
-        let done = self.try_step(target, first, call, &mut build).await;
+        let done = match self.check_usable(call.locks) {
+            Ok(()) => {
+                if call.locks {
+                    self.state.start_write();
+                }
+                let done = self.try_step(target, first, call, &mut build).await;
+                self.state.finish_write();
+                done
+            }
+            Err(error) => Err(error),
+        };
         let done = self.end_step(done).await;
         if done.is_err() && call.locks && self.state.is_active() && self.seq > before {
             // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
@@ -388,7 +398,6 @@ impl Txn {
         build: &'a mut (dyn FnMut(&RangeDescriptor) -> Option<TxnOp> + Send),
     ) -> BoxFuture<'a, Result<(TxnOpResult, Option<Timestamp>), KvError>> {
         Box::pin(async move {
-            self.check_usable(call.locks)?;
             let snapshot_per_statement = self.has_snapshot_per_step() && !call.keeps_snapshot;
             if snapshot_per_statement {
                 self.start_statement()?;

@@ -235,8 +235,10 @@ impl Txn {
     /// Writes intents with one new sequence number, which is rolled back if any of them fails.
     async fn write_intents(&mut self, writes: Vec<Mutation>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
         let (seq, stage) = (self.seq.next(), false);
+        self.state.start_write();
         let written =
             self.write_parallel(Writes { blind: writes, increments: Vec::new() }, stage, wait, deadline).await;
+        self.state.finish_write();
         written.map(drop).inspect_err(|_| self.ignore(SeqRange { from: seq, to: seq }))
     }
 }

@@ -41,6 +41,7 @@ pub(crate) struct TimeLimits {
 
 /// A KV transaction that the operators, portals and catalog of a session share. Clones refer to the same transaction,
 /// and their calls run one at a time. Dropping the last clone rolls back. A future may be dropped at any point.
+/// If it was waiting for a write or a lock, not even a rollback to a savepoint makes the transaction usable again.
 #[derive(Clone)]
 pub(crate) struct Transaction(Arc<Shared>);
 
@@ -56,17 +57,10 @@ struct Shared {
 struct State {
     /// `None` once the transaction has ended.
     txn: Option<Txn>,
-    /// Set while a step that locks or writes is running. If it is found set, that step was dropped. Its request may
-    /// still take effect, so not even a rollback to a savepoint can make the transaction usable.
-    is_writing: bool,
 }
 
 impl State {
     fn txn(&mut self) -> Result<&mut Txn> {
-        if self.is_writing {
-            let message = "the transaction cannot continue, because a statement was interrupted while it locked rows";
-            return Err(error!(SERIALIZATION_FAILURE, "{message}").with_hint("Roll back the whole transaction."));
-        }
         self.txn.as_mut().ok_or_else(|| error!(NO_ACTIVE_SQL_TRANSACTION, "the transaction has ended"))
     }
 }
@@ -87,10 +81,6 @@ enum Response {
 }
 
 impl Step {
-    const fn writes(&self) -> bool {
-        !matches!(self, Self::Scan(_) | Self::Get(GetManyRequest { lock: None, .. }))
-    }
-
     async fn send(&self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
             Self::Get(request) => {
@@ -126,7 +116,7 @@ impl Transaction {
             began: router.clock().now().map_err(KvError::from)?,
             limits: Mutex::default(),
             round_trips: AtomicU64::new(0),
-            state: AsyncMutex::new(State { txn: Some(router.begin(options)?), is_writing: false }),
+            state: AsyncMutex::new(State { txn: Some(router.begin(options)?) }),
         })))
     }
 
@@ -279,12 +269,9 @@ impl Transaction {
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
         let mut state = self.0.state.lock().await;
         loop {
-            state.txn()?;
-            let State { txn: Some(txn), is_writing } = &mut *state else { return Err(mismatch()) };
-            *is_writing = step.writes();
+            let txn = state.txn()?;
             let deadline = self.limited_deadline().min(lock_deadline);
             let result = self.counted(pin!(step.send(txn, policy, deadline))).await;
-            *is_writing = false;
             match result {
                 Ok(response) => return Ok(response),
                 Err(KvError::Locked(by)) if wait != Wait::Block => {

@@ -301,6 +301,10 @@ fn retry_error(reason: RetryReason, key: Option<Key>) -> SqlError {
         RetryReason::RefreshFailed => ("read/write dependencies among transactions", key),
         RetryReason::Pushed => ("concurrent reads or a missed commit deadline", key),
         RetryReason::ResponseLost => ("a lost response from another node", None),
+        RetryReason::Interrupted => {
+            let message = "the transaction cannot continue, because a statement was interrupted while it locked rows";
+            return error!(SERIALIZATION_FAILURE, "{message}").with_hint("Roll back the whole transaction.");
+        }
     };
     error!(SERIALIZATION_FAILURE, "could not serialize access due to {cause}")
         .with_hint(RETRY_HINT)

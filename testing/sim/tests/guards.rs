@@ -95,6 +95,27 @@ fn a_guard_that_ends_above_the_uncertainty_limit_can_be_refreshed() {
 }
 
 #[test]
+fn a_read_only_transaction_checks_its_guards_only_on_request() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    let done = cluster.call(1, LONG, |router, deadline| async move {
+        let limit = router.get(key("guarded"), deadline).await?.timestamp;
+        put(&router, "guarded", deadline).await?;
+        let (mut checked, mut unchecked) = (router.begin(TxnOptions::default())?, router.begin(TxnOptions::default())?);
+        for txn in [&mut checked, &mut unchecked] {
+            txn.guard(KeySpan::point(key("guarded")), limit);
+            txn.set_commit_deadline(limit);
+            txn.get(key("guarded"), Wait::Block, deadline).await?;
+        }
+        let result = checked.check_guards(deadline).await;
+        assert!(matches!(result, Err(KvError::RetryTxn { .. })), "{result:?}");
+        let committed = unchecked.commit(deadline).await?;
+        assert!(committed.at > limit, "{committed:?} must be above {limit}");
+        Ok(())
+    });
+    done.unwrap().result.unwrap();
+}
+
+#[test]
 fn the_steps_of_an_explicit_statement_share_a_snapshot_under_read_committed() {
     let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
     let done = cluster.call(1, LONG, |router, deadline| async move {

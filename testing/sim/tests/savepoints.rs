@@ -1,11 +1,13 @@
-//! Cluster tests of partial rollbacks: savepoints, and failed steps that must leave no effect.
+//! Cluster tests of partial rollbacks: savepoints, and failed or cancelled steps that must leave no effect.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router, TxnConfig, TxnOptions};
+use flotilla_kv::{GetManyRequest, KeyWrite, KvError, RetryReason, Router, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Key, KeySpan, Strength, Wait, keys};
+use futures::future::{Either, select};
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -109,4 +111,85 @@ fn failed_transaction_recovers_only_through_earlier_savepoint() {
     });
     assert_eq!(done, Ok(()));
     assert_eq!(cluster.get(1, &key("b"), LONG).unwrap().result, Ok(None));
+}
+
+/// Runs a step that waits for a lock, and drops it after half a second.
+async fn cancel(router: &Router, step: impl Future) {
+    let step = pin!(step);
+    let timeout = router.clock().sleep(Duration::from_millis(500));
+    let is_waiting = matches!(select(step, timeout).await, Either::Right(_));
+    assert!(is_waiting, "the step must wait for a lock");
+}
+
+fn is_interrupted<T>(result: &Result<T, KvError>) -> bool {
+    matches!(result, Err(KvError::RetryTxn { reason: RetryReason::Interrupted, .. }))
+}
+
+/// Each step succeeds for `a`, and is cancelled while it waits for `z` in another range.
+#[test]
+fn cancelled_write_or_locking_read_allows_only_a_complete_rollback() {
+    for step in ["write_many", "delete_range", "get_many"] {
+        let mut cluster = Cluster::new(1, 3);
+        assert!(cluster.split(&key("m")));
+        for name in ["a", "z"] {
+            assert_eq!(cluster.put(1, &key(name), "old", LONG).unwrap().result, Ok(()));
+        }
+        let done = run(&mut cluster, move |router, deadline| async move {
+            let mut other = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+            other.write(key("z"), value("other"), Wait::Block, deadline).await?;
+            let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+            let before = txn.savepoint()?;
+            match step {
+                "write_many" => {
+                    let first = KeyWrite { key: key("a"), value: value("new"), must_be_absent: false };
+                    let second = KeyWrite { key: key("z"), ..first.clone() };
+                    cancel(&router, txn.write_many(vec![first, second], Wait::Block, deadline)).await;
+                }
+                "delete_range" => {
+                    let span = KeySpan::new(key("a"), key("zz")).unwrap();
+                    cancel(&router, txn.delete_range(span, 0, Wait::Block, deadline)).await;
+                }
+                _ => {
+                    let keys = vec![key("a"), key("z")];
+                    let request = GetManyRequest { keys, lock: Some(Strength::Exclusive), bytes_max: 1 << 20 };
+                    cancel(&router, txn.get_many(request, Wait::Block, deadline)).await;
+                }
+            }
+            assert!(!txn.is_usable(), "{step}");
+            let written = txn.write(key("b"), value("new"), Wait::Block, deadline).await;
+            assert!(is_interrupted(&written), "{step}: {written:?}");
+            let rolled_back = txn.rollback_to(before);
+            assert!(is_interrupted(&rolled_back), "{step}: {rolled_back:?}");
+            let committed = txn.commit(deadline).await;
+            assert!(is_interrupted(&committed), "{step}: {committed:?}");
+            other.rollback().await;
+            Ok(())
+        });
+        assert_eq!(done, Ok(()), "{step}");
+        for name in ["a", "z"] {
+            let found = cluster.get(1, &key(name), LONG).unwrap().result;
+            assert_eq!(found, Ok(Some("old".to_owned())), "{step}: {name}");
+        }
+    }
+}
+
+#[test]
+fn cancelled_read_without_locks_allows_a_rollback_to_a_savepoint() {
+    let mut cluster = Cluster::new(1, 3);
+    let done = run(&mut cluster, |router, deadline| async move {
+        let mut other = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+        other.write(key("z"), value("other"), Wait::Block, deadline).await?;
+        let mut txn = router.begin(TxnOptions::default())?;
+        txn.write(key("a"), value("1"), Wait::Block, deadline).await?;
+        let before = txn.savepoint()?;
+        cancel(&router, txn.get(key("z"), Wait::Block, deadline)).await;
+        let request = GetManyRequest { keys: vec![key("y"), key("z")], lock: None, bytes_max: 1 << 20 };
+        cancel(&router, txn.get_many(request, Wait::Block, deadline)).await;
+        txn.rollback_to(before)?;
+        txn.commit(deadline).await?;
+        other.rollback().await;
+        Ok(())
+    });
+    assert_eq!(done, Ok(()));
+    assert_eq!(cluster.get(1, &key("a"), LONG).unwrap().result, Ok(Some("1".to_owned())));
 }

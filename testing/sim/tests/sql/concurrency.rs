@@ -168,3 +168,21 @@ fn a_historical_read_sees_the_rows_and_the_schema_of_its_time() {
         }
     });
 }
+
+#[test]
+fn a_savepoint_cannot_recover_from_a_statement_that_was_cancelled_while_it_locked_rows() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (1)");
+        sql.run(&a, "BEGIN; SELECT * FROM t FOR UPDATE");
+        sql.run(&b, "BEGIN; SELECT * FROM t; SAVEPOINT s");
+        let cancel = b.session.try_lock().unwrap().cancel_handle();
+        let waiting = sql.start(&b, "SELECT * FROM t FOR UPDATE", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(1));
+        cancel.cancel();
+        assert_eq!(sql.wait(&waiting).unwrap_err().state.code(), "57014");
+        assert_eq!(sql.error(&b, "ROLLBACK TO s"), "40001");
+        assert_eq!(sql.run(&b, "ROLLBACK; SELECT 1"), ["1"]);
+    });
+}
