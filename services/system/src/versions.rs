@@ -27,7 +27,8 @@ use crate::registry::{Registry, VersionState};
 /// Timeout for one member to report its versions. It includes a read of the registry and an fsync.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The binary, the disk and the peers of the process that runs [`Versions`]. Errors are messages for display.
+/// What [`Versions`] needs from its process: the supported versions, durable storage, and RPCs to peers. Errors are
+/// messages for display.
 pub trait VersionHost: Send + Sync {
     /// Returns the id of this node's store, or `None` on a gateway.
     fn store(&self) -> Option<StoreId>;
@@ -44,7 +45,7 @@ pub trait VersionHost: Send + Sync {
     /// Returns whether `store` has been removed from the cluster.
     fn is_removed(&self, store: StoreId) -> bool;
 
-    /// Records the addresses of the registry's `members`, and returns the members with their newest known contacts.
+    /// Records the addresses of the registry's `members`, and returns them with the newest known addresses.
     fn learn(&self, members: Vec<Member>) -> Vec<Member>;
 
     /// Calls [`Versions::report`] on another member, and waits for at most [`REPORT_TIMEOUT`].
@@ -62,7 +63,7 @@ pub struct VersionReport {
 
 /// This process's access to the cluster version.
 pub struct Versions {
-    /// Also holds the newest version that is known to be active.
+    /// Reads the registry, and caches the active version.
     router: Router,
     host: Arc<dyn VersionHost>,
     /// Held while a minimum is saved, so that an older one cannot overwrite a newer one.
@@ -88,7 +89,7 @@ pub struct MemberVersions {
 }
 
 impl Versions {
-    /// Creates the only instance of a process.
+    /// Creates the instance. A process must have only one, which serialises the changes to its saved minimum.
     #[must_use]
     pub fn new(router: Router, host: Arc<dyn VersionHost>) -> Self {
         gauge!("flotilla_binary_version").set(host.supported().max.0);
@@ -104,11 +105,30 @@ impl Versions {
         Ok(self.poll_members(registry).await)
     }
 
-    /// Activates the newest version that all members support. Returns the active version, and whether this call raised
-    /// it.
+    /// Completes a rolling upgrade by raising the cluster version to the newest one that the nodes' binaries support.
+    /// Afterwards, nodes may use that version's formats and messages, and cannot be rolled back to an older binary.
+    /// This implements `flotilla version finalize`.
+    ///
+    /// It first checks that every node that has not been removed is running and supports the new version. It then:
+    ///
+    /// 1. raises the minimum version in the node registry, so that a node with an older binary cannot join;
+    /// 2. waits until every node has saved that minimum on disk, so that an older binary cannot start there;
+    /// 3. raises the active version in the registry, which allows the nodes to use the new version.
+    ///
+    /// Returns `(version, changed)`: the active cluster version, and whether this call performed step 3. `changed` is
+    /// false if there was nothing to upgrade, or if another call performed that step first. Only the call that
+    /// performed it records `version.finalized` in `events`. The event is lost if this node crashes before writing it,
+    /// or cannot learn whether its write in step 3 took effect.
+    ///
+    /// Calls may run concurrently, on any node. `deadline` is a time on the router's monotonic clock, and limits the
+    /// reads and writes of the registry. Each request to a node is limited by [`REPORT_TIMEOUT`] instead.
     ///
     /// # Errors
-    /// `Rejected` if a member does not respond or has not been upgraded. Also fails if the registry is unavailable.
+    /// Returns `Rejected`, with advice for the operator, if a node does not respond, runs an older binary, or joins
+    /// between the check and step 1. Also fails if the registry cannot be read or written.
+    ///
+    /// An error does not undo the completed steps, so a rollback may already be impossible. Remove the cause and call
+    /// this function again to finish the upgrade.
     pub async fn finalize(&self, events: &EventLog, deadline: Duration) -> Result<(ClusterVersion, bool), SystemError> {
         let before = self.status(deadline).await?;
         let target = before.target().map_err(SystemError::Rejected)?;
@@ -129,13 +149,21 @@ impl Versions {
         let (registry, raised) = Registry::update(&self.router, deadline, raise_minimum).await?;
         raised.map_err(SystemError::Rejected)?;
         self.poll_members(registry).await.check_saved(target).map_err(SystemError::Rejected)?;
-        let activate = |registry: &mut Registry| registry.versions.active = registry.versions.active.max(target);
-        let (registry, ()) = Registry::update(&self.router, deadline, activate).await?;
-        let message = format!("finalized the upgrade from cluster version {} to {target}", before.state.active);
-        events.record(Event::new("version.finalized", message));
+        let activate = |registry: &mut Registry| {
+            let previous = registry.versions.active;
+            registry.versions.active = previous.max(target);
+            previous
+        };
+        let (registry, previous) = Registry::update(&self.router, deadline, activate).await?;
+        // Concurrent calls all see the old version in `before`, but only one replaces it in the compare-and-swap.
+        let (active, changed) = (registry.versions.active, previous < target);
+        if changed {
+            let message = format!("finalized the upgrade from cluster version {previous} to {target}");
+            events.record(Event::new("version.finalized", message));
+        }
         // Not needed for safety: members adopt the version now instead of at their next read of the registry.
         self.poll_members(registry).await;
-        Ok((target, true))
+        Ok((active, changed))
     }
 
     /// Reads the registry, adopts its versions, and reports this node's. Serves [`VersionHost::request_report`].

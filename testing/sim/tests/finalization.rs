@@ -13,7 +13,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_sim::Cluster;
 use flotilla_system::SystemError;
-use flotilla_system::events::EventLog;
+use flotilla_system::events::{self, EventFilter, EventLog, EventWriter};
 use flotilla_system::registry::{Registry, VersionState};
 use flotilla_system::versions::{VersionHost, VersionReport, Versions};
 use flotilla_types::{ClusterVersion, Contact, Locality, Member, StoreId, StoreUuid, VersionRange};
@@ -122,13 +122,15 @@ struct Upgrade {
     machines: Machines,
     /// The registry's versions at the latest check.
     state: VersionState,
+    /// The event log of each finalization. Its events stay queued until `count_events` runs the writer.
+    event_logs: Mutex<Vec<(EventLog, EventWriter)>>,
 }
 
 impl Upgrade {
     /// Starts a cluster at the current version, in which all members run the new binary.
     fn new() -> Self {
         let (cluster, state) = (Cluster::new(1, OBSERVER), VersionState::at(CURRENT));
-        let mut upgrade = Self { cluster, machines: Machines::default(), state };
+        let mut upgrade = Self { cluster, machines: Machines::default(), state, event_logs: Mutex::default() };
         (1..=COORDINATOR).for_each(|store| upgrade.join(store, NEW_BINARY).unwrap());
         upgrade
     }
@@ -177,8 +179,21 @@ impl Upgrade {
 
     fn finalization(&self, store: u64) -> Finalization {
         let (versions, deadline) = (self.machines.get(store).process.unwrap(), self.cluster.now() + TIMEOUT);
-        let (events, _) = EventLog::new(self.cluster.router(store).unwrap(), StoreId(store).into());
-        async move { versions.finalize(&events, deadline).await }.boxed().shared()
+        let (log, writer) = EventLog::new(self.cluster.router(store).unwrap(), StoreId(store).into());
+        self.event_logs.lock().push((log.clone(), writer));
+        async move { versions.finalize(&log, deadline).await }.boxed().shared()
+    }
+
+    /// Writes the events that the finalizations have recorded, and returns the number of `version.finalized` events.
+    fn count_events(&mut self) -> usize {
+        let event_logs = std::mem::take(self.event_logs.get_mut());
+        for (log, writer) in event_logs {
+            log.close();
+            self.run(writer.run());
+        }
+        let (router, deadline) = (self.cluster.router(OBSERVER).unwrap(), self.cluster.now() + TIMEOUT);
+        let filter = EventFilter { kind: Some("version.finalized".to_owned()), ..EventFilter::default() };
+        self.run(async move { events::list(&router, &filter, usize::MAX, deadline).await }).unwrap().len()
     }
 
     /// Runs a finalization until it has been polled `polls` times, or has ended.
@@ -284,10 +299,28 @@ fn either_the_join_of_an_old_binary_or_the_finalization_succeeds() {
 }
 
 #[test]
-fn concurrent_finalizations_both_succeed() {
+fn concurrent_finalizations_both_succeed_and_only_one_records_the_event() {
     let outcomes = at_each_step(|upgrade, finalization| {
         let (first, second) = upgrade.run(join(finalization, upgrade.finalization(1)));
-        (first.unwrap().0, second.unwrap().0, upgrade.check())
+        let ((first, first_changed), (second, second_changed)) = (first.unwrap(), second.unwrap());
+        assert_eq!(upgrade.count_events(), 1);
+        assert_ne!(first_changed, second_changed, "exactly one call must report that it activated the version");
+        (first, second, upgrade.check())
     });
     assert_eq!(outcomes, [(NEXT, NEXT, 4)]);
+}
+
+#[test]
+fn node_does_not_adopt_a_version_that_is_too_new_for_its_binary() {
+    let mut upgrade = Upgrade::new();
+    assert!(upgrade.restart(2, OLD_BINARY));
+    for state in [VersionState { active: CURRENT, minimum: NEXT }, VersionState::at(NEXT)] {
+        let versions = upgrade.machines.get(2).process.unwrap();
+        let result = upgrade.run(async move { versions.adopt(state).await });
+        let is_rejected = matches!(&result, Err(SystemError::Rejected(reason)) if reason.contains("install a newer"));
+        assert!(is_rejected, "{state:?}: {result:?}");
+        // Saving the version would keep this binary from opening its own store again.
+        assert_eq!(upgrade.machines.get(2).saved, CURRENT);
+        assert_eq!(upgrade.cluster.router(2).unwrap().cluster_version(), CURRENT);
+    }
 }

@@ -8,12 +8,14 @@ use std::time::Duration;
 use flotilla_backup::RestoreTarget;
 use flotilla_coordination::{Action, NewTask, WriteConditions};
 use flotilla_placement::{Member, Membership, Policy};
-use flotilla_sim::with_stack;
+use flotilla_sim::{Cluster, with_stack};
 use flotilla_system::auth::{self, Actor, Catalog, Change};
 use flotilla_system::policies;
-use flotilla_types::{KeySpan, Locality, StoreId, VersionRange};
+use flotilla_types::{ClusterVersion, KeySpan, Locality, StoreId, VersionRange};
 
-use super::harness::{BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, assert_contains, bytes, key, name, span};
+use super::harness::{
+    BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, OTHER_GATEWAY, assert_contains, bytes, key, name, span,
+};
 use super::storage::Files;
 use crate::coordination::harness::puts;
 
@@ -117,6 +119,20 @@ fn backups_of_all_cluster_versions_stay_readable() {
     for collection in fs::read_dir(golden).unwrap().map(|entry| entry.unwrap().path()) {
         with_stack(|| check_everything(read_files(&collection, &collection)));
     }
+}
+
+#[test]
+fn backup_of_a_newer_cluster_version_is_not_restored() {
+    let (source, newer) = (&mut BackupCluster::new(1), ClusterVersion(VersionRange::BINARY.max.0 + 1));
+    for store in 1..=OTHER_GATEWAY {
+        Cluster::router(source, store).unwrap().raise_cluster_version(newer);
+    }
+    source.write(&["key"], "value");
+    assert_eq!(source.full_backup().cluster_version, newer.0);
+
+    let sim = &mut source.another();
+    let started = sim.start_restore(RestoreTarget::Cluster, None);
+    assert_contains(sim.failure(started), &format!("needs cluster version {newer}"));
 }
 
 #[test]
