@@ -11,6 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use crate::world::corrupt::AlterState;
 use crate::world::{CrashPoint, USER, World, put, text, user};
 
 fn write_some(world: &mut World, from: u32, count: u32) {
@@ -174,6 +175,28 @@ fn snapshot_receiver_recovers_from_crash_at_every_step() {
         world.move_to(&[1, 2]);
         write_some(&mut world, 10, 3);
         read_all(&mut world, 13);
+    }
+}
+
+#[test]
+fn snapshot_that_contradicts_its_announced_position_quarantines_the_receiver() {
+    let cases: [AlterState; 4] = [
+        |applied, _| applied.pos.index.0 += 1,
+        |applied, _| applied.pos.index.0 -= 1,
+        |applied, _| applied.pos.term.0 += 1,
+        |applied, lease| lease.term.0 = applied.pos.term.0 + 1,
+    ];
+    for (case, alter) in cases.into_iter().enumerate() {
+        let mut world = World::with(&[1], 2);
+        write_some(&mut world, 0, 10);
+        (world.alter_snapshot, world.may_quarantine) = (Some(alter), Some(StoreId(2)));
+        world.step_towards(&[1, 2]);
+        world.run_until("the quarantine", |world| !world.quarantined.is_empty());
+        assert_eq!(world.quarantined, [USER], "case {case}");
+        // Applying the next entry can also detect a wrong position, but the replica could serve reads until then.
+        let reason = world.quarantine_reason.take().unwrap();
+        assert!(reason.contains("the snapshot at"), "case {case}: {reason}");
+        read_all(&mut world, 10);
     }
 }
 

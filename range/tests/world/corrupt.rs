@@ -1,7 +1,25 @@
-//! An engine with one corrupt block.
+//! Damaged engines: one with a corrupt block, and range records that contradict the Raft log.
 
 use bytes::Bytes;
-use flotilla_storage::engine::{Cursor, EngineError, Reader};
+use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader, WriteBatch};
+use flotilla_storage::keys::{self, RangeRecord};
+use flotilla_storage::state::{Applied, LeaseState};
+use flotilla_types::RangeId;
+
+/// A change to the applied state and the lease of a replica.
+pub type AlterState = fn(&mut Applied, &mut LeaseState);
+
+/// Rewrites the applied state and the lease of `range` in `engine`.
+pub fn alter_state(engine: &dyn Engine, range: RangeId, alter: AlterState) {
+    let key = |record| keys::range_record(range, record);
+    let mut applied = Applied::decode(&engine.get(&key(RangeRecord::Applied)).unwrap().unwrap()).unwrap();
+    let mut lease = LeaseState::decode(&engine.get(&key(RangeRecord::Lease)).unwrap().unwrap()).unwrap();
+    alter(&mut applied, &mut lease);
+    let mut batch = WriteBatch::default();
+    batch.put(key(RangeRecord::Applied), applied.encode());
+    batch.put(key(RangeRecord::Lease), lease.encode());
+    engine.write(&batch).unwrap();
+}
 
 /// Fails every cursor whose bounds contain `key`. All other reads succeed.
 pub struct CorruptAt<'a> {

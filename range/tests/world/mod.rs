@@ -6,7 +6,7 @@
 
 #![allow(unreachable_pub)]
 
-mod corrupt;
+pub mod corrupt;
 mod counting;
 mod on_disk;
 pub mod read_pool;
@@ -179,10 +179,14 @@ pub struct World {
     pub may_quarantine: Option<StoreId>,
     /// The ranges that were quarantined, in order.
     pub quarantined: Vec<RangeId>,
+    /// The reason for the latest quarantine on a running store.
+    pub quarantine_reason: Option<String>,
     /// Makes a store crash at a given point while it receives a snapshot.
     pub crash_at: Option<(StoreId, CrashPoint)>,
     /// An event to deliver after the next snapshot is ingested, but before `Event::Ingested`.
     pub during_ingest: Option<Event>,
+    /// Changes the contents of the next snapshot that is ingested, which must be one of the user range.
+    pub alter_snapshot: Option<corrupt::AlterState>,
     /// Stores that requested a flush.
     flushes: Vec<StoreId>,
     /// Pending descriptor lookups, by requesting store and range.
@@ -266,8 +270,10 @@ impl World {
             corrupt_at: None,
             may_quarantine: None,
             quarantined: Vec::new(),
+            quarantine_reason: None,
             crash_at: None,
             during_ingest: None,
+            alter_snapshot: None,
             flushes: Vec::new(),
             lookups: Vec::new(),
             measured: Vec::new(),
@@ -467,6 +473,9 @@ impl World {
                             return self.kill(store);
                         }
                         install(engine, id, &files, &cleared).unwrap();
+                        if let Some(alter) = self.alter_snapshot.take() {
+                            corrupt::alter_state(engine, USER, alter);
+                        }
                         if crashes_at(&mut self.crash_at, store, CrashPoint::AfterIngest) {
                             return self.kill(store);
                         }
@@ -491,9 +500,10 @@ impl World {
                         let hash = hash(engine.snapshot().as_ref(), &descriptor, replica, applied).unwrap();
                         self.hashes.insert((store, descriptor.range, check), hash);
                     }
-                    Effect::Quarantined { range, .. }
+                    Effect::Quarantined { range, reason }
                         if self.unreadable == Some(store) || self.may_quarantine == Some(store) =>
                     {
+                        self.quarantine_reason = Some(reason);
                         self.quarantined.push(range);
                     }
                     Effect::Quarantined { range, reason } => panic!("{range} is quarantined on {store}: {reason}"),

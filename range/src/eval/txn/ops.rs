@@ -581,6 +581,26 @@ mod tests {
     }
 
     #[test]
+    fn read_that_requests_an_intent_is_invalid() {
+        let case = Case::new(|_| intent(txn(1), Some("mine")));
+        // This key has no lock, so the read would have to acquire one.
+        let unlocked = key(MANY);
+        for strength in [Strength::Shared, Strength::Exclusive, Strength::Intent] {
+            let get = TxnOp::Get { key: unlocked.clone(), lock: Some(strength) };
+            let get_many = TxnOp::GetMany { keys: vec![unlocked.clone()], lock: Some(strength), bytes_max: u64::MAX };
+            for op in [get, get_many] {
+                let result = case.evaluation().run(&op);
+                if strength == Strength::Intent {
+                    let is_invalid = matches!(result, Err(EvalError::Rejected(RangeError::Invalid { .. })));
+                    assert!(is_invalid, "{op:?}: {result:?}");
+                } else {
+                    assert!(result.is_ok(), "{op:?}: {result:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn foreign_lock_blocks_only_the_chunk_that_contains_it() {
         let (half, me) = (MANY / 2, 1);
         let mut case = Case::new(|n| intent(txn(if n == half { 2 } else { me }), Some("new")));

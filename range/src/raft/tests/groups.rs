@@ -243,6 +243,32 @@ fn start_fails_if_log_and_state_contradict_each_other() {
 }
 
 #[test]
+fn start_fails_if_the_lease_is_newer_than_the_applied_position() {
+    let disk = SharedDisk::default();
+    disk.create(ReplicaId(1), INIT);
+    let head = disk.0.lock().head.unwrap();
+    let d = descriptor(&[ReplicaKind::Voter]);
+    let start = |term: Term| {
+        let boot = GroupBoot {
+            range: RANGE,
+            me: ReplicaId(1),
+            store: StoreId(1),
+            descriptor: Some(&d),
+            successors: &[],
+            head,
+            applied: INIT,
+            lease: LeaseState { term, ..LeaseState::default() },
+            commit_at_least: LogIndex(0),
+            mono: Duration::ZERO,
+        };
+        Group::start(&boot, &Arc::default(), Arc::new(disk.clone())).map(|_| ())
+    };
+    assert_eq!(start(INIT.term), Ok(()));
+    let result = start(Term(INIT.term.0 + 1));
+    assert!(matches!(&result, Err(QuarantineReason::Contradiction(reason)) if reason.contains("lease")), "{result:?}");
+}
+
+#[test]
 fn a_learner_gets_a_snapshot_and_is_promoted() {
     let mut net = Net::voters(3);
     net.lead(1);
