@@ -1,4 +1,4 @@
-//! A limit on the log lines that clients can cause.
+//! A limit on the log lines that clients or retries can cause.
 
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotilla_kv::{KvError, Router};
 use flotilla_system::events::{Event, EventLog};
@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::peer::directory::Directory;
 use crate::ports::{Push, RangeTasks};
+use crate::rate_limit::RateLimit;
 use crate::store::StoreHandle;
 
 /// Maximum number of concurrent addressing record updates or lookups.
@@ -29,6 +30,8 @@ const PUSH_QUEUE_MAX: usize = 4096;
 const PUSH_CONCURRENCY: usize = 4096;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Minimum interval between log lines about retries, which every range makes while the meta range is unavailable.
+const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Implements [`RangeTasks`] by queueing each request for a background task that executes it through the KV router.
 pub struct RangeWorker {
@@ -41,6 +44,7 @@ pub struct RangeWorker {
     /// Notified when this store publishes the system range's descriptor, as it does on becoming that range's leader.
     pub(super) system_range_published: Notify,
     directory: Arc<Directory>,
+    retry_log: Mutex<RateLimit>,
 }
 
 #[derive(Default)]
@@ -66,6 +70,7 @@ impl RangeWorker {
             push_receiver: Mutex::new(Some(push_receiver)),
             system_range_published: Notify::new(),
             directory,
+            retry_log: Mutex::new(RateLimit::new(1, RETRY_LOG_INTERVAL)),
         })
     }
 
@@ -123,7 +128,10 @@ impl RangeWorker {
         let mut failed = false;
         for (result, descriptor) in results {
             if let Err(error) = result {
-                tracing::info!(range = %descriptor.range, %error, "cannot update the addressing record; retrying");
+                if let Some(suppressed) = self.retry_log.lock().admit(Instant::now()) {
+                    let range = descriptor.range;
+                    tracing::info!(%range, %error, suppressed, "cannot update the addressing record; retrying");
+                }
                 failed = true;
                 self.pending.lock().descriptors.entry(descriptor.range).or_insert(descriptor);
             }
