@@ -324,6 +324,8 @@ fn foreign_directory_is_rejected_and_not_modified() {
     assert!(matches!(&error, DirError::Foreign { found, .. } if found == "thesis.tex"), "{error}");
     assert!(error.to_string().contains("use an empty directory"));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no file was created");
+    fs::create_dir(dir.path().join("log")).unwrap();
+    assert!(matches!(open_error(dir.path()), DirError::Foreign { .. }), "`log` alone does not make a store");
 }
 
 #[test]

@@ -166,7 +166,8 @@ impl StoreDir {
         let found = names(path)?;
         let contains = |part: &str| found.iter().any(|name| name == part);
         if !contains("IDENT") && !contains("NEW") {
-            if contains("FORMAT") || contains("kv") || contains("log") {
+            // Many directories have an entry named `log`, so that alone does not indicate a damaged store.
+            if contains("FORMAT") || contains("kv") || path.join("log/sync.mark").exists() {
                 return Err(DirError::Missing { dir: path.to_owned(), part: "IDENT" });
             }
             // The root of a mounted file system contains `lost+found`.
@@ -274,5 +275,35 @@ fn version_advice(found: ClusterVersion, supported: VersionRange) -> &'static st
 impl LockedDir {
     pub(crate) fn new(path: &Path, lock: File) -> Self {
         Self { path: path.to_owned(), _lock: lock }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::{ClusterId, StoreId, StoreUuid};
+
+    use super::*;
+
+    /// Opens a store that has saved `version`. Its engine and log are empty files, because `open` does not read them.
+    fn open_at(path: &Path, version: ClusterVersion) -> StoreDir {
+        for (directory, file) in [("kv", "CURRENT"), ("log", "sync.mark"), ("log", "1.raftlog")] {
+            fs::create_dir_all(path.join(directory)).unwrap();
+            fs::write(path.join(directory).join(file), "").unwrap();
+        }
+        let identity = Identity { cluster: ClusterId([1; 16]), uuid: StoreUuid([2; 16]), store: StoreId(3) };
+        fs::write(path.join("IDENT"), identity.encode()).unwrap();
+        save_version(path, version).unwrap();
+        let Opened::Store(store) = StoreDir::open(path).unwrap() else { panic!("the directory holds no store") };
+        store
+    }
+
+    #[test]
+    fn store_is_rejected_if_its_version_is_too_new_or_too_old_for_the_binary() {
+        let (dir, current) = (tempfile::tempdir().unwrap(), VersionRange::BINARY.max.0);
+        let store = open_at(dir.path(), ClusterVersion(current + 1));
+        let check = |min, max| store.check_version(VersionRange::new(min, max)).map_err(|error| error.to_string());
+        assert_eq!(check(current, current + 1), Ok(()));
+        assert!(check(current, current).unwrap_err().contains("cannot be rolled back"));
+        assert!(check(current + 2, current + 3).unwrap_err().contains("one release at a time"));
     }
 }
