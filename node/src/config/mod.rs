@@ -35,6 +35,7 @@ pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
 pub use self::process::ProcessArgs;
 use self::process::thread_count;
 pub use self::requests::RequestArgs;
+pub(crate) use self::shutdown::ROLLBACK_TIMEOUT;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 pub use self::single_node::SingleNodeArgs;
 use crate::listener::ConnectionLimits;
@@ -204,6 +205,8 @@ pub struct NodeConfig {
     pub drain_wait: Duration,
     /// How long open SQL transactions may continue at shutdown, or when the node is drained.
     pub sql_drain_timeout: Duration,
+    /// How long shutdown waits for interrupted transactions to be rolled back. Only tests change it.
+    pub rollback_timeout: Duration,
     /// The second directory for the disk fault marker, and the fault to clear.
     pub fault: FaultArgs,
     /// Handles a fatal failure of the store.
@@ -353,6 +356,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             memory,
             drain_wait: args.shutdown.drain_wait,
             sql_drain_timeout: args.shutdown.sql_drain_timeout,
+            rollback_timeout: ROLLBACK_TIMEOUT,
             fault: args.fault,
             on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
@@ -405,6 +409,7 @@ impl NodeConfig {
             memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
             drain_wait: Duration::ZERO,
             sql_drain_timeout: Duration::from_secs(10),
+            rollback_timeout: ROLLBACK_TIMEOUT,
             fault: FaultArgs::default(),
             on_failure: OnFailure::print_only(),
             reserve_bytes: Some(64 << 20),

@@ -6,6 +6,9 @@ use std::time::Duration;
 use clap::Args;
 use humantime::parse_duration;
 
+/// Maximum time that shutdown waits for open transactions to be rolled back.
+pub(crate) const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The shutdown options of a node or a gateway.
 #[derive(Debug, Clone, Args)]
 pub struct ShutdownArgs {

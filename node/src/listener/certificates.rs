@@ -34,6 +34,13 @@ impl CertificateStatus {
     pub fn problem(&self) -> Option<&'static str> {
         self.0.as_ref()?.expired.load(Ordering::Acquire).then_some(EXPIRED)
     }
+
+    /// Makes later polls check for expiry at a time that is `ahead` of the wall clock. Handshakes are not affected.
+    pub(crate) fn skew_clock(&self, ahead: Duration) {
+        if let Some(certificates) = &self.0 {
+            *certificates.clock_skew.lock() = ahead;
+        }
+    }
 }
 
 /// The trust in the certificate chain that the other end of a connection presented.
@@ -76,6 +83,8 @@ pub(super) struct Certificates {
     advertised: Mutex<Vec<String>>,
     /// Whether the node certificate had expired at the latest poll.
     expired: AtomicBool,
+    /// For tests: offset added to the wall clock in each poll.
+    clock_skew: Mutex<Duration>,
 }
 
 impl Certificates {
@@ -89,6 +98,7 @@ impl Certificates {
             reload_errors: metrics::counter!("flotilla_certificate_reload_errors_total"),
             advertised: Mutex::default(),
             expired: AtomicBool::new(false),
+            clock_skew: Mutex::default(),
         })
     }
 
@@ -147,8 +157,9 @@ impl Certificates {
             let certificates = Arc::clone(&self);
             let poll = move || {
                 certificates.reload();
-                certificates.check_expiry(SystemTime::now());
-                certificates.check_connections(SystemTime::now());
+                let now = SystemTime::now() + *certificates.clock_skew.lock();
+                certificates.check_expiry(now);
+                certificates.check_connections(now);
             };
             // After a panic, which the panic hook has reported, the next poll tries again.
             let _ = tokio::task::spawn_blocking(poll).await;

@@ -258,6 +258,12 @@ impl Peers {
         self.links.iter().filter(|link| link.is_up()).map(|link| link.peer).collect()
     }
 
+    /// Returns whether the cluster has other members, and all of them have shut down gracefully. A member that is
+    /// merely unreachable does not count, because it may reconnect at any time.
+    pub(crate) fn all_have_shut_down(&self) -> bool {
+        !self.links.is_empty() && self.links.iter().all(|link| link.reachability.lock().has_shut_down())
+    }
+
     /// Returns the state of the connection to every other member, ordered by store id.
     ///
     /// A peer without a heartbeat connection counts as unreachable since its last response, or since this process

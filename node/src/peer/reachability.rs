@@ -20,6 +20,8 @@ pub(super) struct Reachability {
     round_trip: Option<Duration>,
     /// See [`Absence::expected`].
     absence_expected: bool,
+    /// Whether the peer has responded to this process at all.
+    has_responded: bool,
 }
 
 /// A peer that this node cannot reach.
@@ -34,18 +36,23 @@ pub(crate) struct Absence {
 
 impl Reachability {
     pub(super) const fn new(mono: Duration) -> Self {
-        Self { up: false, last_response: mono, round_trip: None, absence_expected: true }
+        Self { up: false, last_response: mono, round_trip: None, absence_expected: true, has_responded: false }
     }
 
     pub(super) const fn is_up(&self) -> bool {
         self.up
     }
 
+    /// Returns whether the peer has announced a graceful shutdown, and its connection has closed since.
+    pub(super) const fn has_shut_down(&self) -> bool {
+        self.has_responded && self.absence_expected && !self.up
+    }
+
     /// Records a response. `round_trip` is the time since the ping that it echoes, if it echoes one.
     pub(super) fn responded(&mut self, mono: Duration, round_trip: Option<Duration>) {
         // An announced shutdown holds until the peer responds on a new connection.
         self.absence_expected &= self.up;
-        (self.up, self.last_response) = (true, mono);
+        (self.up, self.has_responded, self.last_response) = (true, true, mono);
         if let Some(sample) = round_trip {
             let smoothed = self.round_trip.unwrap_or(sample);
             self.round_trip = Some((smoothed * (SMOOTHING - 1) + sample) / SMOOTHING);
@@ -105,6 +112,20 @@ mod tests {
             peer.disconnected();
             assert_eq!(expected(&peer), Some(announced));
         }
+    }
+
+    #[test]
+    fn peer_has_shut_down_only_after_its_notice_and_a_disconnect() {
+        let mut peer = Reachability::new(Duration::ZERO);
+        assert!(!peer.has_shut_down(), "it may be running, but not connected yet");
+        peer.responded(Duration::ZERO, None);
+        peer.expect_absence();
+        assert!(!peer.has_shut_down(), "it still votes");
+        peer.disconnected();
+        assert!(peer.has_shut_down());
+        peer.responded(Duration::ZERO, None);
+        peer.disconnected();
+        assert!(!peer.has_shut_down(), "it has restarted, and may reconnect at any time");
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::servers::{Listeners, Servers};
 use super::{NodeError, first_panic, new_peers};
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
-use crate::config::GatewayConfig;
+use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
 use crate::listener::{FileBudget, Sockets, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
@@ -191,7 +191,7 @@ impl Lifecycle {
         if let Err(error) = &result {
             tracing::error!(%error, "gateway is stopping because of an error");
         }
-        background.shutdown().await;
+        background.shutdown(ROLLBACK_TIMEOUT).await;
         tasks.shutdown().await;
         result
     }

@@ -69,6 +69,7 @@ pub(super) struct Member {
     /// The cluster's background tasks.
     pub(super) tasks: JoinSet<()>,
     background: Arc<BackgroundTasks>,
+    rollback_timeout: Duration,
     saver: Saver,
 }
 
@@ -108,7 +109,7 @@ impl Member {
         };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let saver = Saver::start(Arc::clone(directory));
-        Ok(Self { store, router, cluster, owner, tasks, background, saver })
+        Ok(Self { store, router, cluster, owner, tasks, background, rollback_timeout: config.rollback_timeout, saver })
     }
 
     /// Starts the node's job runner with all kinds of job on `thread`, and the scheduler of backups.
@@ -129,7 +130,7 @@ impl Member {
 
     /// Stops the background tasks, then closes the store.
     pub(super) async fn stop(mut self) -> Result<(), NodeError> {
-        self.background.shutdown().await;
+        self.background.shutdown(self.rollback_timeout).await;
         self.tasks.shutdown().await;
         self.saver.stop().await;
         run_blocking("close-store", move || self.owner.close()).await

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, Contact};
+use flotilla_types::{ClusterId, Contact, RangeId};
 use futures::future::{BoxFuture, OptionFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
@@ -44,7 +44,7 @@ use crate::backup::NodeBackups;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 use crate::config::{ConfigError, MemoryBudget, NodeConfig};
-use crate::listener::{FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
+use crate::listener::{CertificateStatus, FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::{self, Peers};
 use crate::pg::{self, SqlConfig};
@@ -55,6 +55,8 @@ use crate::system::{CatalogCache, System};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which shutdown checks whether this node is the last one running.
+const LAST_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes allowed for framing on top of the largest Raft message.
 const FRAME_OVERHEAD: usize = 1 << 20;
 
@@ -158,7 +160,7 @@ pub enum Progress {
     Ended(String),
 }
 
-/// A running node. Call [`Node::stop`] to shut it down; dropping it does not transfer leaderships.
+/// A running node. Call [`Node::stop`] to shut it down. A dropped node keeps running until its runtime ends.
 pub struct Node {
     /// The bound client address and peer address, in that order.
     addresses: [SocketAddr; 2],
@@ -173,6 +175,7 @@ pub struct Node {
     servers: Servers,
     peers: Arc<Peers>,
     drain_wait: Duration,
+    certificates: CertificateStatus,
 }
 
 impl Node {
@@ -270,6 +273,7 @@ impl Node {
             servers,
             peers,
             drain_wait,
+            certificates: sockets.certificate_status(),
         })
     }
 
@@ -307,6 +311,11 @@ impl Node {
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         rpc::NodeContext::not_serving(self.context.as_ref())
+    }
+
+    /// Makes the periodic checks for expired certificates use a time that is `ahead` of the wall clock. For tests.
+    pub fn skew_certificate_clock(&self, ahead: Duration) {
+        self.certificates.skew_clock(ahead);
     }
 
     /// Returns a receiver that tracks the node's lifecycle stage.
@@ -363,15 +372,20 @@ impl Node {
         self.context.set_stopping();
         // A node that has no store never had clients, and one that has failed must not continue to serve them.
         let is_member = matches!(*self.progress.borrow(), Progress::Member(_));
-        if is_member {
+        if is_member && !self.lifecycle.is_finished() {
             tokio::time::sleep(self.drain_wait).await;
         }
         self.peers.announce_shutdown();
         // The SQL sessions end before the event log closes, because their schema changes record events.
-        tokio::join!(transfer_leaderships(&self.context), self.servers.close_sql());
+        tokio::join!(transfer_leaderships(&self.context, &self.peers), self.servers.close_sql());
         // This needs the connections to other nodes, so it precedes stopping the servers.
         if let Some(system) = self.system() {
-            system.shut_down().await;
+            tokio::select! {
+                // `shut_down` must start, because it stops the jobs, even if the other branch is ready.
+                biased;
+                () = system.shut_down() => {}
+                () = wait_until_system_range_has_no_quorum(&self.context, &self.peers) => {}
+            }
         }
         self.servers.stop().await;
         self.stop_lifecycle.cancel();
@@ -381,11 +395,37 @@ impl Node {
     }
 }
 
-async fn transfer_leaderships(context: &NodeState) {
+async fn transfer_leaderships(context: &NodeState, peers: &Peers) {
     let Some(store) = context.store() else { return };
     let deadline = store.clock().mono() + DRAIN_TIMEOUT;
-    if !store.drain(deadline).await {
-        tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
+    tokio::select! {
+        // `drain` must start, because it makes the store decline leadership, even if the other branch is ready.
+        biased;
+        is_drained = store.drain(deadline) => {
+            if !is_drained {
+                tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
+            }
+        }
+        // No node is left to take over, so the drain would only wait for this store's leases to expire.
+        () = wait_until_last_node(peers) => {}
+    }
+}
+
+/// Waits until all other nodes have shut down. Never completes in a cluster of one node.
+async fn wait_until_last_node(peers: &Peers) {
+    while !peers.all_have_shut_down() {
+        tokio::time::sleep(LAST_NODE_POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the system range has lost its quorum because all other nodes have shut down. Never completes if this
+/// store is the range's only voter.
+async fn wait_until_system_range_has_no_quorum(context: &NodeState, peers: &Peers) {
+    wait_until_last_node(peers).await;
+    let Some(store) = context.store() else { return };
+    let status = store.inspect_range(RangeId::SYSTEM).await;
+    if status.is_some_and(|status| status.descriptor.voters_incoming().all(|voter| voter.store == store.store())) {
+        std::future::pending::<()>().await;
     }
 }
 
@@ -399,7 +439,7 @@ struct Lifecycle {
     init_handler: Arc<InitHandler>,
     peers: Arc<Peers>,
     sql_server: Arc<pg::Server>,
-    /// Runs all jobs, so that an index build delays no socket, and SQL statements delay no job.
+    /// A dedicated thread, so that jobs do not block network I/O and SQL statements do not block jobs.
     job_thread: SqlThreads,
 }
 
@@ -489,8 +529,9 @@ impl Lifecycle {
                 Err(NodeError::Removed(removed.to_string()))
             }
         };
-        member.stop().await?;
-        result
+        // The reason for stopping decides the exit code, so it takes precedence over a failure to close the store.
+        let stopped = member.stop().await;
+        result.and(stopped)
     }
 }
 

@@ -11,9 +11,6 @@ use tokio_util::task::TaskTracker;
 use crate::clock::NodeClock;
 use crate::peer::{PeerNetwork, Peers};
 
-/// Maximum time that shutdown waits for open transactions to be rolled back.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Returns a router that sends its requests through `peers`, and the owner of its background work.
 pub(super) fn start_router(
     peers: &Arc<Peers>,
@@ -35,11 +32,11 @@ pub(super) struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    /// Waits up to `ROLLBACK_TIMEOUT` for the tasks and cancels the rest. The newest tasks roll back the transactions
+    /// Waits up to `timeout` for the tasks and cancels the rest. The newest tasks roll back the transactions
     /// that the shutdown interrupted. Locks that they leave behind block other transactions for a few seconds.
-    pub(super) async fn shutdown(&self) {
+    pub(super) async fn shutdown(&self, timeout: Duration) {
         self.tasks.close();
-        if tokio::time::timeout(ROLLBACK_TIMEOUT, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(timeout, self.tasks.wait()).await.is_err() {
             tracing::info!(
                 tasks = self.tasks.len(),
                 "shutting down with unresolved locks; other nodes will resolve them"

@@ -36,6 +36,8 @@ pub(super) struct ConcurrencyLimiter {
     /// The current limit. Never exceeds `max`.
     limit: AtomicUsize,
     max: usize,
+    /// If false, `limit` stays at `max`.
+    is_adaptive: bool,
     /// Wakes the idle probe task when a request arrives or the limiter is dropped.
     wake_probe: Arc<Notify>,
 }
@@ -48,9 +50,9 @@ impl Drop for ConcurrencyLimiter {
 
 impl ConcurrencyLimiter {
     /// Creates a limiter and spawns its probe task, which ends when the limiter is dropped.
-    pub(super) fn start(max: usize) -> Arc<Self> {
+    pub(super) fn start(max: usize, is_adaptive: bool) -> Arc<Self> {
         let (in_flight, limit) = (AtomicUsize::new(0), AtomicUsize::new(max));
-        let limiter = Arc::new(Self { in_flight, limit, max, wake_probe: Arc::default() });
+        let limiter = Arc::new(Self { in_flight, limit, max, is_adaptive, wake_probe: Arc::default() });
         tokio::spawn(probe(Arc::downgrade(&limiter), Arc::clone(&limiter.wake_probe)));
         limiter
     }
@@ -118,6 +120,9 @@ impl ConcurrencyLimiter {
 
     /// Updates the limit from a measured scheduling delay.
     fn adjust(&self, delay: Duration) {
+        if !self.is_adaptive {
+            return;
+        }
         let (in_flight, limit) = (self.in_flight.load(Ordering::Relaxed), self.limit.load(Ordering::Relaxed));
         self.limit.store(next_limit(limit, in_flight, delay).min(self.max), Ordering::Relaxed);
     }
@@ -154,7 +159,7 @@ mod tests {
 
     #[tokio::test]
     async fn limit_drops_while_runtime_is_blocked_and_then_recovers() {
-        let limiter = ConcurrencyLimiter::start(1_000);
+        let limiter = ConcurrencyLimiter::start(1_000, true);
         assert_eq!(limiter.acquire(2_000, Priority::Normal), 1_000);
         while limiter.would_admit(Priority::Normal) {
             std::thread::sleep(TARGET_DELAY * 2);
@@ -183,6 +188,7 @@ mod tests {
             in_flight: AtomicUsize::new(0),
             limit: AtomicUsize::new(10),
             max: 12,
+            is_adaptive: true,
             wake_probe: Arc::default(),
         };
         assert_eq!(limiter.acquire(9, Priority::Low), 5);

@@ -61,6 +61,8 @@ pub struct AdmissionConfig {
     pub limits: Limits,
     /// Maximum number of requests in flight.
     pub in_flight_max: usize,
+    /// Whether the limit drops below `in_flight_max` while the CPUs are overloaded. Only tests turn this off.
+    pub adaptive_limit: bool,
     /// Maximum number of streams of changes and of requests that wait.
     pub watchers_max: u32,
     /// Maximum total size of the keys and values of writes in flight, in bytes. A value below the maximum request size
@@ -93,6 +95,7 @@ impl Default for AdmissionConfig {
         Self {
             limits: Limits::default(),
             in_flight_max: 4096,
+            adaptive_limit: true,
             // Half of the streams of one connection, which therefore always has some left for other requests.
             watchers_max: 32_768,
             in_flight_bytes_max: 256 << 20,
@@ -145,7 +148,7 @@ impl Admission {
             context,
             config,
             buffers: config.buffers(),
-            limiter: ConcurrencyLimiter::start(config.in_flight_max),
+            limiter: ConcurrencyLimiter::start(config.in_flight_max, config.adaptive_limit),
             waiting: Arc::new(Semaphore::new(config.watchers_max as usize)),
             memory: Arc::new(Semaphore::new(units)),
             memory_queue: Arc::default(),
