@@ -201,17 +201,22 @@ async fn unavailable_range_is_retried_until_deadline(streams: bool) {
     cluster.inject([Fault::Reject(Reason::RangeUnavailable); 3]);
     client.put("a", "1").await.unwrap();
 
-    cluster.inject([Fault::Reject(Reason::RangeUnavailable); 1000]);
-    // On a busy machine, the deadline occasionally cuts off the last attempt, which is ambiguous. Allow a few tries.
-    for tries in 1.. {
-        let began = Instant::now();
-        let error = client.with_timeout(Duration::from_millis(400)).put("a", "1").await.unwrap_err();
-        assert!(began.elapsed() < Duration::from_secs(20));
-        if error.reason() == Some(Reason::RangeUnavailable) {
-            break;
-        }
-        assert!(tries < 5, "rejections must not be reported as ambiguous: {error:?}");
+    // An attempt that the deadline cuts off is ambiguous, so none may begin close to it. With jitter, the first pause
+    // takes 5 to 10 s. The second would take at least 10 s more, and so end after the deadline.
+    let (timeout, mut options) = (Duration::from_secs(15), cluster.options());
+    options.attempt_timeout = timeout;
+    (options.backoff_min, options.backoff_max) = (Duration::from_secs(10), Duration::from_secs(20));
+    let client = Client::connect(cluster.addresses.clone(), options).await.unwrap();
+    // Open the connections to both nodes, because a new connection has less time to respond.
+    for _ in 0..2 {
+        client.put("a", "1").await.unwrap();
     }
+    cluster.inject([Fault::Reject(Reason::RangeUnavailable); 1000]);
+    let (began, earlier_puts) = (Instant::now(), cluster.world().count("put"));
+    let error = client.with_timeout(timeout).put("a", "1").await.unwrap_err();
+    assert!(began.elapsed() < Duration::from_secs(20));
+    assert_eq!(error.reason(), Some(Reason::RangeUnavailable), "a rejection is not ambiguous: {error:?}");
+    assert_eq!(cluster.world().count("put") - earlier_puts, 2);
 }
 
 async fn non_waiting_client_gets_retry_delay(streams: bool) {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::sql::connect;
-use crate::test_node::{BINARY, cluster, enable_sql, eventually, ready_gateway, single_node_client, soon};
+use crate::test_node::{BINARY, enable_sql, eventually, ready_gateway, single_node_client, soon, start_initialized};
 
 /// Runs client commands against `host`, with `dir` in place of `DIR`.
 struct Cli<'a> {
@@ -33,7 +33,8 @@ impl Cli<'_> {
 
 #[tokio::test]
 async fn keys_and_tables_are_restored_to_a_point_in_time() {
-    let ((old, new), dir) = (tokio::join!(cluster(enable_sql), cluster(enable_sql)), tempfile::tempdir().unwrap());
+    let ((old, new), dir) =
+        (tokio::join!(start_initialized(enable_sql), start_initialized(enable_sql)), tempfile::tempdir().unwrap());
     let [cli, new_cli] = [&old, &new].map(|server| Cli { host: server.node.client_address(), dir: dir.path() });
     let (kv, sql) = (single_node_client(&old.node).await, connect(&old).await);
     sql.batch_execute("CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)").await.unwrap();
@@ -85,7 +86,7 @@ const MISTAKES: &[(&str, i32, &str)] = &[
 #[tokio::test]
 async fn gateway_forwards_requests_and_their_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let server = cluster(|config| config.store = dir.path().join("store")).await;
+    let server = start_initialized(|config| config.store = dir.path().join("store")).await;
     let inside = dir.path().join("store").read_dir().unwrap().map(|entry| entry.unwrap().path()).find(|p| p.is_dir());
     std::os::unix::fs::symlink(inside.unwrap(), dir.path().join("link")).unwrap();
     let gateway = ready_gateway(GatewayConfig::local(vec![server.node.peer_address().to_string()])).await;

@@ -161,38 +161,36 @@ async fn init_is_rejected_on_a_node_that_would_create_a_second_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_rolls_back_open_transactions() {
-    let (dirs, [mut first, second, third]) = three_nodes().await;
+    // By default, shutdown allows one second for rollbacks, which a stalled machine may miss.
+    let builder = Cluster::builder(3).configure(|id, config| {
+        if id == 1 {
+            config.rollback_timeout = TIMEOUT;
+        }
+    });
+    let mut cluster = builder.start().await;
+    let [first, second, third] = [1, 2, 3].map(|id| cluster.running.remove(&id).unwrap());
     let rest = client(&[&second, &third]).await;
     let put = || async { rest.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
     eventually("a write", put).await;
     eventually("three voters of every range", || fully_replicated(&rest)).await;
-    for stops in 1.. {
-        let gateway = single_node_client(&first).await;
-        let lock = || async {
-            let open = gateway.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.ok()?;
-            open.put(Bytes::from_static(b"k"), Bytes::from_static(b"w")).await.ok()?;
-            Some(open)
-        };
-        let _open = eventually("a lock", lock).await;
-        first.stop().await.unwrap();
-        // Use `Wait::Error`, so that a leftover lock fails the read instead of blocking it.
-        let read = || async {
-            let txn = rest.begin(TxnOptions::default()).await.ok()?;
-            match txn.with_wait(Wait::Error).get_for_update(Bytes::from_static(b"k")).await {
-                Err(error) if error.reason() == Some(Reason::Locked) => Some(Err(error)),
-                read => read.ok()?.map(Ok),
-            }
-        };
-        match eventually("a read", read).await {
-            Ok(read) => {
-                assert_eq!(read.value, Bytes::from_static(b"v"));
-                break;
-            }
-            // Shutdown allows one second for rollbacks. A stalled machine may miss that, but not three times in a row.
-            Err(locked) => assert!(stops < 3, "{locked}"),
+    let gateway = single_node_client(&first).await;
+    let lock = || async {
+        let open = gateway.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.ok()?;
+        open.put(Bytes::from_static(b"k"), Bytes::from_static(b"w")).await.ok()?;
+        Some(open)
+    };
+    let _open = eventually("a lock", lock).await;
+    first.stop().await.unwrap();
+    // Use `Wait::Error`, so that a leftover lock fails the read instead of blocking it.
+    let read = || async {
+        let txn = rest.begin(TxnOptions::default()).await.ok()?;
+        match txn.with_wait(Wait::Error).get_for_update(Bytes::from_static(b"k")).await {
+            Err(error) if error.reason() == Some(Reason::Locked) => Some(Err(error)),
+            read => read.ok()?.map(Ok),
         }
-        first = node(dirs[0].path(), &[]).await;
-    }
+    };
+    let read = eventually("a read", read).await.expect("the shutdown has released the lock");
+    assert_eq!(read.value, Bytes::from_static(b"v"));
     stop_all(vec![second, third]).await;
 }
 

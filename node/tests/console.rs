@@ -51,7 +51,7 @@ pub(crate) async fn get_when(address: SocketAddr, name: &str, condition: impl Fn
 #[tokio::test]
 async fn cookie_has_the_roles_of_its_user_and_works_only_for_the_console() {
     let certs = Certs::create();
-    let server = certs.cluster(|_| {}).await;
+    let server = certs.start_initialized(|_| {}).await;
     let (root, address) = (certs.client(&server.node, "root").await, server.node.http_address().unwrap());
     root.create_user("ann", NewUser::default()).await.unwrap();
     root.set_password("ann", Some(&Password::new(PASSWORD).unwrap())).await.unwrap();

@@ -56,7 +56,7 @@ async fn plant_canaries(certs: &Certs, node: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn canaries_appear_only_without_redaction_and_secrets_never() {
     let certs = Certs::create();
-    let server = certs.cluster(enable_sql).await;
+    let server = certs.start_initialized(enable_sql).await;
     let (node, client) = (&server.node, certs.client(&server.node, "root").await);
     plant_canaries(&certs, node).await;
     let connect = || async { certs.sql(node.sql_address().unwrap(), "root", Some("root"), "").await.ok() };
@@ -106,7 +106,7 @@ pub(crate) fn assert_absent(files: &BTreeMap<String, String>, words: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn archive_needs_the_admin_role_is_private_and_replaces_nothing() {
     let certs = Certs::create();
-    let server = certs.cluster(|_| {}).await;
+    let server = certs.start_initialized(|_| {}).await;
     let path = certs.dir.join("debug.zip");
     cli(&certs, &server.node, 3, "debug zip debug.zip --user metrics").await;
     assert!(!path.exists());

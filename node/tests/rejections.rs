@@ -136,7 +136,8 @@ async fn invalid_peers_are_rejected_with_explanation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_any_port_does_not_affect_clients() {
     let server =
-        crate::test_node::cluster(|config| config.connections.handshake_timeout = Duration::from_secs(3)).await;
+        crate::test_node::start_initialized(|config| config.connections.handshake_timeout = Duration::from_secs(3))
+            .await;
     let node = server.node;
     let client = assert_serves(&node).await;
     let ports = [node.client_address(), node.peer_address(), node.http_address().unwrap()];

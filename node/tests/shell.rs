@@ -64,7 +64,7 @@ const SCRIPTS: &[(&str, &str)] = &[
 #[tokio::test]
 async fn the_shell_runs_statements_scripts_and_commands() {
     let (certs, dir) = (Certs::create(), tempfile::tempdir().unwrap());
-    let server = certs.cluster(enable_sql).await;
+    let server = certs.start_initialized(enable_sql).await;
     for (script, expected) in SCRIPTS {
         let mut bash = Command::new("bash");
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);

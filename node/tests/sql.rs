@@ -12,7 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::test_node::{TestNode, cluster, enable_sql, soon};
+use crate::test_node::{TestNode, enable_sql, soon, start_initialized};
 
 const STARTUP: &[u8] = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0";
 
@@ -43,7 +43,7 @@ async fn exchange(server: &TestNode, startup: &[u8], messages: &[(u8, &str)]) ->
 
 #[tokio::test]
 async fn a_driver_uses_parameters_portals_pipelines_and_copy() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let mut client = connect(&server).await;
     client.batch_execute("CREATE TABLE t (id int PRIMARY KEY, name text, tags bigint[])").await.unwrap();
     let insert = client.prepare("INSERT INTO t VALUES ($1, $2, $3)").await.unwrap();
@@ -94,7 +94,7 @@ async fn assert_conflicts_name_their_table(client: &Client, other: &Client) {
 
 #[tokio::test]
 async fn drivers_can_move_a_new_portal_and_recognize_a_stale_statement() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let messages = [
         (b'Q', "BEGIN; CREATE TABLE t AS SELECT 'row ' || g FROM generate_series(1, 3) g\0"),
         (b'P', "s\0SELECT * FROM t\0\0\0"),
@@ -110,7 +110,7 @@ async fn drivers_can_move_a_new_portal_and_recognize_a_stale_statement() {
 
 #[tokio::test]
 async fn a_cancel_request_ends_a_statement_that_only_computes() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let (client, observer) = (connect(&server).await, connect(&server).await);
     let endless = client.simple_query("SELECT count(*) FROM generate_series(1, 1000000000000)");
     let cancel = async {
@@ -140,7 +140,7 @@ async fn assert_termination_sends_only_a_fatal_error(server: &TestNode) {
 
 #[tokio::test]
 async fn dropping_a_user_ends_sessions_that_have_no_credential() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let root = connect(&server).await;
     root.batch_execute("CREATE USER ann").await.unwrap();
     assert_a_denied_query_sends_only_its_error(&server, &root).await;
@@ -162,7 +162,7 @@ async fn assert_a_denied_query_sends_only_its_error(server: &TestNode, root: &Cl
 
 #[tokio::test]
 async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let client = connect(&server).await;
     for depth in [900, 4_000, 10_000] {
         match client.simple_query(&format!("SELECT 1{}", " + 1".repeat(depth))).await {
@@ -212,7 +212,7 @@ fn pipeline(statements: &[&str]) -> Vec<u8> {
 
 #[tokio::test]
 async fn schema_changes_in_a_pipeline_commit_as_in_postgresql() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let client = connect(&server).await;
     client.batch_execute("CREATE TABLE t (v int); INSERT INTO t VALUES (1), (1)").await.unwrap();
     for create in ["CREATE UNIQUE INDEX ON t (v)", "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)"] {
@@ -227,7 +227,7 @@ async fn schema_changes_in_a_pipeline_commit_as_in_postgresql() {
 
 #[tokio::test]
 async fn terminate_during_copy_ends_the_session() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let mut input = Vec::new();
     push_message(&mut input, b'Q', b"CREATE TABLE t (k int)\0");
     push_message(&mut input, b'Q', b"COPY t FROM STDIN\0");
@@ -279,7 +279,7 @@ fn random_conversation(rng: &mut impl Rng) -> Vec<u8> {
 
 #[tokio::test]
 async fn random_messages_end_in_ready_for_query_or_a_closed_connection() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let client = connect(&server).await;
     client.batch_execute("CREATE TABLE t (k int)").await.unwrap();
     for seed in 0..100 {

@@ -18,6 +18,7 @@ use flotilla_types::{ClusterId, ReplicaId, StoreId};
 use rustix::fs::{RenameFlags, renameat_with};
 use tokio::sync::mpsc;
 
+use crate::test_node::{TIMEOUT, soon};
 use crate::world::{self, put};
 
 /// A disk that is small, so that it is polled often, and that can fail.
@@ -54,9 +55,10 @@ impl Running {
         Self { store, handle, disk, failures, dir, _parent: parent }
     }
 
+    /// Asserts that the first failure contains `text`. An idle store flushes after 30 s, which may fail too, so `text`
+    /// must not match the error of a flush.
     async fn expect_disk_fault(mut self, text: &str) {
-        // Less than the 30 s after which an idle store flushes, which may fail too.
-        let failure = tokio::time::timeout(std::time::Duration::from_secs(25), self.failures.recv()).await;
+        let failure = tokio::time::timeout(TIMEOUT, self.failures.recv()).await;
         world::close(self.store).await;
         let failure = failure.unwrap_or_else(|_| panic!("the store kept running; expected: {text}")).unwrap();
         assert!(failure.exit_code() == 4 && failure.to_string().contains(text), "expected '{text}': {failure}");
@@ -65,9 +67,18 @@ impl Running {
 
 #[tokio::test]
 async fn deleted_log_directory_is_fatal() {
-    let running = Running::start().await;
-    fs::remove_dir_all(running.dir.join("log")).unwrap();
-    running.expect_disk_fault("No such file").await;
+    let Running { store, mut failures, dir, _parent: parent, .. } = Running::start().await;
+    fs::remove_dir_all(dir.join("log")).unwrap();
+    // The log's own operations may fail with the same text, so wait for the check of the directory.
+    let failure = loop {
+        let failure = soon("the store to miss its log directory", failures.recv()).await.unwrap();
+        if matches!(failure, Failure::Directory(_)) {
+            break failure;
+        }
+    };
+    world::close(store).await;
+    assert!(failure.exit_code() == 4 && failure.to_string().contains("No such file"), "{failure}");
+    drop(parent);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::test_node::{BINARY, cluster, soon};
+use crate::test_node::{BINARY, soon, start_initialized};
 
 /// Runs before each script. `save` exports the row `a,1`. `limited` runs a command without the privileges of root.
 const PRELUDE: &str = r#"
@@ -66,7 +66,7 @@ const SCRIPTS: &[(&str, &str)] = &[
 #[tokio::test]
 async fn commands_follow_unix_conventions() {
     let mut store = None;
-    let mut server = cluster(|config| store = Some(config.store.clone())).await;
+    let mut server = start_initialized(|config| store = Some(config.store.clone())).await;
     server.kv.put(crate::test_node::put("a", "1")).await.unwrap();
     // More than a pipe holds.
     server.kv.put(crate::test_node::put("b", &"2".repeat(1 << 17))).await.unwrap();

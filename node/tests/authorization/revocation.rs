@@ -62,9 +62,10 @@ async fn ended_credential_ends_streams_and_transactions() {
     let cluster = SecureNode::start(|_| {}).await;
     let (root, all) = (&cluster.root, [(Access::ReadWrite, Span::all())]);
 
-    // This certificate expires while the other cases run. Its client has a renewed one on disk.
+    // This certificate expires while the other cases run. Its client has a renewed one on disk. The lifetime must
+    // cover the two connections and the put below, even if the machine stalls.
     cluster.user("brief", &all).await;
-    let not_after = SystemTime::now() + Duration::from_secs(5);
+    let not_after = SystemTime::now() + Duration::from_secs(20);
     cluster.certs.issue_client("brief", Validity { not_after, ..Validity::from_now(LIFETIME) });
     let (brief, brief_kv) = (cluster.certs.client(&cluster.server.node, "brief").await, cluster.kv("brief").await);
     let expiring = OpenStream::open(brief_kv.clone(), None).await.unwrap();

@@ -73,11 +73,11 @@ async fn waits_and_keepalives_have_their_own_limits() {
 
 #[tokio::test]
 async fn waits_outlast_the_default_timeout_but_not_that_of_the_client() {
-    let (server, node) = start(|config| config.admission.timeout = Duration::from_secs(2)).await;
+    let (server, node) = start(|config| config.admission.timeout = Duration::from_secs(8)).await;
     let mut watch = ok!(node, Watches.watch, WatchRequest { progress_interval_ms: 100 });
     let claim = tokio::spawn(rpc!(node, Queues.claim, ClaimRequest { queue: "q".into(), wait_ms: LONG }));
     let mut brief = tonic::Request::new(v1::ClaimRequest { queue: "q".into(), wait_ms: LONG, ..Default::default() });
-    brief.metadata_mut().insert(EXECUTION_TIMEOUT_HEADER, "3500m".parse().unwrap());
+    brief.metadata_mut().insert(EXECUTION_TIMEOUT_HEADER, "9500m".parse().unwrap());
     assert_eq!(clients::Queues::new(node.clone()).claim(brief).await.unwrap().into_inner().tasks, []);
 
     let at = ok!(node, Queues.enqueue, EnqueueRequest { queue: "q".into(), tasks: vec![task("")] }).timestamp.unwrap();

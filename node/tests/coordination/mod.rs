@@ -54,7 +54,7 @@ use flotilla_types::{RequestId, milliseconds};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::test_node::{TestNode, cluster, eventually, reason, soon, text};
+use crate::test_node::{TestNode, eventually, reason, soon, start_initialized, text};
 
 /// A `wait_ms` that a test never waits out.
 const LONG: u64 = 60_000;
@@ -64,7 +64,7 @@ fn connect(address: SocketAddr) -> Channel {
 }
 
 async fn start(change: impl FnOnce(&mut NodeConfig)) -> (TestNode, Channel) {
-    let server = cluster(change).await;
+    let server = start_initialized(change).await;
     let channel = connect(server.node.client_address());
     (server, channel)
 }

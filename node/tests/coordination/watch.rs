@@ -153,8 +153,8 @@ async fn gateway_serves_watches_and_sessions_while_the_first_node_leaves() {
     assert_eq!(final_reason(drained).await, Reason::NodeNotServing);
     cluster.stop(1).await;
 
-    // The new leader of the system range expires this session.
-    let brief = Some(ok!(gateway, Sessions.create, CreateSessionRequest { ttl_ms: 2000 }).session);
+    // The new leader of the system range expires this session. Its TTL must cover the put, even if the machine stalls.
+    let brief = Some(ok!(gateway, Sessions.create, CreateSessionRequest { ttl_ms: 10_000 }).session);
     ok!(gateway, Kv.put, PutRequest { key: text("key"), value: text("owned"), session: brief, fences: vec![fence] });
     let values: Vec<_> = events(&mut watch, 2).await.into_iter().map(|event| event.value).collect();
     assert_eq!((values, value(&gateway, "key").await), (vec![Some(text("owned")), None], None));

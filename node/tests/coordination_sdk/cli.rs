@@ -5,7 +5,7 @@ use std::process::Stdio;
 use futures::future::join_all;
 use tokio::process::Command;
 
-use crate::test_node::{BINARY, cluster, enable_sql, soon};
+use crate::test_node::{BINARY, enable_sql, soon, start_initialized};
 
 /// Runs before each script. `quiet` prints only a command's exit status. `await` waits for a pattern in a file.
 const PRELUDE: &str = r#"
@@ -17,7 +17,7 @@ await() { until grep -qs "$1" "$2"; do [ $SECONDS -lt 60 ] || exit; sleep 0.05; 
 /// Runs the bash scripts concurrently, each in an empty directory, and compares the words that they print.
 #[tokio::test]
 async fn commands_print_the_expected_output_and_status() {
-    let server = cluster(enable_sql).await;
+    let server = start_initialized(enable_sql).await;
     let run = async |(script, expected): &(&str, &str)| {
         let (dir, mut bash) = (tempfile::tempdir().unwrap(), Command::new("bash"));
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);

@@ -13,9 +13,10 @@ use tonic::transport::Channel;
 
 use super::{LONG_TTL, events, wait_for_waiters};
 use crate::test_node::slow_link::SlowLink;
-use crate::test_node::{cluster, ready_gateway, single_node_client, soon};
+use crate::test_node::{ready_gateway, single_node_client, soon, start_initialized};
 
-const TTL_MS: u64 = 4000;
+/// Long enough that a session survives a failover and a stall of the machine.
+const TTL_MS: u64 = 10_000;
 
 /// Returns a client that has to use `first`, because its other address hangs until that link gets a target.
 async fn client_with_spare(first: SocketAddr) -> (Client, SlowLink) {
@@ -80,14 +81,14 @@ async fn clients_fail_over() {
 }
 
 async fn client_continues_when_its_gateway_stops() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let gateway = ready_gateway(GatewayConfig::local(vec![server.node.peer_address().to_string()])).await;
     continues_after(gateway.client_address(), &server.node, async { gateway.stop().await.unwrap() }).await;
     server.node.stop().await.unwrap();
 }
 
 async fn client_continues_when_its_node_hangs() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let link = SlowLink::to(server.node.client_address()).await;
     continues_after(link.address, &server.node, async { link.freeze() }).await;
     drop(link);
@@ -95,11 +96,11 @@ async fn client_continues_when_its_node_hangs() {
 }
 
 async fn session_ends_only_when_the_cluster_says_so() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let address = server.node.client_address();
     let link = SlowLink::to(address).await;
     let (client, spare) = client_with_spare(link.address).await;
-    let session = client.session(Duration::from_secs(2)).await.unwrap();
+    let session = client.session(Duration::from_millis(TTL_MS)).await.unwrap();
     link.freeze();
     SessionsClient::new(channel(address)).close(v1::CloseSessionRequest { session: session.id() }).await.unwrap();
     soon("the TTL to run out", session.unconfirmed()).await;

@@ -7,12 +7,12 @@ use flotilla_client::{
 };
 
 use super::{LONG_TTL, reason, wait_for_waiters};
-use crate::test_node::{TIMEOUT, cluster, eventually, single_node_client, soon};
+use crate::test_node::{TIMEOUT, eventually, single_node_client, soon, start_initialized};
 
 /// The cases share a node, because starting one takes longer than most of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recipes_work_through_the_sdk() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let client = single_node_client(&server.node).await;
     Box::pin(abandoned_acquisitions_are_released(&client)).await;
     Box::pin(every_write_of_a_fenced_client_carries_the_fence(&client)).await;

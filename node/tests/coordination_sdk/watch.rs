@@ -4,12 +4,12 @@ use flotilla_client::{Batch, Client, Cursor, Event, Span, WatchOptions};
 use futures::future::try_join_all;
 
 use super::events;
-use crate::test_node::{cluster, single_node_client, soon};
+use crate::test_node::{single_node_client, soon, start_initialized};
 
 /// The cases share a node, because starting one takes longer than most of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_work_through_the_sdk() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let client = single_node_client(&server.node).await;
     Box::pin(watch_selects_its_span_and_start(&client)).await;
     Box::pin(unread_watches_block_neither_requests_nor_other_watches(&client)).await;

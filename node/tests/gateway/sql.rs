@@ -75,7 +75,7 @@ fn state<T>(result: Result<T, Error>) -> SqlState {
 async fn sql_works_across_nodes_and_gateways() {
     let certs = Certs::create();
     // This node has no SQL port, and must run the jobs nevertheless.
-    let first = certs.cluster(|_| {}).await;
+    let first = certs.start_initialized(|_| {}).await;
     let join = vec![first.node.peer_address().to_string()];
     let config = |sql_drain_timeout| GatewayConfig {
         certs_dir: Some(certs.dir.clone()),
@@ -117,6 +117,7 @@ async fn sql_works_across_nodes_and_gateways() {
     root.run("SELECT FROM t WHERE id = 1 FOR UPDATE NOWAIT").await;
 
     only_open_transactions_continue(&certs, root.address, 2, async { gateway.stop().await.unwrap() }).await;
+    // A child process that another test is spawning holds a copy of the listening socket until it calls exec.
     eventually("the SQL port to close", async || TcpStream::connect(root.address).await.err()).await;
     only_open_transactions_continue(&certs, node_address, 3, async { second.node.stop().await.unwrap() }).await;
     first.node.stop().await.unwrap();

@@ -48,7 +48,7 @@ async fn next_changes(responses: &mut Responses) -> Result<WatchTableResponse, S
 async fn a_table_watch_needs_only_sql_privileges_and_a_fence_needs_a_grant() {
     let certs = Certs::create();
     certs.issue_client("ann", Validity::from_now(LIFETIME));
-    let server = certs.cluster(|_| {}).await;
+    let server = certs.start_initialized(|_| {}).await;
     let config = GatewayConfig {
         certs_dir: Some(certs.dir.clone()),
         sql_listen: Some(ports::ANY_PORT.to_owned()),

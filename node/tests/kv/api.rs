@@ -12,11 +12,11 @@ use tonic::Request;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-use crate::test_node::{cluster, eventually, get, http_get, put, reason, start, text};
+use crate::test_node::{eventually, get, http_get, put, reason, start, start_initialized, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn basic_operations_work() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     let written = server.kv.put(put("a", "1")).await.unwrap().into_inner().timestamp.unwrap();
     let read = server.kv.get(get("a")).await.unwrap().into_inner();
     assert_eq!((read.value, read.written_at), (Some(text("1")), Some(written)));
@@ -69,7 +69,7 @@ async fn keys_of(kv: &mut KvClient<Channel>, scan: v1::ScanRequest) -> Vec<Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_are_deduplicated_and_scan_chunks_are_bounded() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     let now_ms = server.kv.put(put("x", "first")).await.unwrap().into_inner().timestamp.unwrap().wall / 1_000_000;
     let id = Some(Bytes::copy_from_slice(&RequestId::new(now_ms, 7, 1).0));
     let once = v1::PutRequest { request_id: id.clone(), ..put("x", "once") };
@@ -104,7 +104,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
     assert!(status.cluster_id.is_empty());
     server.node.stop().await.unwrap();
 
-    let mut server = cluster(|config| config.admission.limits.value_bytes = 1 << 20).await;
+    let mut server = start_initialized(|config| config.admission.limits.value_bytes = 1 << 20).await;
     assert_eq!(reason(&server.admin.init(v1::InitRequest::default()).await.unwrap_err()), Reason::AlreadyInitialized);
     let long = "k".repeat((16 << 10) + 1);
     assert_eq!(reason(&server.kv.get(get(&long)).await.unwrap_err()), Reason::TooLarge);
@@ -146,7 +146,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overloaded_node_returns_retry_delay_and_deadlines_are_enforced() {
-    let mut server = cluster(|config| config.admission.in_flight_max = 1).await;
+    let mut server = start_initialized(|config| config.admission.in_flight_max = 1).await;
     for n in 0..12 {
         server.kv.put(put(&format!("{n}"), &"v".repeat(900 << 10))).await.unwrap();
     }
@@ -164,7 +164,7 @@ async fn overloaded_node_returns_retry_delay_and_deadlines_are_enforced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_endpoints_report_whether_node_serves() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let channel = Channel::from_shared(format!("http://{}", server.node.client_address())).unwrap().connect_lazy();
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
     let is_serving = async || {

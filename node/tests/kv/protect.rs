@@ -16,7 +16,7 @@ use flotilla_types::keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::test_node::{TIMEOUT, cluster, flotilla, single_node_client, stall_tolerant_config, start_node};
+use crate::test_node::{TIMEOUT, flotilla, single_node_client, stall_tolerant_config, start_initialized, start_node};
 
 struct TestNode {
     node: Node,
@@ -113,7 +113,7 @@ async fn protected_versions_survive_gc() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn export_behind_an_open_writer_returns_the_old_value_and_the_writer_commits() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let (client, host) = (single_node_client(&server.node).await, server.node.client_address());
     client.put("a", "old").await.unwrap();
     // A buffered write would leave no intent for the export to meet.

@@ -9,9 +9,19 @@ use flotilla_proto::v1::{self, kv_client::KvClient};
 use tokio::time::timeout;
 
 use crate::test_node::slow_link::{SLOW_BYTES, SlowLink};
-use crate::test_node::{TIMEOUT, TestNode, cluster, ready_gateway, single_node_client, text};
+use crate::test_node::{TIMEOUT, TestNode, ready_gateway, single_node_client, start_initialized, text};
 
 const ROWS: usize = 100;
+/// The rate of a client's link, at which a transfer takes 16 s. It must exceed the 32 KiB/s that timeouts allow for.
+const CLIENT_BYTES_PER_SECOND: u32 = 50_000;
+/// Shorter than a client's transfer, but long enough for a request to survive a stall of the machine.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
+
+async fn client_link(server: &TestNode) -> SlowLink {
+    let link = SlowLink::to(server.node.client_address()).await;
+    link.set_rate(CLIENT_BYTES_PER_SECOND);
+    link
+}
 
 fn large_value() -> Bytes {
     vec![7; SLOW_BYTES].into()
@@ -28,8 +38,9 @@ async fn load(server: &TestNode) -> Client {
 
 /// Returns a client on a slow link of its own, whose timeouts are shorter than a transfer.
 async fn slow_client(server: &TestNode) -> (Client, SlowLink) {
-    let (link, mut options) = (SlowLink::to(server.node.client_address()).await, Options::insecure());
-    (options.timeout, options.attempt_timeout) = (Duration::from_secs(6), Duration::from_secs(4));
+    let (link, mut options) = (client_link(server).await, Options::insecure());
+    (options.timeout, options.attempt_timeout) = (REQUEST_TIMEOUT, Duration::from_secs(8));
+    options.silence_timeout = REQUEST_TIMEOUT / 4;
     options.discovery = Discovery::Never;
     (Client::connect([link.address.to_string()], options).await.unwrap(), link)
 }
@@ -50,10 +61,10 @@ async fn completes(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_transfers_last_as_long_as_they_make_progress() {
-    let server = cluster(|config| config.admission.timeout = Duration::from_secs(6)).await;
+    let server = start_initialized(|config| config.admission.timeout = REQUEST_TIMEOUT).await;
     let direct = load(&server).await;
     let plain_scan = async {
-        let link = SlowLink::to(server.node.client_address()).await;
+        let link = client_link(&server).await;
         let mut kv = KvClient::connect(format!("http://{}", link.address)).await.unwrap();
         let request = v1::ScanRequest { start: text("row/"), end: Some(text("row0")), ..Default::default() };
         let mut chunks = kv.scan(request).await.unwrap().into_inner();
@@ -103,7 +114,7 @@ async fn client_transfers_last_as_long_as_they_make_progress() {
 /// Runs `transfer` through a gateway whose link to the node is slow, and asserts that the Raft connection holds.
 async fn completes_through_gateway(options: Options, transfer: impl AsyncFnOnce(&Client, &SlowLink)) {
     let link = SlowLink::listen().await;
-    let server = cluster(|config| config.peer_advertise = Some(link.address.to_string())).await;
+    let server = start_initialized(|config| config.peer_advertise = Some(link.address.to_string())).await;
     link.set_target(server.node.peer_address());
     load(&server).await;
     let gateway = ready_gateway(GatewayConfig::local(vec![link.address.to_string()])).await;

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use crate::test_node::slow_link::SlowLink;
-use crate::test_node::{TestNode, cluster, eventually, get, put, reason, single_node_client, text};
+use crate::test_node::{TestNode, eventually, get, put, reason, single_node_client, start_initialized, text};
 
 const MIB: usize = 1 << 20;
 const LIMIT: usize = 8 * MIB;
@@ -33,7 +33,7 @@ struct Fixture {
 impl Fixture {
     /// The test's runtime must have one thread, which has the recorder of `metrics`.
     async fn start(metrics: PrometheusHandle, stall_timeout: Duration) -> Self {
-        let server = cluster(|config| {
+        let server = start_initialized(|config| {
             config.admission.limits.request_bytes = 2 * MIB;
             (config.admission.in_flight_bytes_max, config.admission.stall_timeout) = (LIMIT, stall_timeout);
         })

@@ -1,7 +1,6 @@
 //! Tests of `Kv.Stream`: each operation behaves like its unary RPC and is independent of the others.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_node::config::NodeConfig;
@@ -14,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{TestNode, cluster, get, put, reason, start_node, text, wait_for_membership};
+use crate::test_node::{TIMEOUT, TestNode, get, put, reason, start_initialized, start_node, text, wait_for_membership};
 
 /// Both halves of a `Kv.Stream`.
 struct TestStream {
@@ -87,7 +86,7 @@ async fn lock(server: &mut TestNode, key: &str) -> (mpsc::Sender<v1::TxnRequest>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_operation_gets_result_and_invalid_ones_fail_alone() {
-    let mut server = cluster(|config| config.admission.limits.value_bytes = 1 << 20).await;
+    let mut server = start_initialized(|config| config.admission.limits.value_bytes = 1 << 20).await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send(1, [Operation::Put(put("a", "1"))]).await;
     assert!(matches!(stream.receive(1).await[&1], Reply::Put(v1::PutResponse { timestamp: Some(_) })));
@@ -131,21 +130,17 @@ async fn each_operation_gets_result_and_invalid_ones_fail_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_operation_times_out_without_blocking_others() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     let (sender, _steps) = lock(&mut server, "a").await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send_within(0, 60_000, [Operation::Put(put("a", "1")), Operation::Put(put("b", "1"))]).await;
     assert!(matches!(stream.receive(1).await[&1], Reply::Put(_)));
-    // A fraction of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
-    // ambiguous result, but not three times in a row.
-    for operation_id in 2.. {
-        stream.send_within(operation_id, 1_850, [Operation::Put(put("a", "2"))]).await;
-        let reason = failure(&stream.receive(1).await[&operation_id]).0;
-        if reason == Reason::Locked {
-            break;
-        }
-        assert!(operation_id < 4, "{reason}");
-    }
+    stream.send_within(2, 1_850, [Operation::Put(put("a", "2"))]).await;
+    // The reason is LOCKED only if the range responds within a fraction of a second before the deadline. The simulator
+    // checks that in `lock_wait_that_times_out_names_holder`.
+    let reason = failure(&stream.receive(1).await[&2]).0;
+    let timeouts = [Reason::Locked, Reason::Ambiguous, Reason::DeadlineExceeded, Reason::RangeUnavailable];
+    assert!(timeouts.contains(&reason), "{reason}");
     drop(sender);
     assert!(matches!(stream.receive(1).await[&0], Reply::Put(_)));
     server.node.stop().await.unwrap();
@@ -153,7 +148,7 @@ async fn blocked_operation_times_out_without_blocking_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overloaded_node_rejects_operations_but_keeps_stream() {
-    let mut server = cluster(|config| config.admission.in_flight_max = 3).await;
+    let mut server = start_initialized(|config| config.admission.in_flight_max = 3).await;
     let (sender, _steps) = lock(&mut server, "a").await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send(0, (0..5).map(|_| Operation::Put(put("a", "1")))).await;
@@ -167,33 +162,28 @@ async fn overloaded_node_rejects_operations_but_keeps_stream() {
 }
 
 /// Blocks `puts` puts on a lock. Asserts that a later get still completes, and that all other operations succeed once
-/// the lock is released. Retries, because on a loaded machine the adaptive limit may briefly reject operations.
+/// the lock is released.
 async fn assert_none_rejected(server: &mut TestNode, puts: usize, rest: &[Operation]) {
-    for tries in 1.. {
-        let (sender, _steps) = lock(server, "a").await;
-        let mut stream = TestStream::begin(server).await;
-        stream.send_within(0, 60_000, (0..puts).map(|_| Operation::Put(put("a", "1")))).await;
-        stream.send_within(5000, 60_000, [Operation::Get(get("b"))]).await;
-        let mut responses = stream.receive_until(|responses| responses.contains_key(&5000)).await;
-        stream.send_within(2000, 60_000, rest.iter().cloned()).await;
-        // This RPC uses the same connection, so the node has received the earlier messages when it returns.
-        server.admin.status(v1::StatusRequest {}).await.unwrap();
-        drop(sender);
-        responses.extend(stream.receive(puts + 1 + rest.len() - responses.len()).await);
-        let rejected = responses.values().find(|result| !matches!(result, Reply::Put(_) | Reply::Get(_)));
-        if rejected.is_none() {
-            return;
-        }
-        assert!(tries < 5, "{rejected:?}");
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+    let timeout_ms = u64::try_from(TIMEOUT.as_millis()).unwrap();
+    let (sender, _steps) = lock(server, "a").await;
+    let mut stream = TestStream::begin(server).await;
+    stream.send_within(0, timeout_ms, (0..puts).map(|_| Operation::Put(put("a", "1")))).await;
+    stream.send_within(5000, timeout_ms, [Operation::Get(get("b"))]).await;
+    let mut responses = stream.receive_until(|responses| responses.contains_key(&5000)).await;
+    stream.send_within(2000, timeout_ms, rest.iter().cloned()).await;
+    // This RPC uses the same connection, so the node has received the earlier messages when it returns.
+    server.admin.status(v1::StatusRequest {}).await.unwrap();
+    drop(sender);
+    responses.extend(stream.receive(puts + 1 + rest.len() - responses.len()).await);
+    let rejected = responses.values().find(|result| !matches!(result, Reply::Put(_) | Reply::Get(_)));
+    assert!(rejected.is_none(), "{rejected:?}");
 }
 
 /// The node has slots for exactly one full stream and the blocking transaction. If it kept reading the stream, it would
 /// have to reject operations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_stream_applies_backpressure_instead_of_rejecting() {
-    let mut server = cluster(|config| config.admission.in_flight_max = 1025).await;
+    let mut server = start_initialized(|config| config.admission.in_flight_max = 1025).await;
     let mut rest = vec![Operation::Get(get("b")); 100];
     rest.insert(0, Operation::Put(put("a", "2")));
     assert_none_rejected(&mut server, 1023, &rest).await;
@@ -202,14 +192,14 @@ async fn full_stream_applies_backpressure_instead_of_rejecting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_limit_grows_while_operations_wait_for_lock() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     assert_none_rejected(&mut server, 1024, &[]).await;
     server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_message_ends_stream_after_earlier_results() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     // A `BatchDelete` key has the same field number as the operations of a `StreamRequest`, so the node decodes these
     // messages as one valid operation followed by garbage.
     let operation =
@@ -231,7 +221,7 @@ async fn malformed_message_ends_stream_after_earlier_results() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_ends_stream_cleanly() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send(0, (0..100).map(|n| Operation::Put(put(&format!("{n}"), "1")))).await;
     let responses = stream.receive(100).await;
@@ -245,7 +235,7 @@ async fn shutdown_ends_stream_cleanly() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_leader_returns_leader_hint() {
-    let mut server = cluster(|_| {}).await;
+    let mut server = start_initialized(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = vec![server.node.peer_address().to_string()];

@@ -14,15 +14,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{self, TIMEOUT, TestNode, eventually, reason, text};
+use crate::test_node::{self, TestNode, eventually, reason, text};
 
 /// Starts a single-node cluster with splits at `c`, `e` and `g`.
-async fn cluster() -> TestNode {
-    cluster_with(TxnConfig::default()).await
+async fn start_with_splits() -> TestNode {
+    start_with_txn_config(TxnConfig::default()).await
 }
 
-async fn cluster_with(txn: TxnConfig) -> TestNode {
-    let mut server = test_node::cluster(|config| config.txn = txn).await;
+async fn start_with_txn_config(txn: TxnConfig) -> TestNode {
+    let mut server = test_node::start_initialized(|config| config.txn = txn).await;
     for split_key in ["c", "e", "g"] {
         server.admin.split(v1::SplitRequest { key: keys::user(split_key.as_bytes()).into_bytes() }).await.unwrap();
     }
@@ -116,7 +116,7 @@ fn failed(reply: &Reply) -> &str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_become_visible_at_commit() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let mut txn = server.txn(begin()).await;
     assert_eq!(txn.get("a").await, None);
     for key in ["a", "c", "e", "g"] {
@@ -143,7 +143,7 @@ async fn writes_become_visible_at_commit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_rolls_back_transaction() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let mut txn = server.txn(unbuffered()).await;
     txn.put("a", "1").await;
     txn.put("e", "1").await;
@@ -160,14 +160,14 @@ async fn disconnect_rolls_back_transaction() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_transaction_is_aborted_despite_live_client() {
-    let mut server = cluster_with(TxnConfig { age_max: Duration::from_secs(1), ..TxnConfig::default() }).await;
+    let mut server = start_with_txn_config(TxnConfig { age_max: Duration::from_secs(1), ..TxnConfig::default() }).await;
     let mut txn = server.txn(unbuffered()).await;
-    txn.put("a", "1").await;
-    let second = txn.put("e", "1").await;
+    // On a slow machine, either put may already fail.
+    let first = txn.put("a", "1").await;
+    let second = if matches!(first, Reply::Done(_)) { txn.put("e", "1").await } else { first };
     // These puts wait for the transaction's locks.
     server.put("a", "2").await;
     server.put("e", "2").await;
-    // On a slow machine, the second put may already fail.
     let reply = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
     assert_eq!(failed(&reply), "TXN_TOO_OLD");
     assert_eq!(server.value("a").await.as_deref(), Some("2"));
@@ -179,7 +179,7 @@ async fn expired_transaction_is_aborted_despite_live_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_to_savepoint_undoes_only_later_writes() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let mut txn = server.txn(begin()).await;
     txn.put("a", "1").await;
     assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
@@ -199,7 +199,7 @@ async fn rollback_to_savepoint_undoes_only_later_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_policies_apply_and_lock_error_names_holder() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     server.put("a", "0").await;
     // Use durable locks, because on a loaded machine the range may elect a new leader during the test.
     let durable = v1::TxnBegin { durable_locks: true, ..begin() };
@@ -217,15 +217,13 @@ async fn wait_policies_apply_and_lock_error_names_holder() {
     let Reply::Value(skipped) = other.send(with_policy(v1::WaitPolicy::Skip)).await else { panic!() };
     assert_eq!(skipped.value, None);
     assert_eq!(other.get("a").await.as_deref(), Some("0"), "a lock without an intent does not block readers");
-    // A fraction of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
-    // ambiguous result, but not three times in a row.
-    let short = v1::TxnRequest { timeout_ms: 1_700, ..with_policy(v1::WaitPolicy::Block) };
-    for tries in 1.. {
-        let reply = other.send(short.clone()).await;
-        if failed(&reply) == "LOCKED" {
-            break;
-        }
-        assert!(tries < 3, "{reply:?}");
+    // The reason is LOCKED only if the range responds within a fraction of a second before the deadline. The simulator
+    // checks that in `lock_wait_that_times_out_names_holder`. The other timeout errors fail the transaction.
+    let sent = Instant::now();
+    let reply = other.send(v1::TxnRequest { timeout_ms: 1_700, ..with_policy(v1::WaitPolicy::Block) }).await;
+    assert!(sent.elapsed() >= Duration::from_secs(1), "the step did not wait: {reply:?}");
+    if failed(&reply) != "LOCKED" {
+        assert!(["RETRY_TXN", "DEADLINE_EXCEEDED", "RANGE_UNAVAILABLE"].contains(&failed(&reply)), "{reply:?}");
         other = server.txn(begin()).await;
     }
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
@@ -235,7 +233,7 @@ async fn wait_policies_apply_and_lock_error_names_holder() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_error_names_conflicting_key_and_transaction() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     server.put("a", "0").await;
     let (mut reader, mut writer) = (server.txn(begin()).await, server.txn(begin()).await);
     assert_eq!(reader.get("a").await.as_deref(), Some("0"));
@@ -250,7 +248,7 @@ async fn retry_error_names_conflicting_key_and_transaction() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batched_steps_report_existing_keys_and_keep_to_the_size_limits() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let client = test_node::single_node_client(&server.node).await;
     let large = vec![0; 6 << 20];
     client.batch(Batch::new().put("a", "old").put("h", large)).await.unwrap();
@@ -275,7 +273,7 @@ async fn batched_steps_report_existing_keys_and_keep_to_the_size_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_skew_aborts_one_transaction() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let (mut one, mut two) = (server.txn(begin()).await, server.txn(begin()).await);
     assert_eq!(one.get("a").await, None);
     assert_eq!(two.get("e").await, None);
@@ -291,7 +289,7 @@ async fn write_skew_aborts_one_transaction() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_way_deadlock_across_ranges_has_one_victim() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let keys = ["a", "c", "d", "e", "g"];
     let mut txns = Vec::new();
     for key in keys {
@@ -312,7 +310,7 @@ async fn five_way_deadlock_across_ranges_has_one_victim() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn savepoint_does_not_revive_aborted_transaction() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let mut txns = Vec::new();
     for key in ["a", "e"] {
         let mut txn = server.txn(unbuffered()).await;
@@ -332,7 +330,7 @@ async fn savepoint_does_not_revive_aborted_transaction() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_and_conditional_transactions_apply_once() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let id = flotilla_types::RequestId::new(now_ms(), 7, 1);
     let id = Some(Bytes::copy_from_slice(&id.0));
     let increment = v1::IncrementRequest { key: name("a"), by: 5, request_id: id.clone(), ..Default::default() };
@@ -385,7 +383,7 @@ async fn increments_and_conditional_transactions_apply_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_across_ranges_is_atomic() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let mut writer = server.kv.clone();
     let puts = tokio::spawn(async move {
         for n in 0..40 {
@@ -417,7 +415,7 @@ async fn batch_across_ranges_is_atomic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_range_is_atomic_and_deduplicated() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     for key in ["a", "c", "e", "g"] {
         server.put(key, "1").await;
     }
@@ -457,7 +455,7 @@ async fn delete_range_is_atomic_and_deduplicated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn historical_transaction_reads_old_versions_and_rejects_writes() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let before = server.put("a", "1").await;
     let after = server.put("a", "2").await;
     let mut past = server.txn(v1::TxnBegin { at: Some(before), ..begin() }).await;
@@ -481,7 +479,7 @@ async fn historical_transaction_reads_old_versions_and_rejects_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn causality_token_orders_writes_and_far_future_token_is_rejected() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let token = server.put("a", "1").await;
     let ahead = v1::Timestamp { wall: token.wall + 100_000_000, logical: 0 };
     let put =
@@ -502,7 +500,7 @@ fn now_ms() -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_after_failed_begin_are_not_executed() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let (steps, requests) = mpsc::channel(4);
     // Pipeline the steps without waiting for responses.
     let unknown = Step::Begin(v1::TxnBegin { isolation: 99, ..begin() });
@@ -519,7 +517,7 @@ async fn steps_after_failed_begin_are_not_executed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_pipelined_steps_do_not_close_shared_connection() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let mut holder = server.txn(unbuffered()).await;
     assert!(matches!(holder.put("a", "1").await, Reply::Done(_)));
     // The first put of each other transaction must block, so that its later steps pile up.
@@ -545,7 +543,7 @@ async fn many_pipelined_steps_do_not_close_shared_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactional_writes_reserve_and_wait_for_write_memory() {
-    let mut server = test_node::cluster(|config| {
+    let mut server = test_node::start_initialized(|config| {
         config.admission.limits.request_bytes = 64 << 10;
         config.admission.in_flight_bytes_max = 64 << 10;
     })
@@ -557,23 +555,17 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
         v1::TxnRequest { step: Some(put), timeout_ms: 60_000, ..Default::default() }
     };
     let (mut holder, mut second, mut waiting) =
-        (server.txn(unbuffered()).await, server.txn(unbuffered()).await, Vec::new());
+        (server.txn(unbuffered()).await, server.txn(unbuffered()).await, server.txn(unbuffered()).await);
     holder.put("a", "1").await;
-    let (started, other) =
-        (Instant::now(), v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() });
-    let error = loop {
-        if waiting.len() as u64 <= started.elapsed().as_secs() / 3 {
-            // This write reserves the memory and blocks on the lock, unless one of the puts holds the memory for too
-            // long.
-            let txn = server.txn(unbuffered()).await;
-            txn.steps.send(put("a")).await.unwrap();
-            waiting.push(txn);
-        }
-        match server.kv.put(other.clone()).await {
-            Ok(_) => assert!(started.elapsed() < TIMEOUT, "the blocked write did not reserve memory"),
-            Err(error) => break error,
-        }
-    };
+    // Nothing competes for the memory, so this write has reserved it by the time that it waits for the lock.
+    waiting.steps.send(put("a")).await.unwrap();
+    eventually("the write to wait for the lock", async || {
+        let listed = server.admin.transactions(v1::TransactionsRequest::default()).await.unwrap().into_inner();
+        listed.waits.iter().any(|wait| wait.waiter == waiting.id).then_some(())
+    })
+    .await;
+    let other = v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() };
+    let error = server.kv.put(other).await.expect_err("the blocked write did not reserve memory");
     assert_eq!(reason(&error), Reason::Overloaded);
     assert!(
         matches!(holder.put("g", &large).await, Reply::Done(_)),
@@ -581,7 +573,7 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
     );
     second.steps.send(put("e")).await.unwrap();
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
-    for txn in [&mut waiting[0], &mut second] {
+    for txn in [&mut waiting, &mut second] {
         let reply = txn.responses.message().await.unwrap().unwrap().reply;
         assert!(matches!(reply, Some(Reply::Done(_))), "{reply:?}");
     }
@@ -590,7 +582,7 @@ async fn transactional_writes_reserve_and_wait_for_write_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_commit_after_failed_step_commits_nothing() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let too_long = "b".repeat(20 << 10);
     let put = |key: &str| Step::Put(v1::BatchPut { key: name(key), value: text("1") });
     let mut pipelined = server.txn(begin()).await;
@@ -615,7 +607,7 @@ async fn pipelined_commit_after_failed_step_commits_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_ended_by_node_carries_reason() {
-    let server = cluster().await;
+    let server = start_with_splits().await;
     let (mut large, mut idle) = (server.txn(begin()).await, server.txn(begin()).await);
     let put = Step::Put(v1::BatchPut { key: name("a"), value: vec![0; 18 << 20].into() });
     large.steps.send(v1::TxnRequest { step: Some(put), ..Default::default() }).await.unwrap();
@@ -626,7 +618,7 @@ async fn stream_ended_by_node_carries_reason() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_transaction_with_oversized_result_is_rejected() {
-    let mut server = cluster().await;
+    let mut server = start_with_splits().await;
     let large = "x".repeat(6 << 20);
     server.put("a", &large).await;
     server.put("h", &large).await;

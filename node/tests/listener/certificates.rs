@@ -144,18 +144,17 @@ async fn mixing_tls_and_plaintext_is_explained() {
 async fn connection_is_closed_when_its_certificate_expires() {
     let certs = Certs::create();
     let server = certs.start(|_| {}).await;
-    let connect = || async {
-        certs.issue_client("metrics", Validity::from_now(Duration::from_secs(3)));
-        watch(&server.node, &certs.security(Some("metrics"))).await
-    };
-    wait_for_end(eventually("a connection before the expiry", connect).await).await;
+    certs.issue_client("metrics", Validity::from_now(LIFETIME / 4));
+    let stream = watch(&server.node, &certs.security(Some("metrics"))).await.unwrap();
+    server.node.skew_certificate_clock(LIFETIME / 2);
+    wait_for_end(stream).await;
     server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
     let mut certs = Certs::create();
-    let mut servers = vec![certs.cluster(|_| {}).await];
+    let mut servers = vec![certs.start_initialized(|_| {}).await];
     let join = servers[0].node.peer_address().to_string();
     for _ in 0..2 {
         let server = certs.start(|config| config.join = vec![join.clone()]).await;
@@ -218,20 +217,10 @@ async fn node_is_not_ready_while_its_own_certificate_has_expired() {
     let certs = Certs::create();
     let server = certs.start(|_| {}).await;
     let has_expired = || server.node.not_ready().is_some_and(|reason| reason.contains("node.crt has expired"));
-    // On a busy machine, a certificate may expire before the node has loaded it.
-    for lifetime in (0..).map(|attempt| Duration::from_secs(4 << attempt)) {
-        certs.issue_node(&certs.dir, Validity::from_now(lifetime));
-        let expiry = async {
-            while !has_expired() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        if timeout(3 * lifetime, expiry).await.is_ok() {
-            break;
-        }
-        assert!(lifetime < Duration::from_secs(30), "the node is not aware of the expiry");
-    }
-    certs.issue_node(&certs.dir, Validity::from_now(LIFETIME));
+    assert!(!has_expired());
+    server.node.skew_certificate_clock(LIFETIME + Duration::from_secs(60));
+    eventually("the node to notice the expiry", || async { has_expired().then_some(()) }).await;
+    certs.issue_node(&certs.dir, Validity::from_now(2 * LIFETIME));
     eventually("the node to load the new certificate", || async { (!has_expired()).then_some(()) }).await;
     server.node.stop().await.unwrap();
 }

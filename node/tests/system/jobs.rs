@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{deadline, flotilla, soon, stop, system_of, two_nodes, wait_until};
-use crate::test_node::{TestNode, cluster, single_node_client};
+use crate::test_node::{TestNode, single_node_client, start_initialized};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const FAST: RunnerConfig =
@@ -174,7 +174,7 @@ async fn a_former_owner_is_fenced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_can_be_paused_resumed_and_cancelled() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let (runner, client) = (Runner::start(&server, NEVER_POLLS).await, single_node_client(&server.node).await);
     let control = async |id, control| runner.jobs.control(id, control, deadline(&runner.system)).await.unwrap();
     let id = runner.create(10).await;
@@ -201,7 +201,7 @@ async fn a_job_can_be_paused_resumed_and_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_permanent_error_fails_a_job() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let runner = Runner::start(&server, NEVER_POLLS).await;
     let (id, next) = (runner.create(10).await, runner.create(10).await);
     runner.step().await.unwrap();

@@ -10,7 +10,7 @@ use flotilla_node::run::Node;
 use flotilla_node::system::System;
 
 use crate::test_node::process::client_command;
-use crate::test_node::{TIMEOUT, TestNode, cluster, eventually, soon, start, wait_for_membership};
+use crate::test_node::{TIMEOUT, TestNode, eventually, soon, start, start_initialized, wait_for_membership};
 
 async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     eventually(what, async || condition().await.then_some(())).await;
@@ -35,7 +35,7 @@ async fn join(first: &TestNode) -> TestNode {
 }
 
 async fn two_nodes() -> [TestNode; 2] {
-    let first = cluster(|_| {}).await;
+    let first = start_initialized(|_| {}).await;
     let second = join(&first).await;
     [first, second]
 }

@@ -5,7 +5,7 @@ use flotilla_system::settings::{self, Assignment};
 use futures::future::try_join_all;
 
 use super::{deadline, flotilla, join, soon, stop, system_of};
-use crate::test_node::{cluster, single_node_client, start};
+use crate::test_node::{single_node_client, start, start_initialized};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_validated_and_reach_every_node() {
@@ -42,7 +42,7 @@ async fn settings_are_validated_and_reach_every_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_form_one_bounded_history() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let system = &system_of(&server.node).await;
     let change = |writer: u32| async move {
         let assign = |n: u32| Assignment::set("range.load_split_threshold", &(writer * 30 + n).to_string()).unwrap();
@@ -59,7 +59,7 @@ async fn concurrent_changes_form_one_bounded_history() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_age_cap_applies_to_open_transactions() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let (system, client) = (system_of(&server.node).await, single_node_client(&server.node).await);
     let txn = client.begin(TxnOptions::default()).await.unwrap();
     txn.get("a").await.unwrap();

@@ -2,7 +2,7 @@
 //!
 //! | A test needs | It uses |
 //! |---|---|
-//! | one node, with generated gRPC clients | [`start`], [`cluster`]; with TLS, [`secure`] |
+//! | one node, with generated gRPC clients | [`start`], [`start_initialized`]; with TLS, [`secure`] |
 //! | several nodes | [`Cluster::builder`] |
 //! | a node or a gateway with a given configuration | [`start_node`], [`start_gateway`] |
 //! | a log, an exit code or signals | [`Process::node`], [`Process::gateway`] |
@@ -133,17 +133,19 @@ pub struct TestNode {
 }
 
 /// Returns a configuration with a long support duration, so that the node's clock stays readable even if its Raft log
-/// stalls for several seconds. For tests that do not retry requests.
+/// stalls for several seconds, and with a fixed limit on requests in flight, so that other load on the machine causes
+/// no rejections. For tests that do not retry requests.
 pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
     config.liveness.support_duration = Duration::from_secs(10);
+    config.admission.adaptive_limit = false;
     config
 }
 
 pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let mut config = stall_tolerant_config(dir.path().join("store"));
-    // A dropped node stops in the background, and its last flush fails because the directory is gone by then.
+    // A dropped node runs until the test ends, and its last flush fails because the directory is gone by then.
     let weak_dir = Arc::downgrade(&dir);
     config.on_failure = OnFailure::new(move |failure| {
         if weak_dir.strong_count() > 0 {
@@ -158,7 +160,7 @@ pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
 }
 
 /// Starts a single-node cluster and waits until it serves requests.
-pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
+pub async fn start_initialized(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
     initialize(start(change).await).await
 }
 

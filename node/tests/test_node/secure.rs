@@ -102,7 +102,7 @@ impl Certs {
     }
 
     /// Starts a single-node cluster with these certificates, and waits until it serves requests.
-    pub async fn cluster(&self, change: impl FnOnce(&mut NodeConfig)) -> TestNode {
+    pub async fn start_initialized(&self, change: impl FnOnce(&mut NodeConfig)) -> TestNode {
         let server = self.start(change).await;
         server.node.init().await.unwrap();
         wait_until_serving(&server).await;
@@ -120,7 +120,7 @@ pub struct SecureNode {
 impl SecureNode {
     pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> Self {
         let certs = Certs::create();
-        let server = certs.cluster(change).await;
+        let server = certs.start_initialized(change).await;
         let root = certs.client(&server.node, "root").await;
         Self { certs, server, root }
     }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 const BYTES_PER_SECOND: u32 = 100_000;
-/// A transfer of this size takes eight seconds, which is longer than every keepalive timeout.
+/// At the default rate, a transfer of this size takes eight seconds, which is longer than every keepalive timeout.
 pub const SLOW_BYTES: usize = 800_000;
 
 #[derive(Default)]
@@ -21,6 +21,7 @@ struct State {
     connections: AtomicUsize,
     raft_connections: AtomicUsize,
     bytes: AtomicUsize,
+    bytes_per_second: AtomicU32,
     is_frozen: AtomicBool,
 }
 
@@ -43,6 +44,7 @@ impl SlowLink {
     pub async fn listen() -> Self {
         let listener = super::ports::listen().await;
         let (address, state) = (listener.local_addr().unwrap(), Arc::new(State::default()));
+        state.bytes_per_second.store(BYTES_PER_SECOND, Ordering::Relaxed);
         let ((target, mut targets), shared) = (watch::channel(None), Arc::clone(&state));
         let task = tokio::spawn(async move {
             let target: SocketAddr = targets.wait_for(Option::is_some).await.unwrap().unwrap();
@@ -67,6 +69,10 @@ impl SlowLink {
 
     pub fn set_target(&self, target: SocketAddr) {
         self.target.send_replace(Some(target));
+    }
+
+    pub fn set_rate(&self, bytes_per_second: u32) {
+        self.state.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Returns the number of connections that have been opened.
@@ -100,7 +106,8 @@ async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, state: Arc<State>
         }
         let count @ 1.. = count? else { return Ok(()) };
         if copied < SLOW_BYTES {
-            tokio::time::sleep(Duration::from_secs(count as u64) / BYTES_PER_SECOND).await;
+            let rate = state.bytes_per_second.load(Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_secs(count as u64) / rate).await;
         }
         state.bytes.fetch_add(count, Ordering::Relaxed);
         to.write_all(&buffer[..count]).await?;

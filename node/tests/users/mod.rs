@@ -14,7 +14,7 @@ use flotilla_security::authority::Validity;
 use flotilla_types::RequestId;
 
 use crate::test_node::secure::Certs;
-use crate::test_node::{cluster, eventually, reason, single_node_client, text, wait_for_membership};
+use crate::test_node::{eventually, reason, single_node_client, start_initialized, text, wait_for_membership};
 
 fn password(text: &str) -> Password {
     Password::new(text).unwrap()
@@ -42,7 +42,7 @@ fn rejection<T>(result: Result<T, Error>) -> Option<Reason> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_log_in_on_every_node() {
     let certs = Certs::create();
-    let first = certs.cluster(|_| {}).await;
+    let first = certs.start_initialized(|_| {}).await;
     let second = certs.start(|config| config.join = vec![first.node.peer_address().to_string()]).await;
     wait_for_membership(&second.node).await;
     let mut options = Options::secure(&certs.dir, "root");
@@ -168,7 +168,7 @@ async fn secrets_cannot_be_read(root: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passwords_require_tls() {
-    let server = cluster(|_| {}).await;
+    let server = start_initialized(|_| {}).await;
     let (address, client) = (server.node.client_address(), single_node_client(&server.node).await);
     client.create_user("ann", NewUser::default()).await.unwrap();
     assert!(matches!(client.create_user("bob", with_password("secret")).await, Err(Error::Tls { .. })));

@@ -16,8 +16,8 @@ use flotilla_node::store::{
 };
 use flotilla_range::liveness::{LivenessConfig, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
-use flotilla_storage::rocks::RocksOptions;
 use flotilla_storage::log::writer::LogPriority;
+use flotilla_storage::rocks::RocksOptions;
 use flotilla_types::{
     Admin, CheckId, ClusterId, Command, ConfTarget, Key, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, Read, ReadAt, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,

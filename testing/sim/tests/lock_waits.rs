@@ -54,6 +54,37 @@ fn long_wait_for_first_lock_does_not_expire_transaction() {
     }
 }
 
+#[test]
+fn lock_wait_that_times_out_names_holder() {
+    let waits = |router: Router, deadline: Duration| async move {
+        let (timeout, value) = (Duration::from_millis(1500), Bytes::from_static(b"v"));
+        let mut holder = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+        holder.write(key(), Some(value.clone()), Wait::Block, deadline).await?;
+        let mut waiter = router.begin(TxnOptions::default())?;
+        let locked = waiter.get_and_lock(key(), Strength::Exclusive, Wait::Error, deadline).await.map(drop);
+        assert!(matches!(&locked, Err(KvError::Locked(by)) if by.key == key()), "{locked:?}");
+
+        let began = router.clock().mono();
+        let step = waiter.get_and_lock(key(), Strength::Exclusive, Wait::Block, began + timeout).await.map(drop);
+        let waited = router.clock().mono().saturating_sub(began);
+        assert_eq!(step, locked);
+        assert!(timeout / 2 < waited && waited <= timeout, "{waited:?}");
+
+        let (id, put_deadline) = (router.request_id()?, router.clock().mono() + timeout);
+        let put = router.write(id, Write::Put { key: key(), value }, put_deadline).await.map(drop);
+        assert_eq!(put, locked);
+
+        // The timeout has left the transaction usable.
+        holder.rollback().await;
+        waiter.get_and_lock(key(), Strength::Exclusive, Wait::Block, deadline).await?;
+        waiter.commit(deadline).await.map(drop)
+    };
+    let mut cluster = Cluster::new(1, 3);
+    assert_eq!(cluster.put(1, &key(), "x", LONG).unwrap().result, Ok(()));
+    let waits = cluster.start(1, LONG, waits).unwrap();
+    assert_eq!(result_of(&mut cluster, &waits), Ok(()));
+}
+
 /// Writes the key, holds the lock for 75 s and commits.
 async fn writer(router: Router, deadline: Duration) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
