@@ -123,7 +123,7 @@ dist: dist-binaries
 
 # Without these two variables, Cargo compiles RocksDB and jemalloc from source and links them statically.
 dist-binaries: packages
-	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE CARGO_INCREMENTAL=0 \
+	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE \
 		cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
 	@$(call link,dist,flotilla flotilla-bench,bin)
 
