@@ -180,7 +180,9 @@ fn wait_until_serving(server: &TestNode) -> LocalBoxFuture<'_, ()> {
 pub async fn wait_for_membership(node: &Node) {
     let mut progress = node.progress();
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
-    soon("the node to be a member", member).await.unwrap();
+    if soon("the node to be a member", member).await.is_err() {
+        panic!("the node stopped before it was a member: {:?}", *node.progress().borrow());
+    }
 }
 
 /// Returns an SDK client that talks only to `node`.

@@ -113,6 +113,10 @@ impl FreshDir {
         let (log, _) = EngineLog::open(&raft_log, self.uuid)?;
         log.write(&LogBatch { ops })?;
         drop(log);
+        // raft-engine releases its lock only by closing the file, so a child process that is being spawned holds the
+        // lock until it calls exec. With a new lock file, the store can open the log at once. The lock on the store
+        // directory keeps other processes out.
+        remove_file(&raft_log.join("LOCK"))?;
         sync_dir(&kv)?;
         sync_dir(&raft_log)?;
         save_version(&dir, self.version)?;
