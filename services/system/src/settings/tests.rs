@@ -62,8 +62,7 @@ fn an_unreadable_value_does_not_fall_back_to_the_default() {
 #[test]
 fn the_reference_lists_every_setting() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let reference = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/settings.md"));
-    let reference = reference.unwrap();
+    let reference = std::fs::read_to_string("../../docs/reference/settings.md").unwrap();
     let section = reference.split("\n## ").find(|section| section.starts_with("All settings")).unwrap();
     let documented: Vec<_> = section.split("\n- ").skip(1).map(words).collect();
     let entry = |setting: &Setting| {
