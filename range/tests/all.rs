@@ -16,6 +16,7 @@ mod instruction_count;
 mod leader_transfer;
 mod linearizability;
 mod lock_wait_queue;
+mod lost_locks;
 mod membership;
 mod non_voters;
 mod offline;

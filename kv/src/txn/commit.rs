@@ -82,6 +82,9 @@ impl Txn {
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
     pub fn commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
         Box::pin(async move {
+            if let Some(purpose) = self.purpose_of_values {
+                self.set_purpose(purpose);
+            }
             let committed = match self.check_fences(deadline).await {
                 Ok(()) => self.commit_now(deadline).await,
                 Err(error) => Err(error),
@@ -174,12 +177,17 @@ impl Txn {
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        let timestamps = self.timestamps()?;
-        let at = timestamps.write;
-        self.check_age(at)?;
-        if self.is_serializable() {
-            self.refresh_to(at, deadline).await?;
-        }
+        let at = loop {
+            let at = self.timestamps()?.write;
+            self.check_age(at)?;
+            if self.is_serializable() {
+                self.refresh_to(at, deadline).await?;
+            }
+            // A refresh that replaces lost locks raises the write timestamp. That happens at most once.
+            if self.timestamps()?.write == at {
+                break at;
+            }
+        };
         self.allow_commit_at(at, deadline).await?;
         Ok(at)
     }
@@ -208,6 +216,8 @@ impl Txn {
         self.savepoints.clear();
         let Some(layer) = self.buffer.oldest_layer(&[]) else { return Ok(None) };
         self.check_usable(true)?;
+        // A write waits for any other holder of its key and lands above it, as a replacement of the lock would.
+        layer.writes.iter().for_each(|(key, _)| self.held.forget_unreplicated(key));
         if !self.is_serializable() || self.reads.spans.is_empty() {
             // A later timestamp costs no refresh, and is less likely to be below another transaction's read.
             let now = self.router.shared.clock.now()?;
@@ -310,7 +320,8 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Outcome, Failed> {
         self.seq = self.seq.next();
-        let header = Box::new(self.header(&meta.anchor, self.seq, Wait::Block)?);
+        let mut header = Box::new(self.header(&meta.anchor, self.seq, Wait::Block)?);
+        header.has_unreplicated_locks = self.held.has_unreplicated(&KeySpan::ALL);
         let command = Command::Txn { header, op: TxnOp::Commit(Box::new(commit)) };
         let build = |owner: &RangeDescriptor| {
             if command.span().is_some_and(|span| owner.span.covers(&span)) {

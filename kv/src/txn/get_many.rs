@@ -27,7 +27,7 @@ use crate::{KvError, Router};
 /// Maximum number of concurrent requests of one batch.
 const CONCURRENT_READS: usize = 64;
 /// Maximum size of the rows in one range response, in bytes, unless a single row is larger.
-const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+pub(super) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
 /// A request to read several keys in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct GetManyRequest {
 }
 
 /// The result for one key.
-enum KeyRead {
+pub(super) enum KeyRead {
     Row(Row),
     Absent,
     /// Another transaction has locked the key, and the wait policy is `Skip`.
@@ -53,12 +53,12 @@ type Response = (Timestamp, Vec<(Key, KeyRead)>);
 
 /// The options that all requests of a batch share.
 #[derive(Clone, Copy)]
-struct Batch {
-    lock: Option<Strength>,
+pub(super) struct Batch {
+    pub(super) lock: Option<Strength>,
     /// The batch stops early once the rows found exceed this size.
-    bytes_max: u64,
-    wait: Wait,
-    deadline: Duration,
+    pub(super) bytes_max: u64,
+    pub(super) wait: Wait,
+    pub(super) deadline: Duration,
 }
 
 impl Txn {
@@ -160,7 +160,7 @@ impl Txn {
 
     /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and the timestamp
     /// at which the batch must be read.
-    async fn read_concurrently(
+    pub(super) async fn read_concurrently(
         &mut self,
         header: &TxnHeader,
         keys: &[Key],

@@ -61,7 +61,7 @@ impl Txn {
         self.check_usable(false)?;
         let header = self.header(&span.start, Seq::default(), Wait::Error)?;
         // No version lies in an empty interval, so only an intent can fail this refresh.
-        match refresh(&self.router, &header, span, header.read, deadline).await {
+        match refresh(&self.router, &header, span, header.read, deadline).await.map_err(KvError::from) {
             Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, key, .. }) => Ok(key),
             refreshed => refreshed.map(|()| None),
         }

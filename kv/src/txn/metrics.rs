@@ -21,7 +21,7 @@ impl From<&KvError> for Cause {
             KvError::RetryTxn { reason, .. } => Self::Restart(reason.as_str()),
             KvError::TxnAborted { .. } => Self::Restart("aborted"),
             KvError::AlreadyCommitted { .. } => Self::Other("duplicate"),
-            KvError::TxnTooLarge { .. } => Self::Other("too_large"),
+            KvError::TxnTooLarge { .. } | KvError::OutOfMemory { .. } => Self::Other("too_large"),
             KvError::TxnTooOld { .. } => Self::Other("too_old"),
             KvError::Fenced(_) => Self::Other("fenced"),
             KvError::Locked(_) => Self::Other("locked"),
@@ -58,6 +58,12 @@ pub(super) fn count_refresh(passed: bool) {
     } else {
         counter!("flotilla_txn_refreshes_total", "outcome" => "failed").increment(1);
     }
+}
+
+/// Counts a transaction that acquired its unreplicated locks again, because it may have lost them.
+pub(super) fn count_lock_replication(passed: bool) {
+    let outcome = if passed { "ok" } else { "failed" };
+    counter!("flotilla_txn_lock_reacquisitions_total", "outcome" => outcome).increment(1);
 }
 
 /// Counts a flush of a write buffer before the commit.

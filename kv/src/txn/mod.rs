@@ -7,6 +7,7 @@
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
 //! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
+//! | `locks` | tracks the confirmed locks, and acquires again those that a split or a leader change may have dropped |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
@@ -31,6 +32,7 @@ mod get_many;
 mod guards;
 mod heartbeat;
 mod limiter;
+mod locks;
 mod metrics;
 mod one_shot;
 mod operations;
@@ -40,18 +42,21 @@ mod refresh;
 mod skip_locked;
 mod writes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use commit_state::CommitState;
+use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Fence, Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Strength, Timestamp, TxnId, TxnMeta, Wait,
+    Fence, Isolation, Key, KeySpan, Priority, Purpose, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait,
 };
 use guards::Guards;
+use locks::HeldLocks;
 
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::heartbeat::Heartbeat;
+use crate::state::txn::memory::LockMemory;
 use crate::{KvError, RetryReason, Router, TxnHandle};
 
 pub use commit::Committed;
@@ -133,6 +138,8 @@ pub struct Txn {
     /// The sequence numbers of writes that were rolled back.
     ignored: Vec<SeqRange>,
     buffer: WriteBuffer,
+    /// `None` unless the transaction is charged to a user.
+    lock_memory: Option<LockMemory>,
     /// The layers of the buffer that were flushed after a later savepoint, oldest first.
     flushed: Vec<FlushedLayer>,
     reads: Reads,
@@ -148,11 +155,13 @@ pub struct Txn {
     /// locking request sets it, even if that request fails.
     anchor: Option<Key>,
     heartbeat: Arc<Heartbeat>,
-    /// The exclusive locks and intents that ranges have confirmed. An unreplicated lock may have been lost since.
-    held: BTreeMap<Key, Strength>,
+    held: HeldLocks,
     /// For a conditional transaction, whether all its comparisons were true, and hence which branch it runs. `None` if
     /// there are no comparisons. This is unrelated to whether the transaction commits.
     succeeded: Option<bool>,
+    /// The purpose of the values written so far, with which the commit sends those that are buffered. `None` if there
+    /// are none, and `Data` if any had that purpose.
+    purpose_of_values: Option<Purpose>,
 }
 
 /// Buffered writes that became intents under a new sequence number. A rollback to a savepoint between the two numbers
@@ -287,7 +296,7 @@ impl Router {
     /// Begins transaction `id` with the deduplication id `commit_id`. All attempts of a one-shot transaction share that
     /// id, so that at most one of them commits.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
-        Txn {
+        let mut txn = Txn {
             router: self.clone(),
             options,
             id,
@@ -298,7 +307,8 @@ impl Router {
             seq: Seq::default(),
             savepoints: Vec::new(),
             ignored: Vec::new(),
-            buffer: WriteBuffer::new(self.shared.config.txn.buffer_bytes_max, Arc::clone(&self.shared.buffer_memory)),
+            buffer: self.shared.txn_memory.node_buffer(),
+            lock_memory: None,
             flushed: Vec::new(),
             reads: Reads::default(),
             guards: Guards::default(),
@@ -308,9 +318,14 @@ impl Router {
             bytes: 0,
             anchor: None,
             heartbeat: Arc::default(),
-            held: BTreeMap::new(),
+            held: HeldLocks::default(),
             succeeded: None,
+            purpose_of_values: None,
+        };
+        if let Some(consumer) = &self.consumer {
+            txn.charge_to(consumer);
         }
+        txn
     }
 }
 
@@ -319,6 +334,17 @@ impl Txn {
     #[must_use]
     pub const fn id(&self) -> TxnId {
         self.id
+    }
+
+    /// Charges the memory of the write buffer and of the locks to `consumer`. A step that exceeds the consumer's share
+    /// of the memory for locks then fails with `OutOfMemory`.
+    ///
+    /// # Panics
+    /// Panics if the transaction has buffered a write.
+    pub fn charge_to(&mut self, consumer: &Consumer) {
+        assert!(self.buffer.is_empty(), "transaction {} is charged to a user after its first write", self.id);
+        let (buffer, lock_memory) = self.router.shared.txn_memory.for_consumer(consumer);
+        (self.buffer, self.lock_memory) = (buffer, Some(lock_memory));
     }
 
     /// Returns the handle for querying the transaction's outcome, or `None` if it has not written or locked a key.
@@ -337,6 +363,21 @@ impl Txn {
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.state.is_active()
+    }
+
+    /// Sets the purpose of the following steps (see [`Router::for_purpose`]). Does nothing if the transaction has
+    /// written a value as [`Purpose::Data`], because that may still be buffered and would be admitted along with them.
+    pub fn set_purpose(&mut self, purpose: Purpose) {
+        if self.purpose_of_values != Some(Purpose::Data) {
+            self.router.origin.purpose = purpose;
+        }
+    }
+
+    /// Records that a transaction from [`Router::begin_once`] has found its condition to be false, which
+    /// [`Router::committed_result`] then reports. The transaction must have locked a key, and must write nothing.
+    pub fn fail_condition(&mut self) {
+        assert!(self.meta.is_some() && self.buffer.is_empty(), "the record of {} would not store the result", self.id);
+        self.succeeded = Some(false);
     }
 
     /// Creates a savepoint.

@@ -273,8 +273,22 @@ impl Txn {
 
     /// Records that `keys` are, or may be, locked. Fails the transaction if it now exceeds its limit on locks.
     pub(super) fn track_locks(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<(), KvError> {
-        self.heartbeat.locks().extend(keys);
-        self.check_lock_count()
+        let memory = &mut self.lock_memory;
+        let observe = |key: &Key| memory.iter_mut().for_each(|memory| memory.observe_key(key.as_bytes().len()));
+        self.heartbeat.locks().extend(keys.into_iter().inspect(observe));
+        self.check_lock_count()?;
+        self.reserve_lock_memory()
+    }
+
+    /// Fails the transaction if its user's share of the memory does not cover its locks.
+    fn reserve_lock_memory(&mut self) -> Result<(), KvError> {
+        let count = self.heartbeat.locks().len();
+        let Some(Err(cause)) = self.lock_memory.as_mut().map(|memory| memory.cover(count, self.bytes)) else {
+            return Ok(());
+        };
+        let error = KvError::OutOfMemory { cause };
+        self.fail(&error);
+        Err(error)
     }
 
     /// Fails the transaction if it has locked too many keys, counting those that its buffered writes will lock.
@@ -293,7 +307,7 @@ impl Txn {
         let max = self.router.shared.config.txn.bytes_max;
         self.bytes += bytes;
         if self.bytes <= max {
-            return Ok(());
+            return self.reserve_lock_memory();
         }
         Err(self.too_large(format!("it has written more than {max} bytes (--txn-bytes-max)")))
     }
@@ -302,22 +316,6 @@ impl Txn {
         let error = KvError::TxnTooLarge { message };
         self.fail(&error);
         error
-    }
-
-    /// Records that a range has confirmed locks of `strength` on `keys`.
-    pub(super) fn confirm_locks<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>, strength: Strength) {
-        if strength == Strength::Shared {
-            return;
-        }
-        for key in keys {
-            let held = self.held.entry(key.clone()).or_insert(strength);
-            *held = strength.max(*held);
-        }
-    }
-
-    /// Returns whether a range has confirmed an exclusive lock or an intent on `key`.
-    pub(super) fn holds_exclusively(&self, key: &Key) -> bool {
-        self.held.contains_key(key)
     }
 
     /// Calls `step_at` for the range that contains the key `first`.
@@ -518,7 +516,9 @@ impl Txn {
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.forward_read(now);
+            // The write timestamp is above the commits of all earlier holders of this transaction's locks, which this
+            // node's clock need not be.
+            timestamps.forward_read(now.max(timestamps.write));
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             self.reads = super::Reads::default();
         }
@@ -554,6 +554,7 @@ impl Txn {
             historical: self.options.as_of.is_some(),
             wait,
             durable: self.options.durable_locks,
+            has_unreplicated_locks: false,
         })
     }
 

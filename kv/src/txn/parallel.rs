@@ -184,7 +184,7 @@ impl Txn {
         deadline: Duration,
     ) -> Vec<Vec<Mutation>> {
         writes.sort_by(|a, b| a.0.cmp(&b.0));
-        let (rewritten, new): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(key, _)| self.has_intent(key));
+        let (rewritten, new): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(key, _)| self.held.has_intent(key));
         let mut all = Vec::new();
         for writes in [new, rewritten] {
             let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
@@ -192,10 +192,6 @@ impl Txn {
             all.extend(groups.into_iter().map(|group| writes[group].to_vec()));
         }
         all
-    }
-
-    fn has_intent(&self, key: &Key) -> bool {
-        self.held.get(key) == Some(&Strength::Intent)
     }
 
     /// Records the intents that were written. Returns the writes that were rejected because of newer versions, if any,
@@ -216,7 +212,7 @@ impl Txn {
                 Err(Err(error)) => {
                     // If the range has split, a request for a larger group may have included these keys and lost its
                     // response.
-                    if self.has_intent(first) && !matches!(error, KvError::Invalid { .. }) {
+                    if self.held.has_intent(first) && !matches!(error, KvError::Invalid { .. }) {
                         self.state.record_ambiguous_op();
                     }
                     failure = Some(more_severe(failure, error));

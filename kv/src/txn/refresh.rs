@@ -1,7 +1,8 @@
 //! Read refresh: moves a transaction's read timestamp forward without a restart.
 //!
 //! The coordinator checks every span that the transaction has read for writes between the old and the new timestamp. If
-//! there are none, the reads would have returned the same results at the new timestamp.
+//! there are none, the reads would have returned the same results at the new timestamp. The same requests find out
+//! whether an unreplicated lock may have been lost (see `locks`).
 
 use std::time::Duration;
 
@@ -32,33 +33,46 @@ impl Txn {
         self.end_step(forwarded).await
     }
 
-    /// Moves the read timestamp up to `to`.
+    /// Moves the read timestamp up to `to`. If locks have to be acquired again, the write timestamp may end up higher.
     ///
     /// # Errors
-    /// Returns `RetryTxn` if a key that was read has changed in between.
+    /// Returns `RetryTxn` if a key that was read has changed in between, or another transaction has taken a lost lock.
     pub(super) fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
         Box::pin(async move {
             let Timestamps { read, .. } = self.timestamps()?;
             if to <= read {
                 return Ok(());
             }
-            if let Some(first) = self.reads.spans.first() {
-                let header = self.header(&first.start.clone(), Seq::default(), Wait::Error)?;
-                self.reads.condense();
-                for spans in self.reads.spans.chunks(CONCURRENT_SPANS) {
-                    let all = spans.iter().map(|span| refresh(&self.router, &header, span.clone(), to, deadline));
-                    if let Err(error) = try_join_all(all).await {
-                        metrics::count_refresh(false);
-                        return Err(error);
-                    }
+            if !self.reads.spans.is_empty() {
+                let mut refreshed = self.refresh_reads(to, deadline).await;
+                if matches!(refreshed, Err(Failed::Rejected(TxnRejection::LocksLost))) {
+                    self.replicate_locks(deadline).await?;
+                    refreshed = self.refresh_reads(to, deadline).await;
                 }
-                metrics::count_refresh(true);
+                metrics::count_refresh(refreshed.is_ok());
+                refreshed?;
             }
             if let Some(timestamps) = &mut self.timestamps {
                 timestamps.forward_read(to);
             }
             Ok(())
         })
+    }
+
+    /// Checks that the reads, of which there must be one, are valid at `to`, and that their locks are still held.
+    async fn refresh_reads(&mut self, to: Timestamp, deadline: Duration) -> Result<(), Failed> {
+        let first = self.reads.spans[0].start.clone();
+        let header = self.header(&first, Seq::default(), Wait::Error)?;
+        self.reads.condense();
+        let (router, held) = (&self.router, &self.held);
+        for spans in self.reads.spans.chunks(CONCURRENT_SPANS) {
+            try_join_all(spans.iter().map(|span| {
+                let header = TxnHeader { has_unreplicated_locks: held.has_unreplicated(span), ..header.clone() };
+                async move { refresh(router, &header, span.clone(), to, deadline).await }
+            }))
+            .await?;
+        }
+        Ok(())
     }
 }
 
@@ -75,7 +89,7 @@ pub(super) async fn refresh(
     mut rest: KeySpan,
     to: Timestamp,
     deadline: Duration,
-) -> Result<(), KvError> {
+) -> Result<(), Failed> {
     assert!(header.read <= to, "cannot refresh backwards from {} to {to}", header.read);
     while rest.start < rest.end {
         let mut done = rest.end.clone();
@@ -94,14 +108,14 @@ pub(super) async fn refresh(
             Ok((reply, _)) => {
                 let Reply::Txn { result: TxnOpResult::Refreshed { resume }, .. } = reply.reply else {
                     let message = "unexpected reply type for a refresh".to_owned();
-                    return Err(KvError::Unavailable { range: None, message });
+                    return Err(KvError::Unavailable { range: None, message }.into());
                 };
                 rest.start = resume.unwrap_or(done);
             }
             Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
-                return Err(refresh_failed(key, other));
+                return Err(refresh_failed(key, other).into());
             }
-            Err(failed) => return Err(failed.into()),
+            Err(failed) => return Err(failed),
         }
     }
     Ok(())

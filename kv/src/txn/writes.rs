@@ -154,8 +154,7 @@ impl Txn {
     /// the range. Returns false if its locking read would need a new replicated lock, which costs a round of consensus
     /// like the write itself, or if buffering is disabled.
     fn modifies_at_gateway(&self, key: &Key) -> bool {
-        let locks_in_memory = self.is_serializable() && !self.options.durable_locks;
-        self.buffers_writes() && (locks_in_memory || self.buffer.contains(key) || self.holds_exclusively(key))
+        self.buffers_writes() && (self.locks_in_memory() || self.buffer.contains(key) || self.holds_exclusively(key))
     }
 
     /// Returns the value of `key`, and locks the key unless the transaction has a buffered write of it.
@@ -184,6 +183,9 @@ impl Txn {
             self.check_usable(true)?;
             self.start_statement()?;
             let Some((first, _)) = writes.first() else { return Ok(()) };
+            if writes.iter().any(|(_, value)| value.is_some()) {
+                self.purpose_of_values = Some(self.router.origin.purpose);
+            }
             let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
             if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
                 // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.

@@ -35,7 +35,9 @@ impl From<RangeError> for wire::RangeError {
             RangeError::Overloaded { queue, retry_after } => {
                 Self { text: queue.into_owned(), retry_after_ns: nanoseconds(retry_after), ..of(Kind::Overloaded) }
             }
-            RangeError::DiskFull { store } => Self { store_id: store.0, ..of(Kind::DiskFull) },
+            RangeError::DiskFull { store, over_quota } => {
+                Self { store_id: store.0, ..of(if over_quota { Kind::DiskQuota } else { Kind::DiskFull }) }
+            }
             RangeError::Uncertain { key, read, existing } => Self {
                 key: key_out(&key),
                 timestamp: Some(read.into()),
@@ -93,7 +95,8 @@ impl TryFrom<wire::RangeError> for RangeError {
                 let queue = error.text.into();
                 Self::Overloaded { queue, retry_after: Duration::from_nanos(error.retry_after_ns) }
             }
-            Kind::DiskFull => Self::DiskFull { store },
+            Kind::DiskFull => Self::DiskFull { store, over_quota: false },
+            Kind::DiskQuota => Self::DiskFull { store, over_quota: true },
             Kind::Uncertain => {
                 Self::Uncertain { key: Key::new(error.key.clone()), read: timestamp()?, existing: other()? }
             }
@@ -114,6 +117,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::WriteTooOld
             | Kind::TxnPushed
             | Kind::RefreshFailed
+            | Kind::LocksLost
             | Kind::TxnAborted
             | Kind::LockHeld
             | Kind::LockTimeout

@@ -154,6 +154,7 @@ impl From<&TxnHeader> for wire::TxnHeader {
             historical: header.historical,
             wait: v1::WaitPolicy::from(header.wait).into(),
             durable: header.durable,
+            has_unreplicated_locks: header.has_unreplicated_locks,
         }
     }
 }
@@ -180,6 +181,7 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
             historical: header.historical,
             wait,
             durable: header.durable,
+            has_unreplicated_locks: header.has_unreplicated_locks,
         })
     }
 }
@@ -601,6 +603,7 @@ pub(super) fn rejection_out(rejection: TxnRejection) -> wire::RangeError {
         TxnRejection::RefreshFailed { key, other } => {
             wire::RangeError { txn_id: other.map(id_out), ..about(Kind::RefreshFailed, &key) }
         }
+        TxnRejection::LocksLost => of(Kind::LocksLost),
         TxnRejection::Aborted => of(Kind::TxnAborted),
         TxnRejection::LockHeld(locked) => by(Kind::LockHeld, &locked),
         TxnRejection::LockTimeout(locked) => by(Kind::LockTimeout, &locked),
@@ -621,6 +624,7 @@ pub(super) fn rejection_in(error: &wire::RangeError) -> Result<Option<TxnRejecti
         Kind::WriteTooOld => TxnRejection::WriteTooOld { key: key()?, existing: timestamp()?, other: other()? },
         Kind::TxnPushed => TxnRejection::Pushed { above: timestamp()? },
         Kind::RefreshFailed => TxnRejection::RefreshFailed { key: key()?, other: other()? },
+        Kind::LocksLost => TxnRejection::LocksLost,
         Kind::TxnAborted => TxnRejection::Aborted,
         Kind::LockHeld => TxnRejection::LockHeld(by()?),
         Kind::LockTimeout => TxnRejection::LockTimeout(by()?),

@@ -39,6 +39,7 @@ fn header(wait: Wait) -> TxnHeader {
         historical: true,
         wait,
         durable: wait == Wait::Skip,
+        has_unreplicated_locks: wait == Wait::Error,
     }
 }
 
@@ -204,6 +205,7 @@ pub(super) fn errors() -> Vec<RangeError> {
         TxnRejection::Pushed { above: at(2) },
         TxnRejection::RefreshFailed { key: key(1), other: None },
         TxnRejection::RefreshFailed { key: key(1), other: Some(TxnId([6; 16])) },
+        TxnRejection::LocksLost,
         TxnRejection::Aborted,
         TxnRejection::LockHeld(by()),
         TxnRejection::LockTimeout(by()),

@@ -39,6 +39,9 @@ struct Args {
     /// Which seeds also run SQL transactions and schema changes.
     #[arg(long, value_enum, default_value_t = SqlSeeds::Some)]
     sql: SqlSeeds,
+    /// Turn off the detection of lost in-memory locks, to check that seeds with SQL then fail.
+    #[arg(long)]
+    ignore_lost_locks: bool,
 }
 
 /// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
@@ -60,8 +63,9 @@ const COORDINATION_COUNTERS: [(&str, &str); 7] = [
     ("messages_consumed", "messages consumed"),
 ];
 /// The same for the SQL workload, of which only the seeds that run it count.
-const SQL_COUNTERS: [(&str, &str); 4] = [
+const SQL_COUNTERS: [(&str, &str); 5] = [
     ("sql_committed", "SQL transactions committed"),
+    ("constraint_races", "SQL constraint races committed"),
     ("schema_changes", "SQL schema changes committed"),
     ("sql_unknown_outcomes", "SQL errors 40003 (unknown outcome)"),
     ("index_builds_resumed", "SQL index builds resumed on another node"),
@@ -90,7 +94,13 @@ fn main() -> ExitCode {
             default_hook(panic);
         }
     }));
-    let options = Options { seconds: args.seconds, trace: args.trace, sql: args.sql };
+    let options = Options {
+        seconds: args.seconds,
+        trace: args.trace,
+        sql: args.sql,
+        ignore_lost_locks: args.ignore_lost_locks,
+        omit_request_ids: false,
+    };
     let (next, totals) = (AtomicU64::new(args.first), Mutex::new(Totals::default()));
     std::thread::scope(|scope| {
         for _ in 0..args.threads.max(1) {
@@ -162,5 +172,6 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
     println!("  last lines of the trace:");
     report.tail.iter().for_each(|line| println!("    {line}"));
     let (seconds, sql) = (options.seconds, format!("{:?}", options.sql).to_lowercase());
-    println!("  replay: flotilla-sim --first {} --seeds 1 --seconds {seconds} --sql {sql} --trace", report.seed);
+    let (seed, bug) = (report.seed, if options.ignore_lost_locks { " --ignore-lost-locks" } else { "" });
+    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} --sql {sql}{bug} --trace");
 }

@@ -13,7 +13,16 @@ type Op = Operation<Bytes>;
 fn histories() -> impl Iterator<Item = &'static History> {
     static HISTORIES: [OnceLock<History>; 5] = [const { OnceLock::new() }; 5];
     let record = |seed| {
-        let report = run(seed, Options { seconds: 60, trace: false, sql: SqlSeeds::None });
+        let report = run(
+            seed,
+            Options {
+                seconds: 60,
+                trace: false,
+                sql: SqlSeeds::None,
+                ignore_lost_locks: false,
+                omit_request_ids: false,
+            },
+        );
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}", report.failures);
         report.history
     };

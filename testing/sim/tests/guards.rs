@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{Isolation, Key, KeySpan, Wait, Write, keys};
+use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait, Write, keys};
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -113,6 +113,27 @@ fn a_read_only_transaction_checks_its_guards_only_on_request() {
         Ok(())
     });
     done.unwrap().result.unwrap();
+}
+
+/// An earlier holder of the lock may commit at any timestamp at which it has read the key, even ahead of this clock.
+#[test]
+fn a_read_committed_statement_reads_above_the_earlier_readers_of_its_locked_keys() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    let done = cluster.call(1, LONG, |router, deadline| async move {
+        let ahead = router.clock().now()?.plus(router.clock().max_offset() * 4 / 5);
+        let mut earlier = router.begin(TxnOptions { causality_token: Some(ahead), ..TxnOptions::default() })?;
+        let later = async {
+            router.clock().sleep(Duration::from_millis(50)).await;
+            let mut txn = router.begin(TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() })?;
+            txn.get_and_lock(key("a"), Strength::Exclusive, Wait::Block, deadline).await?;
+            txn.begin_statement().map(|()| txn.read_timestamp())
+        };
+        let (read, snapshot) = futures::future::join(earlier.get(key("a"), Wait::Block, deadline), later).await;
+        read?;
+        Ok((ahead, snapshot?))
+    });
+    let (ahead, snapshot) = done.unwrap().result.unwrap();
+    assert!(snapshot > Some(ahead), "the statement reads at {snapshot:?}, but its key was read at {ahead}");
 }
 
 #[test]

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, SqlSeeds, run};
+use flotilla_sim::{Options, Report, SqlSeeds, run};
 
-const MINUTE: Options = Options { seconds: 60, trace: false, sql: SqlSeeds::None };
+const MINUTE: Options =
+    Options { seconds: 60, trace: false, sql: SqlSeeds::None, ignore_lost_locks: false, omit_request_ids: false };
 
 #[test]
 fn sample_seeds_pass_and_cover_main_faults() {
@@ -73,6 +74,10 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "sessions expired",
         "tasks completed",
         "dead letters",
+        "claims repeated",
+        "coordination requests duplicated",
+        "coordination states checked",
+        "double barriers passed",
         "messages consumed",
         "stale claims and cursors rejected",
     ];
@@ -83,11 +88,26 @@ fn sample_seeds_pass_and_cover_main_faults() {
 }
 
 #[test]
+fn coordination_workload_fails_without_request_ids() {
+    let options = Options { seconds: 20, omit_request_ids: true, ..MINUTE };
+    let has_wrong_state = |seed| run(seed, options).failures.iter().any(|failure| failure.contains("R1: "));
+    assert!((1..=20).any(has_wrong_state), "no seed has found a duplicate that took effect");
+}
+
+#[test]
 fn trace_is_determined_by_seed() {
     let hash = |seed| run(seed, Options { seconds: 30, ..MINUTE }).trace_hash;
     assert_eq!(hash(7), hash(7));
     assert_eq!(hash(8), hash(8));
     assert_ne!(hash(7), hash(8));
+}
+
+#[test]
+fn sql_workload_finds_an_orphan_if_lost_locks_are_ignored() {
+    let options = Options { seconds: 20, sql: SqlSeeds::All, ignore_lost_locks: true, ..MINUTE };
+    let failed = (1..=36).map(|seed| run(seed, options)).find(|report| !report.failures.is_empty());
+    let Report { seed, failures, .. } = failed.expect("no seed has found the injected bug");
+    assert!(failures[0].contains("the foreign key"), "seed {seed}: {failures:#?}");
 }
 
 /// Faults can keep a short seed from committing anything, so seeds run until one has done each kind of work.

@@ -38,6 +38,9 @@ pub struct TxnHeader {
     /// Whether locks without a value are replicated, so that they survive a leader change. Below SERIALIZABLE they
     /// always are.
     pub durable: bool,
+    /// For a refresh or a one-phase commit, whether the transaction relies on unreplicated locks on the keys whose
+    /// reads it refreshes.
+    pub has_unreplicated_locks: bool,
 }
 
 /// A transactional operation on the keys of one range.
@@ -390,6 +393,10 @@ pub enum TxnRejection {
         /// The id of the transaction or request that changed the key, if known.
         other: Option<TxnId>,
     },
+    /// A refresh depends on unreplicated locks that an earlier lease may have granted. The transaction must acquire
+    /// them again, as replicated locks.
+    #[error("the transaction may have lost its locks in a split or a leader change")]
+    LocksLost,
     /// The transaction has been aborted, according to its record.
     #[error("the transaction was aborted by a conflicting transaction or because its heartbeat expired")]
     Aborted,
@@ -424,7 +431,7 @@ impl TxnRejection {
         match self {
             Self::WriteTooOld { key, .. } | Self::RefreshFailed { key, .. } | Self::StaleWrite { key } => Some(key),
             Self::LockHeld(by) | Self::LockTimeout(by) => Some(&by.key),
-            Self::Pushed { .. } | Self::Aborted | Self::AlreadyCommitted { .. } => None,
+            Self::Pushed { .. } | Self::LocksLost | Self::Aborted | Self::AlreadyCommitted { .. } => None,
         }
     }
 
@@ -456,6 +463,7 @@ impl TxnHeader {
             historical: false,
             wait: Wait::default(),
             durable: false,
+            has_unreplicated_locks: false,
         }
     }
 
@@ -463,6 +471,13 @@ impl TxnHeader {
     #[must_use]
     pub fn is_serializable(&self) -> bool {
         self.meta.isolation == Isolation::Serializable
+    }
+
+    /// Returns whether the transaction may have had unreplicated locks under a lease before the one that starts at
+    /// `lease_start`. It has read the locked keys at its read timestamp, and a lease starts above all earlier reads.
+    #[must_use]
+    pub fn may_have_lost_locks(&self, lease_start: Timestamp) -> bool {
+        self.has_unreplicated_locks && self.read <= lease_start
     }
 }
 

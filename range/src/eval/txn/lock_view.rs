@@ -1,8 +1,8 @@
 //! A combined view of a range's replicated locks and of the unreplicated locks in its leader's memory.
 //!
-//! A SERIALIZABLE transaction revalidates its reads before it commits at a later timestamp, so the lock of a locking
-//! read only helps to avoid a restart. That lock therefore needs no round of consensus and may be lost with the lease
-//! (docs/design/transactions.md, "Locks").
+//! The lock of a SERIALIZABLE transaction's locking read needs no round of consensus, and may be lost with the lease.
+//! The transaction refreshes its reads before it commits at a later timestamp, and that detects the loss
+//! (docs/design/transactions.md, "Lost locks").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -129,9 +129,14 @@ impl LockView<'_> {
         !self.aborted.contains(lock.txn.id)
     }
 
+    /// Returns the replicated locks on `key`.
+    pub(crate) fn replicated_on_key(&self, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
+        if self.replicated { locks::of_key(self.reader, key) } else { Ok(Vec::new()) }
+    }
+
     /// Returns the locks on `key`. Replicated locks come before unreplicated ones.
     pub(crate) fn on_key(&self, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
-        let mut found = if self.replicated { locks::of_key(self.reader, key)? } else { Vec::new() };
+        let mut found = self.replicated_on_key(key)?;
         if !self.unreplicated.is_empty() {
             found.extend(self.unreplicated.by_key.get(key).into_iter().flatten().cloned());
         }

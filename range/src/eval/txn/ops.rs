@@ -214,7 +214,10 @@ impl Evaluation<'_> {
         let newest = self.newest_within(key)?;
         let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest));
         let result = TxnOpResult::Row(row);
-        match existing.own {
+        // An unreplicated lock does not satisfy a request for a replicated one. It may come from a delayed duplicate,
+        // after the original was lost and another transaction has held the key.
+        let own = if self.header.durable { self.own(&self.locks.replicated_on_key(key)?) } else { existing.own };
+        match own {
             Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(result, Some(own.ts)))),
             _ if self.header.is_serializable() && !self.header.durable && !self.locks.unreplicated.is_full() => {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
@@ -223,7 +226,8 @@ impl Evaluation<'_> {
                 Ok(Evaluated::UnreplicatedLocks(vec![(key.clone(), lock)], self.reply(result, Some(ts))))
             }
             own => {
-                let (edits, ts) = self.acquire(key, own, strength, None, self.read)?;
+                // The floor is at or above the commit of every earlier holder, including those whose locks were lost.
+                let (edits, ts) = self.acquire(key, own, strength, None, self.read.max(self.floor))?;
                 Ok(Evaluated::edit(edits, self.reply(result, Some(ts))))
             }
         }
@@ -260,7 +264,7 @@ impl Evaluation<'_> {
         let (txn, acquired_at, seq) = (self.header.meta.clone(), self.now, self.header.seq);
         // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
         let floor = self.floor;
-        assert!(strength != Strength::Intent || ts >= floor, "an intent on {key} at {ts} is below the minimum {floor}");
+        assert!(ts >= floor, "a replicated lock on {key} at {ts} is below the minimum {floor}");
         let lock = LockRecord { txn, ts, acquired_at, seq, strength, value, history };
         edits.push(Edit::put_lock(key, &lock));
         Ok((edits, ts))

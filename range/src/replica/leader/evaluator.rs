@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, QueryTxn,
-    RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp, TxnHeader,
-    TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalOp, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn,
+    QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp,
+    TxnHeader, TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -256,9 +256,17 @@ impl Evaluator<'_> {
         }
         let (recent, since) = (&mut self.caches.writes, floor.min(eval::attempts_lower_bound(id)));
         let hint = match write {
-            Write::Put { key, .. } | Write::Delete { key } => recent.hint(id, std::iter::once(key), since),
-            Write::Batch { ops } => recent.hint(id, ops.iter().map(BatchOp::key), since),
-            Write::ConditionalTxn(txn) if txn.is_blind() => recent.hint(id, txn.keys(), since),
+            Write::Put { key, .. } => recent.hint(id, std::iter::once(key), since),
+            // A deletion always reads its key. Samples are taken by the bytes written, so they would miss that a few
+            // small tombstones have turned large values into garbage, and that garbage would never be collected.
+            Write::Batch { ops } if ops.iter().all(|op| matches!(op, BatchOp::Put { .. })) => {
+                recent.hint(id, ops.iter().map(BatchOp::key), since)
+            }
+            Write::ConditionalTxn(txn)
+                if txn.is_blind() && !txn.success.iter().any(|op| matches!(op, ConditionalOp::Write(_, None))) =>
+            {
+                recent.hint(id, txn.keys(), since)
+            }
             _ if !needs_dedup_record && recent.is_first_attempt(id, since) => WriteHint::FirstAttempt,
             _ => WriteHint::Unknown,
         };
@@ -373,6 +381,9 @@ impl Evaluator<'_> {
             _ => (read, read),
         };
         state.check_gc_threshold(oldest)?;
+        if header.may_have_lost_locks(state.lease.start) {
+            return Err(RangeError::Txn(TxnRejection::LocksLost).into());
+        }
         if op.locks() && header.meta.is_one_shot() {
             eval::check_issue_time(header.meta.commit_id, header.write.min(ctx.now))?;
             gc::check_request_age(state, header.meta.commit_id)?;

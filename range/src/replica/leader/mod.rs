@@ -20,7 +20,8 @@
 //!
 //! Nothing here has to survive the term. The timestamp cache is dropped with it, because the next lease starts above
 //! every timestamp that this one served, and the next leader's cache starts with that as its low-water mark.
-//! Unreplicated locks are dropped too; transactions do not rely on them for correctness.
+//! Unreplicated locks are dropped too. Their owners learn of that from the start of the next lease
+//! (docs/design/transactions.md, "Lost locks").
 
 mod abandoned_locks;
 mod admin;
@@ -530,6 +531,10 @@ impl Leader {
         }
         if let (Some(changes), Some(commands)) = (&mut self.changes, &applied.commands) {
             changes.on_applied(pos.index, commands);
+        }
+        if applied.history_reset {
+            // This ends the range's segments. Their successors report the new start of the history to the gateways.
+            self.changes = None;
         }
         self.stats.on_written(applied.version_bytes);
         if let Some(raised) = applied.gc {

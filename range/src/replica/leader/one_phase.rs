@@ -1,7 +1,7 @@
 //! Applies the rules of the lease to a one-phase commit, which is a write, a refresh and a commit at once.
 
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{KeySpan, OnePhaseCommit, Outcome, RangeReply, Reply, TxnHeader};
+use flotilla_types::{KeySpan, OnePhaseCommit, Outcome, RangeError, RangeReply, Reply, TxnHeader, TxnRejection};
 
 use super::evaluator::Evaluator;
 use super::metered_reader::MeteredReader;
@@ -37,6 +37,10 @@ impl Evaluator<'_> {
         let Reply::Ended(Outcome::Committed { at }) = reply else { unreachable!("a commit was proposed as {reply:?}") };
         let minimum = floor.max(self.caches.txns.min_commit_ts.get(txn).next());
         assert!(*at >= minimum, "{txn} commits in one phase at {at}, below the minimum {minimum}");
+        if *at > header.read && header.may_have_lost_locks(self.core.state.lease.start) {
+            // The coordinator's refresh acquires the locks again.
+            return Err(RangeError::Txn(TxnRejection::Pushed { above: *at }).into());
+        }
         let (refreshed, window) = (if *at > header.read { commit.read_spans() } else { &[] }, ReadWindow::exactly(*at));
         // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
         // to a quorum, so any later lease starts above it.

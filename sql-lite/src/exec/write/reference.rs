@@ -12,6 +12,10 @@
 //! - SNAPSHOT does not refresh its reads, so the search *guards* its spans: the commit fails with a retryable error if
 //!   another transaction has written to one of them since the snapshot (see `Transaction::guard`).
 //! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
+//!
+//! The child's transaction may lose its lock in a split or a leader change, if it is SERIALIZABLE. The KV layer then
+//! lets it commit only below the timestamp of the removal's lock, where the search sees the child. The full argument is
+//! in docs/design/sql.md, "Constraints".
 
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
@@ -88,6 +92,12 @@ impl Reference {
         context: &ExecContext,
     ) -> Result<Vec<bool>> {
         context.catalog.use_relation(self.parent.header.id, false).await?;
+        let keys = self.entry_keys(values)?;
+        Ok(context.txn().get_many(keys, lock, Wait::Block).await?.iter().map(Option::is_some).collect())
+    }
+
+    /// Returns for each element of `values` the key of its parent's entry in the referenced index.
+    fn entry_keys(&self, values: &[&Values]) -> Result<Vec<Key>> {
         let invalid = || SqlError::internal(format!("{} refers to no unique index", self.key.name));
         let index = self.parent.index(self.key.referenced_index).ok_or_else(invalid)?;
         let order = leading_columns(index, &self.key.referenced_columns);
@@ -96,7 +106,7 @@ impl Reference {
             let ordered: Vec<_> = order.iter().map(|at| values[*at].clone()).collect();
             keys.push(IndexCodec::new(&self.parent, index).unique_key(&ordered)?.ok_or_else(invalid)?);
         }
-        Ok(context.txn().get_many(keys, lock, Wait::Block).await?.iter().map(Option::is_some).collect())
+        Ok(keys)
     }
 
     /// Reads, and optionally locks, the child rows with these primary index keys. Skips the keys that have no row.
@@ -236,6 +246,19 @@ impl Reference {
             self.columns.iter().zip(values).map(|(pair, it)| show(it, pair.parent_type, env)).collect();
         format!("({})=({}) ", names.join(", "), values.join(", "))
     }
+}
+
+/// Returns the key of the parent's entry in the referenced index, for each of the `rows` of `child` that has a parent.
+pub(crate) fn parent_keys(
+    child: &Arc<Table>,
+    key: &ForeignKey,
+    rows: &[Vec<Datum>],
+    env: &Environment,
+) -> Result<Vec<Key>> {
+    let reference = Reference::new(child, key, &env.snapshot)?;
+    let values = rows.iter().filter_map(|row| reference.child_values(row, env).transpose());
+    let values = values.collect::<Result<Vec<_>>>()?;
+    reference.entry_keys(&values.iter().collect::<Vec<_>>())
 }
 
 impl ColumnPair {

@@ -73,6 +73,11 @@ pub struct Options {
     pub trace: bool,
     /// The seeds that run the SQL workload.
     pub sql: SqlSeeds,
+    /// Whether to inject a bug that the SQL workload must find: requests no longer say that their transaction has
+    /// unreplicated locks, so no range reports their loss (docs/design/transactions.md, "Lost locks").
+    pub ignore_lost_locks: bool,
+    /// Gives the duplicates of coordination requests new ids, as if they had none, to check that the run then fails.
+    pub omit_request_ids: bool,
 }
 
 /// The result of one run.
@@ -199,6 +204,7 @@ impl Run {
         let setup = Setup::draw(seed, options.sql.contains(seed));
         let mut world = World::new(seed, &setup);
         world.trace.verbose = options.trace;
+        world.ignore_lost_locks = options.ignore_lost_locks;
         let profile = Profile::draw(&mut world.random, setup.wan.is_some());
         let administrator = Administrator::new(&mut world.random, profile.damage);
         world.duplicate_rate = profile.duplicate_rate;
@@ -208,7 +214,7 @@ impl Run {
         let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew));
         world.trace.add("seeds with SQL", u64::from(setup.has_sql));
         let mut run = Self {
-            coordination: CoordinationWorkload::new(&world, profile.excessive_skew),
+            coordination: CoordinationWorkload::new(&world, profile.excessive_skew, options.omit_request_ids),
             world,
             profile,
             plans: BTreeMap::new(),

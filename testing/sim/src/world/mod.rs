@@ -29,8 +29,8 @@ use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_storage::mvcc;
 use flotilla_system::settings::initial_records;
 use flotilla_types::{
-    Command, EndKind, EndTxn, Key, KeySpan, Locality, PeerStatus, PushTxn, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
+    Command, EndKind, EndTxn, Key, KeySpan, Locality, Origin, PeerStatus, PushTxn, RangeDescriptor, RangeError,
+    RangeId, RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
 };
 use futures::channel::oneshot;
 use parking_lot::Mutex;
@@ -109,6 +109,8 @@ pub(crate) struct World {
     pub(crate) crash_trigger: Option<CrashTrigger>,
     /// Number of upcoming commit requests to reject with `Overloaded`.
     pub(crate) commits_to_reject: u32,
+    /// See [`Options::ignore_lost_locks`](crate::Options::ignore_lost_locks).
+    pub(crate) ignore_lost_locks: bool,
     pub(crate) executor: Executor,
     pub(crate) trace: Trace,
     pub(crate) invariants: Invariants,
@@ -153,6 +155,7 @@ impl World {
             duplicate_rate: 0.0,
             crash_trigger: None,
             commits_to_reject: 0,
+            ignore_lost_locks: false,
             executor: Executor::default(),
             trace: Trace::default(),
             invariants: Invariants::default(),
@@ -479,7 +482,12 @@ impl World {
     /// A transactional request may be delayed by up to 300 ms. It may also be duplicated, as if the gateway had retried
     /// it. The duplicate arrives up to 10 s later, possibly long after the transaction has ended, and its response is
     /// discarded.
-    fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, request: RangeRequest) {
+    fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, mut request: RangeRequest) {
+        if self.ignore_lost_locks
+            && let Command::Txn { header, .. } = &mut request.command
+        {
+            header.has_unreplicated_locks = false;
+        }
         if self.commits_to_reject > 0 && commits(&request.command) {
             self.commits_to_reject -= 1;
             let retry_after = Duration::from_millis(10);
@@ -606,7 +614,7 @@ impl World {
         self.next_seq += 1;
         let caller = CallerId(self.next_seq);
         self.in_flight.insert(caller, (store, store, call));
-        let request = RangeRequest { range, timeout, command };
+        let request = RangeRequest { range, timeout, origin: Origin::default(), command };
         self.send_event(store, Event::Request { caller, gateway: store, request });
         let slot = Arc::new(Mutex::new(None));
         let task_slot = Arc::clone(&slot);

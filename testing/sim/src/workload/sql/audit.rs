@@ -75,6 +75,10 @@ pub(super) async fn run(client: &mut Client) -> Result<(), SqlError> {
 pub(super) async fn run_final(client: &mut Client) -> Result<(), SqlError> {
     client.shared().model.restore_real_time_order();
     audit(client, &TABLES).await?;
+    let families = client.shared().families.clone();
+    for family in families {
+        family.audit(client).await?;
+    }
     let invalid = client.query("SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid", &[]).await?.rows();
     client.verify(ensure(invalid.is_empty(), || format!("no job builds the invalid indexes {invalid:?}")));
     check_storage(client).await
@@ -94,13 +98,19 @@ async fn audit(client: &mut Client, indexed_tables: &[&str]) -> Result<(), SqlEr
     client.verify(checked);
     client.count("SQL snapshots checked");
     for table in indexed_tables {
-        for index in client.query(&format!("CHECK TABLE {table}"), &[]).await?.rows() {
-            let problem = || format!("an index has missing or dangling entries: CHECK TABLE returned {index:?}");
-            client.verify(ensure(index[2..] == ["0", "0"], problem));
-            client.count("SQL indexes checked");
-        }
+        check_indexes(client, table).await?;
     }
     client.query("COMMIT", &[]).await.map(drop)
+}
+
+/// Checks that each index of a table has exactly the entries of its rows.
+pub(super) async fn check_indexes(client: &mut Client, table: &str) -> Result<(), SqlError> {
+    for index in client.query(&format!("CHECK TABLE {table}"), &[]).await?.rows() {
+        let problem = || format!("an index has missing or dangling entries: CHECK TABLE returned {index:?}");
+        client.verify(ensure(index[2..] == ["0", "0"], problem));
+        client.count("SQL indexes checked");
+    }
+    Ok(())
 }
 
 fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result<(), String> {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState, TransactionStatus};
-use flotilla_types::StoreId;
+use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState, TransactionStatus, data_span};
+use flotilla_types::{Key, KeySpan, StoreId};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -18,6 +18,8 @@ use crate::services::Services;
 use crate::sql::Recorder;
 
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
+/// Time limit for a split or the leadership transfers of a step.
+const RANGE_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The errors that any statement may have, with their counters.
 const TRANSIENT_ERRORS: [(SqlState, &str); 6] = [
@@ -65,6 +67,14 @@ pub(super) enum Step {
         account: i64,
         amount: i64,
     },
+    /// Transfers the leadership of the ranges of the table with this oid, which drops their unreplicated locks.
+    TransferLeaders(u32),
+    /// Splits a range just before the first row of the table with this oid. The new range has no unreplicated locks.
+    SplitBefore(u32),
+    /// Waits for a random time.
+    Pause {
+        max_ms: u64,
+    },
 }
 
 /// How the steps of a transaction are sent.
@@ -95,8 +105,10 @@ impl Form {
 pub(super) struct Script {
     pub(super) id: TxnId,
     pub(super) steps: Vec<Step>,
-    /// Becomes `Interactive` if a step depends on a response.
+    /// Becomes `Interactive` unless every step is a `Run`.
     pub(super) form: Form,
+    /// The isolation level of `BEGIN`. An implicit transaction has the session's level.
+    pub(super) level: &'static str,
     /// The errors that the steps may have, besides the transient ones.
     pub(super) expected: Vec<SqlState>,
 }
@@ -195,12 +207,13 @@ impl Client {
     /// Registers a transaction, and returns its script without steps.
     pub(super) fn new_script(&mut self, expected: &[SqlState]) -> Script {
         let id = self.shared().model.begin(self.now());
-        Script { id, steps: Vec::new(), form: Form::draw(&mut self.random), expected: expected.to_vec() }
+        let (form, level) = (Form::draw(&mut self.random), draw_level(&mut self.random));
+        Script { id, steps: Vec::new(), form, level, expected: expected.to_vec() }
     }
 
     /// Runs a transaction, and records its outcome. Returns whether it committed, or the error that ended it.
     pub(super) async fn run(&mut self, script: &Script) -> Result<bool, SqlError> {
-        let begin = format!("BEGIN ISOLATION LEVEL {}", draw_level(&mut self.random));
+        let begin = format!("BEGIN ISOLATION LEVEL {}", script.level);
         let result = match script.as_message(&begin) {
             Some(message) => self.commit(&message, script).await.map(|()| true),
             None => self.run_interactively(&begin, script).await,
@@ -261,6 +274,43 @@ impl Client {
                     .await
                     .map(drop)
             }
+            Step::TransferLeaders(table) => {
+                self.transfer_leaders(*table).await;
+                Ok(())
+            }
+            Step::SplitBefore(table) => {
+                self.split_before(*table).await;
+                Ok(())
+            }
+            Step::Pause { max_ms } => {
+                self.pause(*max_ms).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn transfer_leaders(&mut self, table: u32) {
+        // This leaves out the empty ranges that `split_before` has created.
+        let rows = KeySpan { start: data_span(&[table, 0]).start, end: data_span(&[table]).end };
+        let (router, deadline) = (self.router().clone(), self.now() + RANGE_CHANGE_TIMEOUT);
+        for range in router.ranges(&rows, deadline).await.unwrap_or_default() {
+            let to = range.replicas[self.random.random_range(0..range.replicas.len())].store;
+            let key = range.span.start.clone().max(rows.start.clone());
+            if router.transfer(&key, to, deadline).await.is_ok() {
+                self.count("SQL leadership transfers in a transaction");
+            }
+        }
+    }
+
+    async fn split_before(&mut self, table: u32) {
+        // The zero sorts before every storage id, and the time puts the key after those of earlier splits.
+        let time = self.now().as_micros().to_be_bytes();
+        let key = Key::new([data_span(&[table]).start.as_bytes(), &[0][..], &time[..]].concat());
+        let (router, ids) = (self.router().clone(), Arc::clone(&self.gateway.services.ids));
+        let deadline = self.now() + RANGE_CHANGE_TIMEOUT;
+        let Ok(right) = ids.next(&router, deadline).await else { return };
+        if router.split(&key, right, deadline).await.is_ok() {
+            self.count("SQL splits in a transaction");
         }
     }
 }

@@ -10,9 +10,12 @@
 //!
 //! Clients record the responses they receive in a [`Model`]. Audits read all tables and the catalog in one snapshot,
 //! and compare them with it. `checks::sql` has the checks that apply after healing.
+//!
+//! Further clients race for foreign keys and unique values in tables of their own (`constraints`).
 
 mod audit;
 mod client;
+mod constraints;
 mod model;
 mod schema_changes;
 mod writes;
@@ -29,6 +32,7 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use self::client::{Client, Gateway};
+use self::constraints::{Family, RACERS};
 use self::model::Model;
 use self::schema_changes::Template;
 use super::slot::Slot;
@@ -64,12 +68,18 @@ const ROLES: [Role; 8] = [
     Role::SchemaChecker,
 ];
 
+/// Number of families of tables, each of which has its own races.
+const FAMILIES: usize = 2;
+/// One client for each role, and then those of the families.
+const CLIENTS: usize = ROLES.len() + FAMILIES * RACERS;
+
 /// What the tasks of the workload share with each other and with the run.
 #[derive(Default)]
 struct Shared {
     model: Model,
     /// The kinds of object that this run creates and drops.
     templates: Vec<&'static Template>,
+    families: Vec<Family>,
     has_tables: bool,
     is_ending: bool,
     wants_audit: bool,
@@ -85,7 +95,9 @@ struct Shared {
 /// The state of the SQL workload of one run.
 pub(crate) struct SqlWorkload {
     shared: Arc<Mutex<Shared>>,
-    clients: [Slot; ROLES.len()],
+    clients: [Slot; CLIENTS],
+    /// For each family, whether a race is next, and not the check of the last one.
+    is_race_next: [bool; FAMILIES],
     job_poller: Slot,
     /// The last known owner of each index build.
     build_owners: BTreeMap<JobId, StoreId>,
@@ -96,9 +108,11 @@ impl SqlWorkload {
     /// was acknowledged shortly before.
     pub(crate) fn new(random: &mut ChaCha8Rng, has_real_time_order: bool) -> Self {
         let (model, templates) = (Model::new(has_real_time_order), schema_changes::draw_templates(random));
+        let families = (0..FAMILIES).map(|number| Family::draw(number, random)).collect();
         Self {
-            shared: Arc::new(Mutex::new(Shared { model, templates, ..Shared::default() })),
+            shared: Arc::new(Mutex::new(Shared { model, templates, families, ..Shared::default() })),
             clients: Default::default(),
+            is_race_next: [true; FAMILIES],
             job_poller: Slot::default(),
             build_owners: BTreeMap::new(),
         }
@@ -118,10 +132,35 @@ impl SqlWorkload {
                 self.clients[client].start(world, gateway.store, run_session(gateway, client, role));
             }
         }
+        (0..FAMILIES).for_each(|family| self.poll_family(world, family, is_ending));
         if self.job_poller.is_due(world.now(), JOB_POLL_INTERVAL)
             && let Some(gateway) = self.draw_gateway(world)
         {
             self.job_poller.start(world, gateway.store, poll_jobs(gateway));
+        }
+    }
+
+    /// Starts the next race of a family, or the check of the last one, once all of its clients have finished.
+    fn poll_family(&mut self, world: &mut World, number: usize, is_ending: bool) {
+        let first = ROLES.len() + number * RACERS;
+        let mut are_due = true;
+        for slot in &mut self.clients[first..first + RACERS] {
+            are_due &= slot.is_due(world.now(), Duration::from_millis(20));
+        }
+        if !are_due || is_ending || !self.shared.lock().has_tables {
+            return;
+        }
+        let is_race = self.is_race_next[number];
+        let sessions = if is_race { RACERS } else { 1 };
+        for racer in 0..sessions {
+            let Some(gateway) = self.draw_gateway(world) else { return };
+            let (id, family) = (first + racer, self.shared.lock().families[number].clone());
+            self.is_race_next[number] = !is_race;
+            self.clients[id].start(world, gateway.store, async move {
+                let Ok(mut client) = Client::connect(gateway, id, is_race).await else { return };
+                // The client has reported any unexpected error.
+                let _ = if is_race { family.race(&mut client, racer).await } else { family.prepare(&mut client).await };
+            });
         }
     }
 
@@ -167,7 +206,7 @@ impl SqlWorkload {
 
     /// Returns the clients that have a session.
     pub(crate) fn connected_clients(&self) -> Vec<usize> {
-        (0..ROLES.len()).filter(|client| self.clients[*client].gateway().is_some()).collect()
+        (0..CLIENTS).filter(|client| self.clients[*client].gateway().is_some()).collect()
     }
 
     /// Returns a random node, and a task for it that audits everything. It must run when all sessions and jobs have
@@ -179,7 +218,7 @@ impl SqlWorkload {
         let gateway = self.draw_gateway(world)?;
         Some((gateway.store, async move {
             let audit = async {
-                let mut client = Client::connect(gateway, ROLES.len(), false).await?;
+                let mut client = Client::connect(gateway, CLIENTS, false).await?;
                 schema_changes::create_tables(&mut client).await?;
                 audit::run_final(&mut client).await
             };

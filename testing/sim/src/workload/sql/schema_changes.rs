@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use super::client::{CONSTRAINT_VIOLATIONS, Client, Form, Script, Step};
+use super::constraints::Family;
 use super::writes::{ACCOUNTS, CHILDREN, INITIAL_BALANCE, PARENTS, add_ledger_row};
 
 /// The start of the name of every object of the model.
@@ -147,6 +148,7 @@ pub(super) async fn create_tables(client: &mut Client) -> Result<(), SqlError> {
         return Ok(());
     }
     let cache = if client.random.random_bool(0.3) { 5 } else { 1 };
+    let families = client.shared().families.iter().map(Family::definition).collect::<Vec<_>>().join("; ");
     let sql = format!(
         "CREATE SEQUENCE tickets CACHE {cache}; \
          CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL); \
@@ -156,7 +158,8 @@ pub(super) async fn create_tables(client: &mut Client) -> Result<(), SqlError> {
          CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES parents ON DELETE CASCADE, other int, \
              tag int, size int, writer int); \
          INSERT INTO accounts SELECT generate_series(1, {ACCOUNTS}), {INITIAL_BALANCE}; \
-         INSERT INTO parents SELECT n, n FROM generate_series(1, {PARENTS}) n"
+         INSERT INTO parents SELECT n, n FROM generate_series(1, {PARENTS}) n; \
+         {families}"
     );
     match client.query(&sql, &[SqlState::DUPLICATE_TABLE, SqlState::STATEMENT_COMPLETION_UNKNOWN]).await {
         Err(error) if error.state != SqlState::DUPLICATE_TABLE => return Err(error),
