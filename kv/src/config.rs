@@ -55,6 +55,8 @@ pub struct TxnConfig {
     pub buffer_bytes_max: usize,
     /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
     pub buffer_memory_max: usize,
+    /// Maximum memory for the locked keys of all transactions that are charged to a user, in bytes.
+    pub lock_memory_max: usize,
     /// Whether a transaction within one range commits with a single write (one-phase commit).
     pub one_phase: bool,
     /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
@@ -74,6 +76,7 @@ impl Default for TxnConfig {
             resolved_per_second: 20_000,
             buffer_bytes_max: 1 << 20,
             buffer_memory_max: 64 << 20,
+            lock_memory_max: 512 << 20,
             one_phase: true,
             parallel_commit: true,
             local_commit: true,

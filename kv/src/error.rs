@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use flotilla_types::budget::Exhausted;
 use flotilla_types::{
     ClockError, Fence, Key, KeySpan, LockedBy, RangeDescriptor, RangeId, RequestId, StoreId, Timestamp, TxnId, keys,
 };
@@ -103,11 +104,13 @@ pub enum KvError {
         /// The start key of the next range.
         boundary: Key,
     },
-    /// A store's disk is nearly full. Reads and deletions still work.
-    #[error("the disk of {store} is nearly full: delete data or add disk; reads and deletes still work")]
+    /// A store's disk is nearly full. Reads still work.
+    #[error("the disk of {store} is nearly full{}", disk_full_remedy(*.over_quota))]
     DiskFull {
         /// The affected store.
         store: StoreId,
+        /// Whether the write adds no data, and was rejected only because it exceeds its user's quota.
+        over_quota: bool,
     },
     /// The read timestamp, or the issue time of a write's request id, is ahead of the cluster's clocks.
     #[error("the timestamp {timestamp} is in the future")]
@@ -122,6 +125,17 @@ pub enum KvError {
         timestamp: Timestamp,
         /// The GC threshold. Only timestamps above it can be read.
         threshold: Timestamp,
+    },
+    /// A restore or a recovery from a lost quorum has replaced some of the watched keys since the watch's cursor.
+    #[error(
+        "a restore or a recovery has replaced the watched data at {at}, after the cursor {cursor}: discard what was \
+         derived from the changes, read the data again, and watch from the timestamp of that read"
+    )]
+    HistoryReset {
+        /// The timestamp up to which the watch is complete.
+        cursor: Timestamp,
+        /// The lowest timestamp from which the keys can be watched.
+        at: Timestamp,
     },
     /// The range's descriptor kept changing while an admin command was retried.
     #[error("the descriptor of {} changed concurrently: try again", .current.range)]
@@ -198,6 +212,12 @@ pub enum KvError {
         /// The exceeded limit and the flag that controls it.
         message: String,
     },
+    /// The gateway has no memory for more locks of this user's transactions.
+    #[error("the node has no memory for the transaction's locks, because {cause}: lock fewer keys, or retry later")]
+    OutOfMemory {
+        /// The limit that was reached.
+        cause: Exhausted,
+    },
     /// The transaction exceeded the maximum age and has no effects.
     #[error(
         "the transaction is older than {max:?} and was rolled back: shorten it, or raise --txn-age-max \
@@ -236,4 +256,13 @@ pub enum KvError {
     /// This node's clock is temporarily unavailable.
     #[error("this node's clock is temporarily unavailable: {0}")]
     Clock(#[from] ClockError),
+}
+
+const fn disk_full_remedy(over_quota: bool) -> &'static str {
+    if over_quota {
+        ", and this user's quota for deletes and keepalives is used up: lower the setting gc.ttl and retry later, or \
+         add disk space"
+    } else {
+        ", so no data can be added: add disk space or nodes, or drop or delete data and lower the setting gc.ttl"
+    }
 }

@@ -36,7 +36,7 @@ use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::http;
 use flotilla_node::observability::logs::{self, LogFormat};
 use flotilla_node::rpc::plan_topology;
-use flotilla_node::run::{Gateway, Node, NodeError, Progress, single_node};
+use flotilla_node::run::{Gateway, Node, NodeError, ProcessMemory, Progress, single_node};
 use flotilla_node::stderr;
 use flotilla_node::store::StoreCommand;
 use flotilla_storage::os::scheduling;
@@ -161,6 +161,18 @@ fn main() -> ExitCode {
     status
 }
 
+/// Makes jemalloc return the free pages of all arenas to the kernel now, and not over the next ten seconds.
+#[expect(unsafe_code, reason = "jemalloc has only a C interface")]
+fn purge_allocator() {
+    use std::ptr::null_mut;
+    // SAFETY: the name is a C string, and this command has no input and no output. 4096 is `MALLCTL_ARENAS_ALL`.
+    let error =
+        unsafe { tikv_jemalloc_sys::mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    if error != 0 {
+        tracing::debug!(error, "cannot purge the allocator");
+    }
+}
+
 fn fail(message: &str, status: u8) -> ExitCode {
     stderr::print_error(message);
     ExitCode::from(status)
@@ -204,6 +216,7 @@ fn start(
     let result = runtime.block_on(async {
         let is_secure = config.certs_dir.is_some();
         let mut node = Node::start(config.clone(), Some(metrics)).await?;
+        let _watchdog = node.watch_memory(ProcessMemory::resident(config.memory.total, purge_allocator))?;
         tracing::info!(
             clients = %node.client_address(),
             peers = %node.peer_address(),
@@ -245,7 +258,7 @@ fn restart() -> ExitCode {
         Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
         Err(error) => error,
     };
-    fail(&format!("cannot restart: {error}; start the node again to apply the recovery plan"), 1)
+    fail(&format!("cannot restart: {error}; start the process again to complete the recovery"), 1)
 }
 
 /// Runs a gateway until it fails or receives a shutdown signal.
@@ -259,9 +272,11 @@ fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
         Ok(metrics) => metrics,
         Err(message) => return fail(&message, 1),
     };
-    exit_code(runtime.block_on(async {
+    let result = runtime.block_on(async {
         let is_secure = config.certs_dir.is_some();
+        let memory = ProcessMemory::resident(config.memory.total, purge_allocator);
         let gateway = Gateway::start(config, Some(metrics)).await?;
+        let _watchdog = gateway.watch_memory(memory)?;
         tracing::info!(
             clients = %gateway.client_address(),
             http = gateway.http_address().map(tracing::field::display),
@@ -275,7 +290,8 @@ fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
             () = gateway.ended() => {}
         }
         gateway.stop().await
-    }))
+    });
+    if matches!(result, Err(NodeError::Restart)) { restart() } else { exit_code(result) }
 }
 
 fn exit_code(result: Result<(), NodeError>) -> ExitCode {

@@ -22,6 +22,7 @@ mod orchestration;
 mod placement;
 mod recovery;
 mod rejections;
+mod shares;
 mod shell;
 mod single_node;
 mod sql;

@@ -10,6 +10,7 @@
 //! - Offline ranges: [`RestoreState`] and [`RestoreOp`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
+//! - Limits on the resources that clients share: [`budget`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
 //! # Invariants
@@ -24,6 +25,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod budget;
 pub mod counter;
 mod descriptor;
 mod descriptor_record;
@@ -37,6 +39,7 @@ mod key;
 mod limits;
 mod locality;
 mod member;
+mod origin;
 mod protection;
 mod record;
 mod report;
@@ -62,6 +65,7 @@ pub use key::{Key, KeySpan, Keyspace, SpanError, keys};
 pub use limits::Limits;
 pub use locality::{Locality, LocalityError, Tier};
 pub use member::{Contact, Member};
+pub use origin::{Account, Origin, Purpose};
 pub use protection::{Protection, Protections};
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{

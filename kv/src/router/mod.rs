@@ -6,12 +6,17 @@ pub(crate) mod relay;
 mod replicas;
 pub(crate) mod send;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{ClusterVersion, Key, PeerStatus, RangeDescriptor, RequestId, StoreId, nanoseconds};
+use flotilla_types::budget::Consumer;
+use flotilla_types::{
+    Account, ClusterVersion, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId, RequestId,
+    StoreId, Timestamp, nanoseconds,
+};
 use futures::future::{Either, select};
 use parking_lot::Mutex;
 
@@ -19,8 +24,8 @@ use self::cache::RangeCache;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
-use crate::state::txn::buffer::BufferMemory;
 use crate::state::txn::limiter::CleanupLimiter;
+use crate::state::txn::memory::TxnMemory;
 use crate::state::txn::registry::{Registry, Waits};
 use crate::state::watch::registry::WatchRegistry;
 use crate::{Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
@@ -29,6 +34,10 @@ use crate::{Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
 #[derive(Clone)]
 pub struct Router {
     pub(crate) shared: Arc<Shared>,
+    /// Sent with every request of this handle.
+    pub(crate) origin: Origin,
+    /// The party to which the transactions of this handle are charged, if any.
+    pub(crate) consumer: Option<Consumer>,
 }
 
 /// The state shared by all clones of a router.
@@ -47,9 +56,10 @@ pub(crate) struct Shared {
     pub(crate) waits: Waits,
     /// Limits the background cleanup of ended transactions.
     pub(crate) cleanup_limiter: CleanupLimiter,
-    /// The memory of the write buffers of all transactions.
-    pub(crate) buffer_memory: Arc<BufferMemory>,
+    pub(crate) txn_memory: TxnMemory,
     pub(crate) watches: Mutex<WatchRegistry>,
+    /// The cached results of [`Router::recovered_at`].
+    pub(crate) recoveries: Mutex<BTreeMap<(RangeId, Generation), Timestamp>>,
     /// See [`Router::cluster_version`].
     cluster_version: AtomicU32,
     /// The counter part of the next request id.
@@ -74,9 +84,10 @@ impl Router {
         let cache = RangeCache::default();
         let request_counter = AtomicU32::new(0);
         let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
-        let buffer_memory = Arc::new(BufferMemory::new(config.txn.buffer_memory_max));
+        let txn_memory = TxnMemory::new(&config.txn);
         let shared = Shared {
             watches: Mutex::new(WatchRegistry::new(config.watch)),
+            recoveries: Mutex::default(),
             transport,
             clock,
             tasks,
@@ -88,13 +99,38 @@ impl Router {
             registry,
             waits,
             cleanup_limiter,
-            buffer_memory,
+            txn_memory,
             cluster_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             request_counter,
             txn_age_cap: AtomicU64::new(u64::MAX),
             slow_request_threshold: AtomicU64::new(0),
         };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Arc::new(shared), origin: Origin::default(), consumer: None }
+    }
+
+    /// Returns a handle whose writes count against the quota of `user` while a disk is nearly full.
+    #[must_use]
+    pub fn for_user(&self, user: &str) -> Self {
+        Self { origin: Origin { account: Account::of_user(user), ..self.origin }, ..self.clone() }
+    }
+
+    /// Returns the account for which this handle sends its requests.
+    #[must_use]
+    pub const fn account(&self) -> Account {
+        self.origin.account
+    }
+
+    /// Returns a handle whose writes, including those of its transactions, have `purpose`. Unless that is
+    /// [`Purpose::Data`], they are admitted while a disk is nearly full, so they must not add to the live data.
+    #[must_use]
+    pub fn for_purpose(&self, purpose: Purpose) -> Self {
+        Self { origin: Origin { purpose, ..self.origin }, ..self.clone() }
+    }
+
+    /// Returns a handle that calls [`crate::Txn::charge_to`] on each of its transactions, including the one-shots.
+    #[must_use]
+    pub fn charged_to(&self, consumer: &Consumer) -> Self {
+        Self { consumer: Some(consumer.clone()), ..self.clone() }
     }
 
     /// Generates a unique request id whose issue time is now.
@@ -212,6 +248,6 @@ impl Router {
 
     /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.
     pub fn update_gauges(&self) {
-        self.shared.registry.update_gauges(self.shared.buffer_memory.used(), self.shared.clock.mono());
+        self.shared.registry.update_gauges(self.shared.txn_memory.buffered_bytes(), self.shared.clock.mono());
     }
 }

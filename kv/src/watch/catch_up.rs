@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use flotilla_types::budget::Consumer;
 use flotilla_types::{
     Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp,
 };
@@ -89,9 +90,10 @@ impl Router {
         span: &'a KeySpan,
         after: &'a WatchCursor,
         up_to: Timestamp,
+        consumer: &'a Consumer,
     ) -> BoxFuture<'a, Result<Backlog, KvError>> {
         Box::pin(async move {
-            let memory = self.with_watches(|registry| registry.reserve_backlog())?;
+            let memory = self.with_watches(|registry| registry.reserve_backlog(consumer))?;
             metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
             let (mut changes, mut end) = (ChangeBuffer::default(), WatchCursor::after(up_to));
             let mut scan = ChangeScan::new(span.clone());
@@ -102,7 +104,7 @@ impl Router {
                         changes.insert(&change);
                     }
                 }
-                end = changes.truncate(memory.bytes()).unwrap_or(end);
+                end = changes.truncate(memory.amount()).unwrap_or(end);
             }
             Ok(Backlog::new(changes, end, memory))
         })

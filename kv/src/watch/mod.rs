@@ -14,16 +14,19 @@
 //! | `crate::state::watch` | subscriptions, feeds and their buffered changes; does no I/O |
 //! | `tasks` | the background tasks that talk to the stores |
 //! | `catch_up` | reads stored changes |
+//! | `recovered` | finds out when a range was last restored or recovered |
 //! | `previous` | reads the values that changes replaced |
 
 mod catch_up;
 mod previous;
+mod recovered;
 mod tasks;
 
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, SubscriptionId, Timestamp};
 use futures::future::BoxFuture;
 
@@ -56,6 +59,8 @@ pub struct Watch {
     span: KeySpan,
     cursor: WatchCursor,
     previous_values: bool,
+    /// The party whose memory the changes that are read from storage use.
+    consumer: Consumer,
 }
 
 impl Router {
@@ -76,7 +81,15 @@ impl Router {
             let span = KeySpan { start: span.start.detached(), end: span.end.detached() };
             let (subscription, id) = self.with_watches(|registry| registry.open(&span, resolved, now))?;
             let cursor = after.unwrap_or(WatchCursor::after(now));
-            let mut watch = Watch { router: self.clone(), subscription, id, span, cursor, previous_values };
+            let mut watch = Watch {
+                router: self.clone(),
+                subscription,
+                id,
+                span,
+                cursor,
+                consumer: Consumer::Node,
+                previous_values,
+            };
             if resolved.is_none() {
                 watch.request_resolved(now);
                 let start =
@@ -104,6 +117,11 @@ impl Watch {
         &self.cursor
     }
 
+    /// Charges the changes that this watch reads from storage to `consumer`, instead of to the node.
+    pub fn charge_to(&mut self, consumer: Consumer) {
+        self.consumer = consumer;
+    }
+
     /// Makes the cursor reach `timestamp` as soon as possible. Without changes, it otherwise advances once a second.
     pub fn request_resolved(&self, timestamp: Timestamp) {
         self.with_subscription(|subscription| subscription.want(timestamp));
@@ -115,8 +133,8 @@ impl Watch {
     /// Dropping the future loses no change, but discards the progress of a read from storage, which may be long.
     ///
     /// # Errors
-    /// Returns `BelowGcThreshold` if changes after the cursor may have been garbage-collected, and `Diverged` if they
-    /// lie in a range whose replicas differ.
+    /// Returns `BelowGcThreshold` if changes after the cursor may have been garbage-collected, `HistoryReset` if a
+    /// restore or a recovery has replaced keys since the cursor, and `Diverged` if a range's replicas differ.
     pub async fn next(&mut self) -> Result<WatchBatch, KvError> {
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -131,7 +149,10 @@ impl Watch {
                     return Ok(batch);
                 }
                 Ok(None) => {}
-                Err(error @ (KvError::BelowGcThreshold { .. } | KvError::Diverged { .. })) => return Err(error),
+                Err(
+                    error
+                    @ (KvError::BelowGcThreshold { .. } | KvError::HistoryReset { .. } | KvError::Diverged { .. }),
+                ) => return Err(error),
                 Err(error) => {
                     tracing::debug!(span = %self.span, %error, "a watch cannot read from storage; retrying");
                     self.router.back_off(&mut backoff).await;
@@ -148,8 +169,9 @@ impl Watch {
                 router.add_previous_values(cursor, batch).await.map(Some)
             }
             NextStep::Deliver(batch) => Ok(Some(batch)),
+            NextStep::Reset(at) => Err(KvError::HistoryReset { cursor: cursor.resolved(), at }),
             NextStep::ReadStored { up_to } => {
-                let backlog = router.read_backlog(&self.span, cursor, up_to).await?;
+                let backlog = router.read_backlog(&self.span, cursor, up_to, &self.consumer).await?;
                 self.with_subscription(|subscription| subscription.set_backlog(self.id, backlog));
                 Ok(None)
             }

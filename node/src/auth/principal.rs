@@ -2,14 +2,17 @@
 
 use std::future::pending;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use flotilla_security::token::Claims;
+use flotilla_system::auth::audit::{Auditor, SQL_ACTION};
 use flotilla_system::auth::{Actor, Privileges, ROOT};
-use flotilla_types::RequestId;
+use flotilla_types::budget::Consumer;
+use flotilla_types::{RequestId, Timestamp};
 use ring::digest;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -19,15 +22,13 @@ use super::operation::Operation;
 use crate::listener::ConnectionInfo;
 use crate::system::CatalogCache;
 
-/// Takes the place of the path of a request in the audit log, for SQL connections.
-const SQL_PATH: &str = "sql";
 /// The gRPC metadata key that holds the user name of a forwarded request. It is read only on the peer port.
 const FORWARDED_USER: &str = "flotilla-user";
 /// A certificate is valid throughout its last second (RFC 5280, 4.1.2.5). Streams stop accepting operations
 /// when that second begins, so that the operations that they have already accepted still pass authorization.
 const LAST_SECOND: Duration = Duration::from_secs(1);
 /// Maximum interval between a stream's checks for certificate expiry. Timers use the monotonic clock, so one long timer
-/// would miss a step of the wall clock.
+/// would miss a step of the wall clock. These checks also notice that the grace period of a token's key has ended.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How a request was authenticated.
@@ -36,8 +37,9 @@ pub(super) enum Credential {
     None,
     /// Only a name: a SQL connection to a node that runs with `--insecure`.
     Name { user: String },
-    /// A client certificate, which the TLS handshake has verified.
-    Certificate { user: String, not_after: SystemTime },
+    /// A client certificate, which the TLS handshake has verified. The listener cancels `withdrawn` when it no longer
+    /// trusts the certificate.
+    Certificate { user: String, not_after: SystemTime, withdrawn: CancellationToken },
     /// A token whose signature and expiry were verified when the request arrived.
     Token(Claims),
     /// Another node has authenticated and authorized the request, and forwarded it over the peer port.
@@ -54,6 +56,8 @@ struct Inner {
     /// The request's path, for the audit log.
     path: &'static str,
     catalog: Arc<CatalogCache>,
+    /// When the user was created, as of the first check. A later user of the same name is somebody else.
+    created: OnceLock<Timestamp>,
 }
 
 impl Principal {
@@ -63,19 +67,20 @@ impl Principal {
         path: &'static str,
         catalog: &Arc<CatalogCache>,
     ) -> Self {
-        Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog) }))
+        Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog), created: OnceLock::new() }))
     }
 
     /// Returns the principal of a SQL connection of `user` that has a certificate, or needs no credential.
     pub(crate) fn of_sql_connection(user: &str, connection: &ConnectionInfo, catalog: &Arc<CatalogCache>) -> Self {
         let credential = match &connection.certificate {
             Some(certificate) => {
-                audit::certificate_login(&certificate.subject, connection.remote);
-                Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after }
+                audit::certificate_login(certificate, connection.remote);
+                let (user, withdrawn) = (certificate.subject.clone(), connection.certificate_withdrawn.clone());
+                Credential::Certificate { user, not_after: certificate.not_after, withdrawn }
             }
             None => Credential::Name { user: user.to_owned() },
         };
-        Self::new(credential, connection.remote, SQL_PATH, catalog)
+        Self::new(credential, connection.remote, SQL_ACTION, catalog)
     }
 
     /// Returns the principal of a SQL connection that has proved the password with this `generation`. It is treated
@@ -86,8 +91,8 @@ impl Principal {
         remote: SocketAddr,
         catalog: &Arc<CatalogCache>,
     ) -> Self {
-        let claims = Claims { user: user.to_owned(), generation, expires: SystemTime::now() };
-        Self::new(Credential::Token(claims), remote, SQL_PATH, catalog)
+        let claims = Claims { user: user.to_owned(), generation, expires: SystemTime::now(), token: None };
+        Self::new(Credential::Token(claims), remote, SQL_ACTION, catalog)
     }
 
     /// Returns the principal of `request`. Fails if the request was not authenticated, which is a bug: its entry in
@@ -116,6 +121,21 @@ impl Principal {
         self.authenticated_user().unwrap_or(ROOT)
     }
 
+    /// Returns a text that identifies the user, and differs from that of an earlier user with the same name.
+    pub(crate) fn identity(&self) -> String {
+        format!("{}@{}", self.user(), self.0.created.get().copied().unwrap_or_default())
+    }
+
+    /// Returns the means to write audit records in the name of this client.
+    pub(crate) fn auditor(&self) -> Auditor {
+        audit::auditor(self.user(), self.0.remote)
+    }
+
+    /// Returns the party whose shares of the node's resources the request uses.
+    pub(crate) fn consumer(&self) -> Consumer {
+        Consumer::user(self.user(), self.privileges().is_ok_and(|privileges| privileges.is_admin()))
+    }
+
     /// Returns the name of the user, or `None` if the request has no credential.
     pub(crate) fn authenticated_user(&self) -> Option<&str> {
         match &self.0.credential {
@@ -125,6 +145,11 @@ impl Principal {
             | Credential::Certificate { user, .. }
             | Credential::Forwarded { user } => Some(user),
         }
+    }
+
+    /// Returns the content of the request's token, if it has one.
+    pub(crate) fn claims(&self) -> Option<&Claims> {
+        if let Credential::Token(claims) = &self.0.credential { Some(claims) } else { None }
     }
 
     /// Returns the user and, for a token, its password generation. A transaction that changes users or roles checks
@@ -145,13 +170,17 @@ impl Principal {
         let catalog = self.0.catalog.current();
         let user = match &self.0.credential {
             Credential::None | Credential::Forwarded { .. } => ROOT,
-            Credential::Certificate { user, not_after } if SystemTime::now() >= *not_after + LAST_SECOND => {
+            Credential::Certificate { user, not_after, .. } if SystemTime::now() >= *not_after + LAST_SECOND => {
                 return Err(Denial::CertificateExpired(user.clone()));
             }
             Credential::Name { user } | Credential::Certificate { user, .. } => user,
-            Credential::Token(claims) => catalog.check_claims(claims).map(|()| &claims.user)?,
+            Credential::Token(claims) => catalog.check_claims(claims, SystemTime::now()).map(|()| &claims.user)?,
         };
-        catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))
+        let privileges = catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))?;
+        if *self.0.created.get_or_init(|| privileges.created()) != privileges.created() {
+            return Err(Denial::UserReplaced(user.to_owned()));
+        }
+        Ok(privileges)
     }
 
     /// Checks that the user may execute `operation` now. Completes immediately on success. Otherwise it may reread the
@@ -176,14 +205,19 @@ impl Principal {
         self.audited(self.forbidden(Missing::OwnTransaction))
     }
 
+    /// Audits a denial that the SQL engine has decided.
+    pub(crate) fn audit_denial(&self, message: &str) {
+        self.auditor().deny(self.0.path, message, None);
+    }
+
     fn audited(&self, denial: Denial) -> Denial {
         audit::denial(&denial, self.0.remote, self.0.path);
         denial
     }
 
-    /// Returns a future that completes when the certificate expires, the user is dropped, or the password behind the
-    /// token is changed. The expiry of a token does not end an open stream, just as the expiry of a password does not
-    /// end a PostgreSQL session.
+    /// Returns a future that completes when the certificate expires or is revoked, the user is dropped, or the token is
+    /// revoked. The expiry of a token does not end an open stream, just as the expiry of a password does not end a
+    /// PostgreSQL session.
     pub(crate) fn credential_ended(&self) -> impl Future<Output = Denial> + Send + use<> {
         self.watch(|_, _, _| Ok(()))
     }
@@ -212,10 +246,10 @@ impl Principal {
         let (this, mut changes) = (self.clone(), self.0.catalog.changes());
         let mut held = self.privileges().and_then(|now| check(self, &now, &now).map(|()| now));
         async move {
-            let not_after = match this.0.credential {
+            let (not_after, withdrawn) = match &this.0.credential {
                 Credential::None | Credential::Forwarded { .. } => return pending().await,
-                Credential::Certificate { not_after, .. } => Some(not_after),
-                Credential::Name { .. } | Credential::Token(_) => None,
+                Credential::Certificate { not_after, withdrawn, .. } => (Some(*not_after), withdrawn.clone()),
+                Credential::Name { .. } | Credential::Token(_) => (None, CancellationToken::new()),
             };
             let denial = loop {
                 let before = match held {
@@ -225,8 +259,13 @@ impl Principal {
                 let Ok(left) = not_after.map(|end| end.duration_since(SystemTime::now())).transpose() else {
                     break Denial::CertificateExpired(this.user().to_owned());
                 };
+                // A SQL session would not notice that its connection is closed, if it has stopped reading.
+                if withdrawn.is_cancelled() {
+                    break Denial::CertificateRevoked(this.user().to_owned());
+                }
                 // `changed` cannot fail: the sender belongs to the catalog cache, which `this` keeps alive.
-                let _ = timeout(left.unwrap_or(Duration::MAX).min(EXPIRY_CHECK_INTERVAL), changes.changed()).await;
+                let changed = timeout(left.unwrap_or(Duration::MAX).min(EXPIRY_CHECK_INTERVAL), changes.changed());
+                let _ = withdrawn.run_until_cancelled(changed).await;
                 held = this.privileges().and_then(|now| check(&this, &now, &before).map(|()| now));
             };
             this.audited(denial)
@@ -287,11 +326,34 @@ mod tests {
     #[test]
     fn certificate_is_checked_for_expiry_on_each_use() {
         let privileges = |not_after| {
-            let credential = Credential::Certificate { user: ROOT.to_owned(), not_after };
+            let withdrawn = CancellationToken::new();
+            let credential = Credential::Certificate { user: ROOT.to_owned(), not_after, withdrawn };
             Principal::new(credential, (Ipv4Addr::LOCALHOST, 1).into(), "", &CatalogCache::new()).privileges()
         };
         assert!(privileges(SystemTime::now() + Duration::from_secs(3600)).is_ok());
         assert_eq!(privileges(SystemTime::now() - LAST_SECOND), Err(Denial::CertificateExpired(ROOT.to_owned())));
+    }
+
+    /// The cache can skip the version in which the user does not exist.
+    #[test]
+    fn a_connection_does_not_pass_to_a_later_user_of_the_same_name() {
+        let cache = CatalogCache::new();
+        let create_ann = |version: u64| {
+            let record = serde_json::json!({
+                "version": version,
+                "roles": { "ann": { "login": true, "created": Timestamp::from_wall(version) } },
+                "tokens": { "retired": [], "logouts": {} },
+                "requests": [],
+            });
+            cache.install(flotilla_system::auth::decode_catalog(Some(record.to_string().as_bytes())).unwrap());
+            let credential = Credential::Name { user: "ann".to_owned() };
+            let principal = Principal::new(credential, (Ipv4Addr::LOCALHOST, 1).into(), "", &cache);
+            principal.privileges().unwrap();
+            principal
+        };
+        let (first, second) = (create_ann(1), create_ann(3));
+        assert_eq!(first.privileges(), Err(Denial::UserReplaced("ann".to_owned())));
+        assert_ne!(first.identity(), second.identity());
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use humantime::parse_duration;
 
-use super::ConfigError;
+use super::{ConfigError, GatewayConfig, NodeConfig};
+use crate::auth::AllowedHosts;
 use crate::listener::ConnectionLimits;
 
 // Not a doc comment, because clap would use it as the description of the command.
@@ -20,13 +21,28 @@ pub struct ListenerArgs {
     /// Run without encryption or authentication: anyone who can reach a port can read and write all data. For trials.
     #[arg(long, env = "FLOTILLA_INSECURE")]
     pub insecure: bool,
-    /// Maximum number of client connections. Default: what the limit on open files allows.
+    /// Maximum number of client connections, of which one user gets at most 3/4. Default: what the limit on open files
+    /// allows, and at most one for each 512KiB of --memory.
     #[arg(long, env = "FLOTILLA_CONNECTIONS_MAX", value_name = "COUNT", help_heading = "Network")]
     pub connections_max: Option<usize>,
     /// Time in which a new connection must complete its TLS and protocol handshakes, on any port.
     #[arg(long, env = "FLOTILLA_HANDSHAKE_TIMEOUT", value_name = "TIME")]
     #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Network")]
     pub handshake_timeout: Duration,
+    /// With --insecure, comma-separated host names under which the HTTP port responds, besides IP addresses, localhost,
+    /// the machine's name and the advertised names. Others are rejected, to prevent DNS rebinding. *.example.com and *
+    /// are allowed.
+    #[arg(long, env = "FLOTILLA_HTTP_ALLOW_HOSTS", value_name = "NAMES", value_delimiter = ',')]
+    #[arg(value_parser = host_pattern, help_heading = "Network")]
+    pub http_allow_hosts: Vec<String>,
+}
+
+fn host_pattern(text: &str) -> Result<String, &'static str> {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if text == "*" || text.strip_prefix("*.").unwrap_or(text).chars().all(is_valid) {
+        return Ok(text.to_owned());
+    }
+    Err("expected a host name without a scheme or a port, *.DOMAIN, or *")
 }
 
 impl ListenerArgs {
@@ -43,5 +59,20 @@ impl ListenerArgs {
             _ if limits.handshake_timeout.is_zero() => Err(ConfigError::Zero("handshake-timeout")),
             _ => Ok((self.certs_dir, limits)),
         }
+    }
+}
+
+impl NodeConfig {
+    /// Returns the names under which the HTTP server responds without TLS.
+    pub(crate) fn http_hosts(&self) -> AllowedHosts {
+        let own = [&self.http, &self.http_advertise, &self.advertise, &self.peer_advertise];
+        AllowedHosts::new(own.into_iter().flatten().chain(&self.http_allow_hosts))
+    }
+}
+
+impl GatewayConfig {
+    /// Returns the names under which the HTTP server responds without TLS.
+    pub(crate) fn http_hosts(&self) -> AllowedHosts {
+        AllowedHosts::new(self.http.iter().chain(&self.advertise).chain(&self.http_allow_hosts))
     }
 }

@@ -9,6 +9,8 @@
 //! - compactions, and the few snapshots in transit;
 //! - the state of connections and streams, and the locks of open transactions;
 //! - results between their read and their reservation.
+//!
+//! If the process nears its budget nevertheless, the watchdog in `run` cancels the largest consumers.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -37,8 +39,8 @@ pub struct MemoryArgs {
     /// memory limit of the container or cgroup, or else the machine's memory.
     #[arg(long, env = "FLOTILLA_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub memory: Option<ByteSize>,
-    /// Maximum memory held by writes in flight, and again by requests and responses in transit. Further requests wait
-    /// or are rejected with a retryable error. Default: 1/16 of --memory on a node and 1/8 on a gateway, at most
+    /// Maximum memory held by requests that execute, and again by requests and responses in transit. Further requests
+    /// wait or are rejected with a retryable error. Default: 1/16 of --memory on a node and 1/8 on a gateway, at most
     /// 256MiB.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub request_memory: Option<ByteSize>,
@@ -107,7 +109,7 @@ pub struct MemoryBudget {
     pub mailbox: usize,
     /// The results of the read pool that wait for the raftstore.
     pub read_results: usize,
-    /// The keys and values of the clients' writes in flight. Requests and responses in transit may hold as much again.
+    /// The clients' requests that are being executed. Requests and responses in transit may hold as much again.
     pub requests: usize,
     /// The writes that open transactions buffer until their commits.
     pub write_buffers: usize,

@@ -12,6 +12,9 @@ use super::ConfigError;
 use super::memory::{MemoryBudget, bytes};
 use crate::rpc::AdmissionConfig;
 
+/// By default, a process accepts one watcher for this much of its memory budget. An idle one needs about a tenth of it.
+const MEMORY_PER_WATCHER: usize = 128 << 10;
+
 /// The options that limit the requests which a node or a gateway accepts from its clients.
 #[derive(Debug, Clone, Args)]
 pub struct RequestArgs {
@@ -47,15 +50,15 @@ pub struct RequestArgs {
     #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE")]
     #[arg(default_value = "16MiB", help_heading = "Request limits")]
     pub request_max: ByteSize,
-    /// Maximum number of requests in flight in this process. Further requests are rejected with a retryable error.
+    /// Maximum number of requests in flight in this process, of which one user gets at most 3/4. Further requests are
+    /// rejected with a retryable error.
     #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT")]
     #[arg(default_value_t = 4096, help_heading = "Request limits")]
     pub requests_max: usize,
     /// Maximum number of watches, observers, and requests that wait for a lock, a barrier, a task or a message. They do
-    /// not count against --requests-max.
-    #[arg(long, env = "FLOTILLA_WATCHERS_MAX", value_name = "COUNT")]
-    #[arg(default_value_t = AdmissionConfig::default().watchers_max, help_heading = "Request limits")]
-    pub watchers_max: u32,
+    /// not count against --requests-max. Default: one for each 128KiB of --memory, at most 32768.
+    #[arg(long, env = "FLOTILLA_WATCHERS_MAX", value_name = "COUNT", help_heading = "Request limits")]
+    pub watchers_max: Option<u32>,
     /// Timeout for requests that do not set a deadline.
     #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
     #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
@@ -74,6 +77,8 @@ impl RequestArgs {
             bytes_max: bytes(self.txn_bytes_max),
             buffer_bytes_max: bytes(self.txn_buffer_max),
             buffer_memory_max: memory.write_buffers,
+            // This comes out of the headroom.
+            lock_memory_max: memory.total / 8,
             age_max: self.txn_age_max,
             resolved_per_second: self.txn_resolve_rate,
             ..TxnConfig::default()
@@ -84,11 +89,12 @@ impl RequestArgs {
         if self.stall_timeout.is_zero() {
             return Err(ConfigError::Zero("stall-timeout"));
         }
+        let watchers_that_fit = u32::try_from(memory.total / MEMORY_PER_WATCHER).unwrap_or(u32::MAX);
         Ok(AdmissionConfig {
             limits: limits(self.key_max, self.value_max, self.request_max)?,
             in_flight_max: self.requests_max,
             adaptive_limit: true,
-            watchers_max: self.watchers_max,
+            watchers_max: self.watchers_max.unwrap_or(watchers_that_fit.min(AdmissionConfig::default().watchers_max)),
             in_flight_bytes_max: memory.requests,
             timeout: self.request_timeout,
             stall_timeout: self.stall_timeout,

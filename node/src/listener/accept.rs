@@ -11,6 +11,7 @@ use flotilla_client::progress::limit_unsent_bytes;
 use flotilla_security::rustls;
 use flotilla_security::tls::{ALPN_RAFT, Port};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +64,12 @@ impl Listener {
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Makes `runtime` detect new connections, instead of the runtime that bound the port.
+    pub(crate) fn move_to(self, runtime: &Handle) -> io::Result<Self> {
+        let (socket, _entered) = (self.socket.into_std()?, runtime.enter());
+        Ok(Self { socket: TcpListener::from_std(socket)?, ..self })
     }
 
     /// Runs `server` in a task of its own for each connection, until `stop` resolves. Then closes the port, cancels
@@ -203,8 +210,10 @@ impl Acceptor {
         };
         let info = Arc::new(ConnectionInfo {
             certificate_used: false.into(),
+            rejections: Some(Arc::clone(&self.rejections)),
             remote,
             certificate: trust.as_ref().map(|trust| trust.certificate.clone()),
+            certificate_withdrawn: trust.as_ref().map(|trust| trust.on_withdrawal.clone()).unwrap_or_default(),
             secure: self.tls.is_some(),
             // HTTP connections can always be evicted. Otherwise any user could fill the port and make probes fail.
             authentication: if self.port == Port::Http { Arc::default() } else { Arc::clone(&slot.authentication) },
@@ -269,7 +278,8 @@ const fn label(port: Port) -> &'static str {
 pub(super) fn slots(port: Port, limit: usize, has_tls: bool) -> Arc<Slots> {
     metrics::gauge!("flotilla_connections_limit", "port" => label(port)).set(limit as f64);
     let unauthenticated_max = if has_tls { UNAUTHENTICATED_MAX } else { limit };
-    Arc::new(Slots::new(limit, unauthenticated_max, metrics::gauge!("flotilla_connections", "port" => label(port))))
+    let slots = Slots::new(limit, unauthenticated_max, metrics::gauge!("flotilla_connections", "port" => label(port)));
+    Arc::new(if port == Port::Client { slots.with_shares() } else { slots })
 }
 
 /// Listens on the first address of `address` that can be bound.

@@ -8,6 +8,8 @@ pub use flotilla_storage::os::open_files::limit as open_file_limit;
 use flotilla_storage::os::open_files::storage_share;
 use thiserror::Error;
 
+use super::ConnectionLimits;
+
 /// The lowest supported limit. It is the default soft limit on Linux.
 const LIMIT_MIN: usize = 1024;
 /// Descriptors for everything else: standard streams, event queues, listening sockets, the connection that each port
@@ -18,6 +20,10 @@ const PROCESS_FILES: usize = 32;
 const PEER_FILES: (usize, usize) = (128, 8192);
 /// Bounds of the share of the HTTP port, which serves probes, scrapes and the console.
 const HTTP_FILES: (usize, usize) = (32, 256);
+
+/// By default, a process accepts one client connection for this much of its memory budget. An idle one needs about a
+/// tenth of it.
+const MEMORY_PER_CLIENT: usize = 512 << 10;
 
 /// The limit on open files is too low to run on.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -47,6 +53,13 @@ impl FileBudget {
         let budget = Self::for_gateway(limit)?;
         let peers = budget.dialled;
         Ok(Self { clients: budget.clients - storage_share(limit) - peers, peers, ..budget })
+    }
+
+    /// Lowers the number of client connections to what `memory_bytes` allows, unless `limits` has an explicit number.
+    #[must_use]
+    pub fn within_memory(self, memory_bytes: usize, limits: ConnectionLimits) -> Self {
+        let allowed = if limits.clients_max.is_some() { usize::MAX } else { memory_bytes / MEMORY_PER_CLIENT };
+        Self { clients: self.clients.min(allowed), ..self }
     }
 
     /// Divides `limit` descriptors for a process that has neither a store nor a peer port.

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_security::tls::CertificateInfo;
+use flotilla_types::budget::{Consumer, Exhausted};
 use tokio_util::sync::CancellationToken;
 
-use super::rejections::Rejections;
+use super::rejections::{Reason, Rejections};
 use super::slots::Authentication;
 use super::stream::Stream;
 
@@ -20,24 +21,42 @@ pub struct ConnectionInfo {
     pub remote: SocketAddr,
     /// The certificate that the other end presented, verified against the CA bundle of the port.
     pub certificate: Option<CertificateInfo>,
+    /// Cancelled when `certificate` is no longer accepted. Reads of the connection fail from then on.
+    pub certificate_withdrawn: CancellationToken,
     /// Whether the port requires TLS. It is false only with `--insecure`. The SQL port also passes on plaintext
     /// connections, so its server must check [`Stream::is_encrypted`].
     pub secure: bool,
     pub(super) authentication: Arc<Authentication>,
     pub(super) certificate_used: AtomicBool,
+    /// `None` if no listener manages the connection.
+    pub(super) rejections: Option<Arc<Rejections>>,
 }
 
 impl ConnectionInfo {
     /// Describes a connection that no listener manages, for tests of request handlers.
     #[must_use]
     pub fn new(remote: SocketAddr, certificate: Option<CertificateInfo>, secure: bool) -> Self {
-        Self { remote, certificate, secure, authentication: Arc::default(), certificate_used: AtomicBool::new(false) }
+        let (certificate_withdrawn, certificate_used) = (CancellationToken::new(), AtomicBool::new(false));
+        let (authentication, rejections) = (Arc::default(), None);
+        Self { remote, certificate, certificate_withdrawn, secure, authentication, certificate_used, rejections }
     }
 
-    /// Records that a request on this connection had valid credentials. The connection can then no longer be evicted,
-    /// and the limits on unauthenticated input are lifted. It grants no rights. Repeated calls are cheap.
+    /// Records that a request on this connection had valid credentials. The limits on unauthenticated input are then
+    /// lifted, and a connection on the peer port can no longer be evicted. It grants no rights. Repeated calls are
+    /// cheap.
     pub fn set_authenticated(&self) {
         self.authentication.set_done();
+    }
+
+    /// Counts a connection on the client or SQL port against the share of its first user. It can then no longer be
+    /// evicted. Repeated calls are cheap.
+    pub(crate) fn charge_to(&self, consumer: &Consumer) -> Result<(), Exhausted> {
+        self.authentication.charge_to(consumer).inspect_err(|cause| {
+            if let Some(rejections) = &self.rejections {
+                let user = consumer.name().unwrap_or_default();
+                rejections.record(Reason::Limit, self.remote, format_args!("{user} has no free connection: {cause}"));
+            }
+        })
     }
 
     /// Records that a request was authenticated by the certificate, and returns whether it is the first.

@@ -11,10 +11,11 @@
 //!
 //! - Connections never use the file descriptors of storage, and no port uses those of another port ([`FileBudget`]).
 //! - A connection that has not authenticated cannot keep others out: on a full port, a new connection replaces it.
+//! - No user can take all connections of the client and SQL ports, and an administrator can always connect.
 //! - A connection is closed if it does not complete its handshakes in time, or stops reading.
 //! - TLS handshakes run on a thread of their own, so a flood of them does not delay heartbeats or requests.
 //! - New certificates take effect without a restart, and a connection is closed once the certificate of its other end
-//!   has expired or is no longer trusted.
+//!   has expired, is revoked or is no longer trusted.
 //!
 //! It verifies certificates, but does not decide what their owners may do. Servers do that for each request, with the
 //! [`ConnectionInfo`] in its extensions.

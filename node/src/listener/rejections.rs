@@ -16,13 +16,13 @@ pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Why a connection was rejected or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// All slots belong to authenticated connections.
+    /// All slots belong to authenticated connections, or the user's share of them is used up.
     Limit,
     /// The connection had not authenticated, and another one needed its slot.
     Evicted,
     /// The handshakes took too long.
     Timeout,
-    /// The certificate is missing, expired, or not signed by the port's CA.
+    /// The certificate is missing, expired, revoked, or not signed by the port's CA.
     Certificate,
     /// The TLS handshake failed for another reason, for example because the client rejected this node's certificate.
     Tls,

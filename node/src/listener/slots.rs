@@ -4,17 +4,24 @@
 //! can reach a port could keep peers, probes and clients out by filling it with idle connections. The connection to
 //! evict is the oldest one from the address that has the most, so a flood from some hosts displaces only their own
 //! connections. A new connection is rejected only if all slots belong to authenticated ones.
+//!
+//! On the client and SQL ports, a connection keeps its slot only once it has been charged to its user's share. The
+//! shares add up to less than the limit, so there is always a slot in which an administrator can authenticate.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use flotilla_types::budget::{Budget, Consumer, Exhausted, Reservation};
 use metrics::Gauge;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+
+/// The limit divided by this is the reserve for administrators, and again the number of slots that no user can keep.
+const RESERVE_DIVISOR: usize = 32;
 
 /// Returns the key by which limits tell remote hosts apart. One IPv6 host can usually choose any address of a /64
 /// network, so all of those have the same key.
@@ -31,6 +38,8 @@ pub(super) struct Slots {
     free: Arc<Semaphore>,
     unauthenticated_max: usize,
     unauthenticated: Arc<Mutex<Unauthenticated>>,
+    /// `None` on a port whose connections belong to no user.
+    users: Option<Budget>,
     open: Gauge,
 }
 
@@ -75,7 +84,15 @@ impl Slots {
     /// Creates `limit` slots, of which unauthenticated connections may hold `unauthenticated_max`. `open` counts the
     /// slots in use.
     pub(super) fn new(limit: usize, unauthenticated_max: usize, open: Gauge) -> Self {
-        Self { free: Arc::new(Semaphore::new(limit)), unauthenticated_max, unauthenticated: Arc::default(), open }
+        let free = Arc::new(Semaphore::new(limit));
+        Self { free, unauthenticated_max, unauthenticated: Arc::default(), users: None, open }
+    }
+
+    /// Divides the slots among users. Call it before any is taken.
+    pub(super) fn with_shares(self) -> Self {
+        let limit = self.free.available_permits();
+        let reserve = limit.div_ceil(RESERVE_DIVISOR).min(limit / 4);
+        Self { users: Some(Budget::with_reserve(limit - 2 * reserve, reserve)), ..self }
     }
 
     /// Takes a slot for a connection from `address`, or returns `None` if it must be rejected. After an eviction, this
@@ -95,7 +112,7 @@ impl Slots {
         let evicted = CancellationToken::new();
         let id = self.unauthenticated.lock().insert(address, evicted.clone());
         let entry = Some((Arc::clone(&self.unauthenticated), address, id));
-        let authentication = Arc::new(Authentication { done: AtomicBool::new(false), entry });
+        let authentication = Arc::new(Authentication { entry, users: self.users.clone(), ..Authentication::default() });
         self.open.increment(1);
         Some(Slot { authentication, evicted, open: self.open.clone(), _permit: permit })
     }
@@ -123,6 +140,9 @@ pub(super) struct Authentication {
     done: AtomicBool,
     /// The table in which the connection may be listed, and its keys there.
     entry: Option<(Arc<Mutex<Unauthenticated>>, IpAddr, u64)>,
+    users: Option<Budget>,
+    /// The connection's part of its user's share.
+    charge: OnceLock<Reservation>,
 }
 
 impl Authentication {
@@ -133,8 +153,23 @@ impl Authentication {
     pub(super) fn set_done(&self) {
         if !self.is_done() {
             self.done.store(true, Ordering::Release);
+            if self.users.is_none() {
+                self.exempt_from_eviction();
+            }
+        }
+    }
+
+    /// Charges the connection to `consumer`, unless that is not a user or the connection is already charged.
+    pub(super) fn charge_to(&self, consumer: &Consumer) -> Result<(), Exhausted> {
+        if let Some(users) = &self.users
+            && consumer.name().is_some()
+            && self.charge.get().is_none()
+        {
+            // If a concurrent request was faster, the second reservation is released.
+            drop(self.charge.set(users.share(consumer).try_reserve(1)?));
             self.exempt_from_eviction();
         }
+        Ok(())
     }
 
     fn exempt_from_eviction(&self) {
@@ -188,6 +223,25 @@ mod tests {
         drop(first);
         drop(take(&slots, 2).unwrap());
         assert!(slots.unauthenticated.lock().by_address.is_empty());
+    }
+
+    #[test]
+    fn users_leave_slots_for_each_other_and_for_an_administrator() {
+        let (slots, mut open) = (Slots::new(64, 64, Gauge::noop()).with_shares(), Vec::new());
+        let mut fill = |consumer: Consumer| {
+            let connect = || take(&slots, 1).filter(|slot| slot.authentication.charge_to(&consumer).is_ok());
+            let before = open.len();
+            open.extend(std::iter::from_fn(connect));
+            open.len() - before
+        };
+        let users = ["alice", "bob", "carol", "dave"].map(|user| fill(Consumer::user(user, false)));
+        assert_eq!((users, fill(Consumer::user("root", true))), ([48, 10, 2, 0], 2));
+
+        // A certificate alone does not keep a slot.
+        let idle = [(); 2].map(|()| take(&slots, 2).unwrap());
+        idle.iter().for_each(|slot| slot.authentication.set_done());
+        assert!(slots.take(host(3)).now_or_never().is_none() && idle[0].evicted.is_cancelled());
+        assert!(open.iter().all(|slot| !slot.evicted.is_cancelled()));
     }
 
     #[test]

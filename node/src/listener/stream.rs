@@ -1,6 +1,7 @@
 //! The byte stream of an accepted or dialled connection, with or without TLS.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -49,6 +50,17 @@ impl Stream {
         matches!(self.transport, Either::Right(_))
     }
 
+    /// Makes the current runtime poll the socket, instead of the runtime that accepted it.
+    pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let socket = match &mut self.transport {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_mut().0.get_mut(),
+        };
+        // The socket cannot be taken out of a TLS stream, so a duplicate replaces it.
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
+
     /// Returns whether the latest write or flush had to wait for the other end to read.
     pub(super) fn is_write_blocked(&self) -> bool {
         self.write_timer.is_some()
@@ -73,7 +85,7 @@ impl Stream {
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.trust.as_ref().is_some_and(|trust| trust.poll_withdrawn(context).is_ready()) {
-            let message = "the certificate of this connection has expired, or its CA is no longer trusted";
+            let message = "the certificate of this connection has expired, is revoked, or its CA is no longer trusted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, message)));
         }
         match ready!(Pin::new(&mut self.transport).poll_read(context, to)) {

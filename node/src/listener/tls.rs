@@ -1,8 +1,8 @@
 //! TLS handshakes, for accepted and for dialled connections.
 //!
 //! A handshake costs up to several milliseconds of CPU time, and anyone who can reach a port can start one. On a small
-//! machine the node's runtime has a single thread, which also sends heartbeats. All handshakes therefore run on one
-//! other thread. The sockets stay registered with the node's runtime, which encrypts and decrypts from then on.
+//! machine the node's runtime has a single thread, which serves all requests. All handshakes therefore run on one
+//! other thread. The sockets stay registered with their own runtime, which encrypts and decrypts from then on.
 
 use std::io;
 use std::sync::Arc;

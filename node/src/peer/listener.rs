@@ -1,4 +1,5 @@
-//! Serves the peer port, which Raft connections and gRPC share.
+//! Serves the peer port, which Raft connections and gRPC share. Only heartbeats are handled on the port's own thread
+//! (heartbeat_thread.rs).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,9 +7,12 @@ use std::time::Duration;
 use flotilla_client::progress::Progress;
 use flotilla_proto::internal::peer_server::PeerServer;
 use futures::TryFutureExt as _;
+use futures::future::Either;
 use hyper::Request;
 use hyper::body::Incoming;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
@@ -24,6 +28,8 @@ const PINGS: http2::Pings = http2::Pings { interval: Duration::from_secs(10), ti
 const CONNECTION_WINDOW: u32 = 32 << 20;
 /// Maximum number of concurrent RPCs on one connection. The caller queues further ones.
 const STREAMS_MAX: u32 = 1024;
+/// The RPCs that carry the heartbeats of nodes and of gateways.
+const HEARTBEAT_PATHS: [&str; 2] = ["/flotilla.internal.v1.Peer/Heartbeats", "/flotilla.internal.v1.Peer/Ping"];
 
 /// Starts to serve other nodes. No connections are accepted once `stop` is cancelled, but Raft connections and open
 /// streams continue until [`Peers::close`], because the clients' last requests need them. `forwarded` holds the public
@@ -36,11 +42,17 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
     let directory = Arc::clone(&peers.directory);
     let check_caller = move |request| handshake::check_caller(request, &directory);
     let routes = InterceptedService::new(forwarded.add_service(service).prepare(), check_caller);
+    let runtime = peers.runtime.clone();
     let handler = move |request: Request<Incoming>| {
-        let progress = Progress::default();
+        let (progress, is_heartbeat) = (Progress::default(), HEARTBEAT_PATHS.contains(&request.uri().path()));
         let mut request = request.map(|body| progress.receiving(Body::new(body)));
         request.extensions_mut().insert(progress);
-        routes.clone().oneshot(request).map_ok(|response| response.map(Body::new))
+        let response = routes.clone().oneshot(request).map_ok(|response| response.map(Body::new));
+        if is_heartbeat {
+            return Either::Left(response);
+        }
+        let task = AbortOnDropHandle::new(runtime.spawn(response));
+        Either::Right(task.unwrap_or_else(|error| Ok(Status::unavailable(error.to_string()).into_http())))
     };
     let mut settings = http2::settings();
     settings
@@ -50,7 +62,9 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
     let shared = Arc::clone(peers);
     let server = move |connection: Connection| async move {
         if connection.is_raft {
-            shared.stop.run_until_cancelled(server::serve(Arc::clone(&shared), connection)).await;
+            let task = shared.tasks.spawn_on(serve_raft(Arc::clone(&shared), connection), &shared.runtime);
+            // The panic hook has reported a panic.
+            drop(AbortOnDropHandle::new(task).await);
         } else {
             shared.stop.run_until_cancelled(http2::serve(connection, settings, PINGS, handler)).await;
         }
@@ -59,5 +73,12 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
     let stop = async move {
         stop.run_until_cancelled(closed.cancelled()).await;
     };
-    peers.tasks.spawn_on(listener.serve(server, stop), &peers.runtime);
+    peers.tasks.spawn_on(listener.serve(server, stop), peers.heartbeat_runtime());
+}
+
+async fn serve_raft(peers: Arc<Peers>, mut connection: Connection) {
+    if let Err(error) = connection.stream.move_to_current_runtime() {
+        return tracing::warn!(%error, "cannot accept a Raft connection");
+    }
+    peers.stop.run_until_cancelled(server::serve(Arc::clone(&peers), connection)).await;
 }

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A node opens two connections to each peer, one for each connection class, so that heartbeats never queue behind Raft
-//! entries. Snapshots and other RPCs use separate connections. The module guarantees that:
+//! entries. Heartbeats also have a thread of their own. Snapshots and other RPCs use separate connections. The module
+//! guarantees that:
 //!
 //! - Every frame carries the sender's HLC timestamp, and the receiver forwards its clock before it processes the frame.
 //! - Sending never blocks. A message that does not fit in its queue is dropped and reported.
@@ -22,6 +23,7 @@ pub(crate) mod convert;
 pub mod directory;
 mod gateway;
 mod handshake;
+mod heartbeat_thread;
 mod link;
 mod listener;
 mod metrics;
@@ -122,6 +124,7 @@ pub struct Peers {
     /// The latest lookup of the meta1 descriptor. The token is cancelled when all of its RPCs have finished.
     root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
+    heartbeat_runtime: OnceLock<Handle>,
     tasks: TaskTracker,
     /// Cancelled when a task of [`Peers::spawn`] panics.
     panicked: CancellationToken,
@@ -166,6 +169,7 @@ impl Peers {
             signals: Signals::default(),
             root_lookup: Mutex::default(),
             runtime: Handle::current(),
+            heartbeat_runtime: OnceLock::new(),
             tasks: TaskTracker::new(),
             panicked: CancellationToken::new(),
             shutting_down: CancellationToken::new(),
@@ -320,6 +324,13 @@ impl Peers {
         connection::channel(self, peer).await
     }
 
+    /// Like [`Self::channel`], but for large messages, behind which a ping may be queued for long.
+    pub(crate) async fn bulk_channel(&self, peer: StoreId) -> Result<tonic::transport::Channel, Status> {
+        let local_node = self.local_node().filter(|_| self.is_up(peer));
+        let local_node = local_node.ok_or_else(|| Status::unavailable("not connected"))?;
+        connection::bulk_channel(self, local_node, peer).await
+    }
+
     /// Opens a new gRPC connection to `peer`, for a caller that sends it many RPCs.
     ///
     /// # Errors
@@ -383,6 +394,10 @@ impl Peers {
 
     /// Spawns a task that is cancelled when the peer layer closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on(task, &self.runtime);
+    }
+
+    fn spawn_on(&self, task: impl Future<Output = ()> + Send + 'static, runtime: &Handle) {
         let (stop, panicked) = (self.stop.clone(), self.panicked.clone());
         self.tasks.spawn_on(
             async move {
@@ -391,7 +406,7 @@ impl Peers {
                     () = stop.cancelled() => {}
                 }
             },
-            &self.runtime,
+            runtime,
         );
     }
 
@@ -467,8 +482,8 @@ impl Peers {
             }
         };
         let heartbeats = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Heartbeats, run);
-        self.spawn_until_removed(peer, raft);
-        self.spawn_until_removed(peer, heartbeats);
+        self.spawn_until_removed(peer, raft, &self.runtime);
+        self.spawn_until_removed(peer, heartbeats, self.heartbeat_runtime());
         let peers = Arc::clone(self);
         self.spawn(async move {
             peers.directory.wait_for_removal(peer).await;
@@ -478,14 +493,15 @@ impl Peers {
         });
     }
 
-    fn spawn_until_removed(&self, peer: StoreId, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_until_removed(&self, peer: StoreId, task: impl Future<Output = ()> + Send + 'static, runtime: &Handle) {
         let directory = Arc::clone(&self.directory);
-        self.spawn(async move {
+        let until_removed = async move {
             tokio::select! {
                 () = task => {}
                 _ = directory.wait_for_removal(peer) => {}
             }
-        });
+        };
+        self.spawn_on(until_removed, runtime);
     }
 
     fn metrics(&self, peer: StoreId) -> Arc<PeerMetrics> {
@@ -741,7 +757,7 @@ mod tests {
         link.open_raft();
         peers.links.insert(StoreId(2), link);
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
-        let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, command };
+        let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, origin: Default::default(), command };
         let relayed = PeerNetwork(peers).relay(StoreId(2), StoreId(3), request, AttemptProgress::default());
         let result = futures::FutureExt::now_or_never(relayed);
         assert!(matches!(&result, Some(Err(SendError::NotSent(text))) if text.contains("not connected")), "{result:?}");

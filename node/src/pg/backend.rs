@@ -1,4 +1,4 @@
-//! Encodes and buffers the messages to a client.
+//! Encodes and buffers the messages to a client. A large buffer counts against the user's share of the memory.
 
 use bytes::BytesMut;
 use flotilla_sql_lite::{Column, Format, Notice, Output, Severity, SqlError, SqlState, TransactionStatus};
@@ -7,6 +7,7 @@ use pgwire::messages::{Message, copy, extendedquery, response};
 use tokio::io::{AsyncWriteExt, WriteHalf};
 
 use crate::listener::Stream;
+use crate::rpc::{ClientMemory, Reservation};
 
 /// Size of the buffered messages from which they are written without waiting for a flush, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -17,15 +18,27 @@ const FIELD_BYTES_MAX: usize = 4 << 10;
 pub(super) struct Writer {
     stream: WriteHalf<Stream>,
     buffer: BytesMut,
+    /// Covers `buffer` while that is large. `None` before authentication, when all messages are small.
+    memory: Option<Reservation>,
 }
 
 pub(super) fn connection_lost(cause: impl std::fmt::Display) -> SqlError {
     SqlError::new(SqlState::CONNECTION_FAILURE, format!("connection to client lost: {cause}"))
 }
 
+/// Returns the error for a message in either direction that does not fit into the user's share of the memory.
+pub(super) fn out_of_memory(what: &str) -> SqlError {
+    SqlError::new(SqlState::OUT_OF_MEMORY, format!("this user's share of the network buffers has no room for {what}"))
+        .with_hint("Send or select less data at a time, retry later, or raise --request-memory.")
+}
+
 impl Writer {
     pub(super) fn new(stream: WriteHalf<Stream>) -> Self {
-        Self { stream, buffer: BytesMut::new() }
+        Self { stream, buffer: BytesMut::new(), memory: None }
+    }
+
+    pub(super) fn charge_to(&mut self, client: &ClientMemory) {
+        self.memory = Some(client.reservation());
     }
 
     /// Buffers a message. Fails only if it is too large for the protocol.
@@ -37,11 +50,24 @@ impl Writer {
         })
     }
 
+    /// Buffers a row. Fails if it is large and there is no memory for it.
+    fn push_row(&mut self, row: &impl Message) -> Result<(), SqlError> {
+        let total = self.buffer.len() + row.message_length();
+        if let Some(memory) = self.memory.as_mut().filter(|_| total > 2 * BUFFER_BYTES) {
+            if row.message_length() <= BUFFER_BYTES {
+                memory.resize(total);
+            } else if !memory.try_hold(total) {
+                return Err(out_of_memory("a row of the result"));
+            }
+        }
+        self.push(row)
+    }
+
     pub(super) fn push_output(&mut self, output: Output) -> Result<(), SqlError> {
         let formats = |format, columns: i16| vec![i16::from(format == Format::Binary); columns.unsigned_abs().into()];
         match output {
             Output::RowDescription(columns) => self.push_columns(Some(columns)),
-            Output::DataRow { count, data } => self.push(&DataRow::new(data, count)),
+            Output::DataRow { count, data } => self.push_row(&DataRow::new(data, count)),
             Output::CommandComplete(tag) => self.push(&response::CommandComplete::new(tag)),
             Output::EmptyQuery => self.push(&response::EmptyQueryResponse::new()),
             Output::PortalSuspended => self.push(&extendedquery::PortalSuspended::new()),
@@ -59,7 +85,7 @@ impl Writer {
                 columns,
                 formats(format, columns),
             )),
-            Output::CopyData(data) => self.push(&copy::CopyData::new(data)),
+            Output::CopyData(data) => self.push_row(&copy::CopyData::new(data)),
             Output::CopyDone => self.push(&copy::CopyDone::new()),
         }
     }
@@ -101,10 +127,12 @@ impl Writer {
 
     /// Writes the buffered messages. If the future is dropped, the unwritten bytes stay in the buffer.
     pub(super) async fn flush(&mut self) -> Result<(), SqlError> {
-        let was_large = self.buffer.len() > 2 * BUFFER_BYTES;
+        let is_counted = self.memory.as_ref().is_some_and(|memory| memory.bytes() > 0);
+        let was_large = is_counted || self.buffer.len() > 2 * BUFFER_BYTES;
         self.stream.write_all_buf(&mut self.buffer).await.map_err(connection_lost)?;
         if was_large {
             self.buffer = BytesMut::new();
+            self.memory.iter_mut().for_each(|memory| memory.resize(0));
         }
         self.stream.flush().await.map_err(connection_lost)
     }

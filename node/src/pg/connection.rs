@@ -1,6 +1,6 @@
 //! The message loop of an authenticated connection.
 //!
-//! Two futures run in the connection's task. [`read_frames`] reads the socket and splits its bytes into *frames*, which
+//! Two futures run in the connection's task. [`Input::run`] reads the socket and splits its bytes into *frames*, which
 //! are messages that have not been decoded yet. [`Connection::serve`] handles them in order. The socket is thus read
 //! while a statement runs, so that a disconnect cancels the statement. Reading stops after `Terminate`, and pauses
 //! while the frames of two earlier reads are waiting. A disconnect is not noticed during that time.
@@ -11,38 +11,40 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
 use futures::future::{BoxFuture, OptionFuture};
 use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
 use pgwire::messages::startup::ParameterStatus;
-use tokio::io::{AsyncReadExt, ReadHalf};
+use tokio::io::ReadHalf;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
 use super::backend::{Writer, connection_lost};
-use super::frontend::{Frame, MESSAGE_BYTES_MAX, Request, Target, split_frame, tag, violation};
+use super::frontend::{Request, Target, tag, violation};
+use super::input::{Input, Received};
 use crate::auth::Principal;
 use crate::listener::Stream;
+use crate::rpc::Reservation;
 
-const READ_BYTES: usize = 16 << 10;
+/// The length up to which the reason in a `CopyFail` message is repeated in the error, in bytes.
+const COPY_FAIL_BYTES_MAX: usize = 4 << 10;
 
-/// Serves a session until the connection closes. `input` holds the bytes that were read ahead during the startup.
+/// Serves a session until the connection closes.
 /// `closing` is cancelled when the node drains or shuts down. The session then ends as soon as it is outside a
 /// transaction, or at the latest after the drain timeout.
 pub(super) async fn run(
     server: &Server,
     session: Session,
     principal: Principal,
-    reader: ReadHalf<Stream>,
-    input: BytesMut,
+    input: Input<ReadHalf<Stream>>,
     writer: Writer,
     closing: &CancellationToken,
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
-    let transport = Transport { writer, batches, frames: VecDeque::new() };
+    let transport = Transport { writer, batches, frames: VecDeque::new(), copy_memory: None };
     let mut connection = Connection { server, session, transport, skips_to_sync: false, is_ready: true };
     let drain_expired = async {
         closing.cancelled().await;
@@ -52,7 +54,7 @@ pub(super) async fn run(
     // future never completes, because `select!` would then drop `serve`, possibly in the middle of a commit.
     let read_and_terminate = async {
         let reason = tokio::select! {
-            error = read_frames(reader, input, &sender) => error,
+            error = input.run(&sender) => error,
             denial = principal.credential_ended() => {
                 let message = format!("terminating connection: {denial}");
                 SqlError::new(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, message)
@@ -81,47 +83,21 @@ fn shutting_down() -> SqlError {
     SqlError::new(SqlState::ADMIN_SHUTDOWN, "terminating connection because the node is draining or shutting down")
 }
 
-/// Reads the socket, and sends the complete frames of each read to `batches`. Returns only on end of file, an I/O error
-/// or an invalid message length.
-async fn read_frames(
-    mut reader: ReadHalf<Stream>,
-    mut input: BytesMut,
-    batches: &mpsc::Sender<Vec<Frame>>,
-) -> SqlError {
-    loop {
-        let frames = std::iter::from_fn(|| split_frame(&mut input, true, MESSAGE_BYTES_MAX).transpose());
-        let frames: Vec<_> = match frames.collect() {
-            Ok(frames) => frames,
-            Err(error) => return error,
-        };
-        let has_terminate = frames.iter().any(|frame| frame.tag == tag::TERMINATE);
-        if !frames.is_empty() && (batches.send(frames).await.is_err() || has_terminate) {
-            // Stop reading, but do not return. The end of file that follows `Terminate` would terminate the session,
-            // and the requests before `Terminate` must still run.
-            return std::future::pending().await;
-        }
-        input.reserve(READ_BYTES);
-        match reader.read_buf(&mut input).await {
-            Ok(0) => return connection_lost("end of file"),
-            Ok(_) => {}
-            Err(error) => return connection_lost(error),
-        }
-    }
-}
-
 /// The input and output of the connection. A running statement borrows it as its [`Client`], to send rows and to
 /// receive `COPY` data.
 struct Transport {
     writer: Writer,
-    /// The frames from [`read_frames`], in one batch for each read of the socket.
-    batches: mpsc::Receiver<Vec<Frame>>,
+    /// The frames from [`Input::run`], in one batch for each read of the socket.
+    batches: mpsc::Receiver<Vec<Received>>,
     /// The frames of the current batch that have not been handled yet.
-    frames: VecDeque<Frame>,
+    frames: VecDeque<Received>,
+    /// Covers the latest `CopyData` message while the statement processes it.
+    copy_memory: Option<Box<Reservation>>,
 }
 
 impl Transport {
     /// Returns the next message. This is cancel safe: no message is lost if the future is dropped.
-    async fn next(&mut self) -> Result<Frame, SqlError> {
+    async fn next(&mut self) -> Result<Received, SqlError> {
         loop {
             if let Some(frame) = self.frames.pop_front() {
                 return Ok(frame);
@@ -142,14 +118,20 @@ impl Client for Transport {
 
     fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>> {
         Box::pin(async move {
+            self.copy_memory = None;
             self.writer.flush().await?;
             loop {
-                let Frame { tag, body } = self.next().await?;
-                match tag {
-                    tag::COPY_DATA => return Ok(Some(body)),
+                let message = self.next().await?;
+                match message.tag {
+                    tag::COPY_DATA => {
+                        let (frame, memory) = message.into_frame()?;
+                        self.copy_memory = memory;
+                        return Ok(Some(frame.body));
+                    }
                     tag::COPY_DONE => return Ok(None),
                     tag::COPY_FAIL => {
-                        let reason = String::from_utf8_lossy(&body);
+                        let (frame, _memory) = message.into_frame()?;
+                        let reason = String::from_utf8_lossy(&frame.body[..frame.body.len().min(COPY_FAIL_BYTES_MAX)]);
                         return Err(SqlError::new(
                             SqlState::QUERY_CANCELED,
                             format!("COPY from stdin failed: {reason}"),
@@ -159,10 +141,10 @@ impl Client for Transport {
                     tag::FLUSH | tag::SYNC => {}
                     tag::TERMINATE => {
                         // The socket is not read after this message, so only the message loop can end the session.
-                        self.frames.push_front(Frame { tag, body });
+                        self.frames.push_front(message);
                         return Err(connection_lost("the client closed the connection during COPY from stdin"));
                     }
-                    _ => return Err(violation(format!("unexpected message type {tag:#04x} during COPY from stdin"))),
+                    tag => return Err(violation(format!("unexpected message type {tag:#04x} during COPY from stdin"))),
                 }
             }
         })
@@ -238,12 +220,16 @@ impl Connection<'_> {
 
     /// Runs a request, and returns whether it has succeeded. If not, the client has been sent the error. Returns `Err`
     /// only if the connection must close.
-    async fn handle(&mut self, frame: Frame) -> Result<bool, SqlError> {
-        let request = frame.into_request();
+    async fn handle(&mut self, message: Received) -> Result<bool, SqlError> {
+        let (request, _memory) = match message.into_frame() {
+            Ok((frame, memory)) => (frame.into_request(), memory),
+            Err(error) => (Err(error), None),
+        };
         let result = match &request {
             Ok(request) => self.execute(request).await,
             Err(error) => Err(error.clone()),
         };
+        self.transport.copy_memory = None;
         let Err(error) = result else { return Ok(true) };
         self.session.fail().await;
         let sql = match &request {

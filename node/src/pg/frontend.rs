@@ -59,19 +59,25 @@ pub(super) fn violation(message: impl Into<String>) -> SqlError {
     SqlError::new(SqlState::PROTOCOL_VIOLATION, message)
 }
 
-/// Removes the next message from `buffer`, if it is complete. A startup message is not `tagged` with a type byte.
-pub(super) fn split_frame(buffer: &mut BytesMut, tagged: bool, bytes_max: usize) -> Result<Option<Frame>, SqlError> {
+/// Returns the size of the next message in `buffer`, once its length has arrived. A startup message is not `tagged`
+/// with a type byte.
+pub(super) fn frame_bytes(buffer: &[u8], tagged: bool, bytes_max: usize) -> Result<Option<usize>, SqlError> {
     let offset = usize::from(tagged);
     let Some(mut length) = buffer.get(offset..offset + 4) else { return Ok(None) };
     let length = length.get_u32() as usize;
     if !(4..=bytes_max).contains(&length) {
         return Err(violation(format!("invalid message length {length}: the limit is {bytes_max} bytes")));
     }
-    if buffer.len() < offset + length {
+    Ok(Some(offset + length))
+}
+
+/// Removes the next message from `buffer`, if it is complete.
+pub(super) fn split_frame(buffer: &mut BytesMut, tagged: bool, bytes_max: usize) -> Result<Option<Frame>, SqlError> {
+    let Some(bytes) = frame_bytes(buffer, tagged, bytes_max)?.filter(|bytes| *bytes <= buffer.len()) else {
         return Ok(None);
-    }
-    let message = buffer.split_to(offset + length).freeze();
-    Ok(Some(Frame { tag: message[0], body: message.slice(offset + 4..) }))
+    };
+    let message = buffer.split_to(bytes).freeze();
+    Ok(Some(Frame { tag: message[0], body: message.slice(usize::from(tagged) + 4..) }))
 }
 
 impl Frame {

@@ -3,7 +3,7 @@
 //! ```text
 //!  listener ─► startup.rs ─► connection.rs ─► flotilla_sql_lite::Session
 //!  TLS         SCRAM         the message loop
-//!                 ├── frontend.rs decodes, backend.rs encodes
+//!                 ├── input.rs reads, frontend.rs decodes, backend.rs encodes
 //!                 └── cancel.rs ─► the session's node or gateway
 //! ```
 //!
@@ -19,6 +19,7 @@ mod connection;
 mod frontend;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod input;
 mod scram;
 mod startup;
 
@@ -32,6 +33,7 @@ use flotilla_sql_lite::{Engine, EngineConfig, EngineServices, Roles, SqlError, S
 use flotilla_system::auth::Catalog;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -41,8 +43,8 @@ use crate::clock::NodeClock;
 use crate::cluster::Cluster;
 use crate::listener::Listener;
 use crate::peer::{Peers, SqlInstance};
-use crate::rpc::NodeContext;
-use crate::sql_threads::SqlThreads;
+use crate::rpc::{Buffers, NodeContext};
+use crate::sql_threads::{SqlThreads, release_thread};
 use crate::system::{CatalogCache, System};
 
 /// Time that shutdown allows terminated sessions to finish a commit and to send their error.
@@ -105,8 +107,10 @@ impl Server {
             range_ids: Arc::clone(cluster.range_ids()),
             stores: Arc::new(stores),
         };
-        let engine =
-            Engine::new(services, EngineConfig { memory_bytes: self.config.memory_bytes, seed: rand::random() });
+        let engine = Engine::new(
+            services,
+            EngineConfig { memory_bytes: self.config.memory_bytes, seed: rand::random(), release_thread },
+        );
         cancel::exchange_signals(&engine, peers);
         let instance = peers.sql_instance().expect("the peer layer is attached");
         assert!(self.engine.set((engine.clone(), instance)).is_ok(), "the SQL engine was started twice");
@@ -120,17 +124,18 @@ impl Server {
         }
     }
 
-    /// Starts the SQL threads, and serves `listener` on them.
+    /// Starts the SQL threads, and serves `listener` on them. Large messages count against `buffers`.
     ///
     /// # Errors
     /// Fails if the threads cannot be started.
-    pub(crate) fn serve(self: &Arc<Self>, listener: Listener) -> io::Result<OpenPort> {
-        // A statement keeps its thread while it is planned, so its cancel request needs a second one.
+    pub(crate) fn serve(self: &Arc<Self>, listener: Listener, buffers: Buffers) -> io::Result<OpenPort> {
+        // A statement can keep its thread for a time slice, during which a second one serves the other sessions.
         let count = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).max(2);
         let threads = SqlThreads::start("sql", count)?;
         let (server, stop) = (Arc::clone(self), self.stop.clone().cancelled_owned());
-        let serving = threads.handle().spawn(listener.serve(move |connection| startup::run(server, connection), stop));
-        Ok(OpenPort { server: Arc::clone(self), serving, _threads: threads })
+        let run = move |connection| startup::run(server, buffers, connection);
+        let serving = threads.handle().spawn(listener.serve(run, stop));
+        Ok(OpenPort { server: Arc::clone(self), serving, threads })
     }
 
     /// Rejects connections and closes the sessions while the node is draining. Load balancers first get the time `wait`
@@ -180,10 +185,15 @@ impl Server {
 pub(crate) struct OpenPort {
     server: Arc<Server>,
     serving: JoinHandle<()>,
-    _threads: SqlThreads,
+    threads: SqlThreads,
 }
 
 impl OpenPort {
+    /// Returns the runtime of the sessions.
+    pub(crate) fn runtime(&self) -> &Handle {
+        self.threads.handle()
+    }
+
     /// Closes the port, and waits until the sessions have ended. Call this at most once.
     pub(crate) async fn close(&mut self) {
         self.server.stop.cancel();

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use flotilla_security::password::Verifier;
-use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState};
+use flotilla_sql_lite::{ConnectOptions, Login, Session, SqlError, SqlState};
 use flotilla_system::auth::NAME_BYTES_MAX;
 use pgwire::messages::startup::{Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey};
 use ring::digest;
@@ -20,13 +20,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::backend::{Writer, connection_lost};
 use super::frontend::{Frame, STARTUP_BYTES_MAX, Startup, split_frame, tag, violation};
+use super::input::Input;
 use super::scram::{Exchange, MECHANISM};
 use super::{RETRY_HINT, Server, connection};
 use crate::auth::{Principal, Source, audit};
 use crate::listener::{Connection, Control, Stream};
+use crate::rpc::Buffers;
 
 /// Serves one connection until it closes.
-pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }: Connection) {
+pub(super) async fn run(server: Arc<Server>, buffers: Buffers, Connection { stream, control, .. }: Connection) {
     let is_encrypted = stream.is_encrypted();
     let (reader, writer) = tokio::io::split(stream);
     let mut handshake =
@@ -35,8 +37,10 @@ pub(super) async fn run(server: Arc<Server>, Connection { stream, control, .. }:
     match handshake.run(is_encrypted, &closing).await {
         Ok(Some((session, principal))) => {
             control.set_handshake_done();
-            let Handshake { reader, input, writer, .. } = handshake;
-            connection::run(&server, session, principal, reader, input, writer, &closing).await;
+            let Handshake { reader, input: buffer, mut writer, .. } = handshake;
+            let memory = buffers.client(&principal.consumer());
+            writer.charge_to(&memory);
+            connection::run(&server, session, principal, Input { reader, buffer, memory }, writer, &closing).await;
         }
         Ok(None) => {}
         Err(error) => handshake.writer.close(&error).await,
@@ -72,14 +76,17 @@ impl Handshake<'_> {
             // libpq sends these without TLS. The secret key is their only credential.
             Startup::Cancel { process_id, secret } => {
                 if let Some((engine, _)) = server.engine.get() {
-                    server.cancel_limiter.cancel(engine.clone(), process_id, secret).await;
+                    server.cancel_limiter.cancel(engine.clone(), process_id, secret, self.control.info.remote).await;
                 }
                 return Ok(None);
             }
             Startup::Connect { minor_version, parameters } => self.negotiate(minor_version, parameters)?,
         };
         if self.control.info.secure && !is_encrypted {
-            return Err(rejected("this server requires TLS").with_hint("Connect with sslmode=verify-full."));
+            let user = parameters.get("user").map(String::as_str);
+            return Err(self
+                .reject_login(user, "this server requires TLS")
+                .with_hint("Connect with sslmode=verify-full."));
         }
         let user = parameters.remove("user").filter(|user| (1..=NAME_BYTES_MAX).contains(&user.len()));
         let user = user.ok_or_else(|| rejected("the startup message has no valid user name"))?;
@@ -88,13 +95,18 @@ impl Handshake<'_> {
         server.context.cut_off().map_or(Ok(()), |reason| Err(not_ready(&reason)))?;
         let principal = self.authenticate(&user).await?;
         self.control.info.set_authenticated();
+        self.control.info.charge_to(&principal.consumer()).map_err(|cause| {
+            SqlError::new(SqlState::TOO_MANY_CONNECTIONS, format!("too many connections for role \"{user}\": {cause}"))
+                .with_hint("Close idle connections, connect to another node, or raise --connections-max.")
+        })?;
         self.writer.push(&Authentication::Ok)?;
 
         let (process_id, cancel_secret) = (server.unused_process_id(engine, *instance)?, rand::random());
         let database = parameters.remove("database").filter(|name| !name.is_empty()).unwrap_or_else(|| user.clone());
         let (settings, client_address) =
             (parameters.into_iter().collect(), Some(self.control.info.remote.ip().to_string()));
-        let options = ConnectOptions { user, database, settings, client_address, process_id, cancel_secret };
+        let login = Login { password_generation: principal.actor().generation, auditor: principal.auditor() };
+        let options = ConnectOptions { user, login, database, settings, client_address, process_id, cancel_secret };
         let session = engine.connect(options).await?;
         self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;
         Ok(Some((session, principal)))
@@ -128,12 +140,18 @@ impl Handshake<'_> {
             return self.check_password(user).await;
         }
         if info.certificate.as_ref().is_some_and(|certificate| certificate.subject != user) {
-            return Err(rejected(format!("the client certificate is not for user \"{user}\"")));
+            return Err(self.reject_login(Some(user), &format!("the client certificate is not for user \"{user}\"")));
         }
         if cache.current().privileges(user).is_none() {
-            return Err(rejected(format!("user \"{user}\" does not exist")));
+            return Err(self.reject_login(Some(user), &format!("user \"{user}\" does not exist")));
         }
         Ok(Principal::of_sql_connection(user, info, cache))
+    }
+
+    /// Audits a failed login, and returns its error.
+    fn reject_login(&self, user: Option<&str>, cause: &str) -> SqlError {
+        audit::failed_login(user, self.control.info.remote, cause);
+        rejected(cause)
     }
 
     /// Runs a SCRAM exchange. An unknown user goes through the same steps, and gets the same error.

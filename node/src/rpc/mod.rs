@@ -9,7 +9,7 @@
 //!
 //! Admission validates sizes, computes the deadline and applies the concurrency limits. The handlers convert between
 //! protobuf messages and domain types, and leave routing and retries to [`flotilla_kv::Router`]. Errors carry a stable
-//! reason (docs/reference/errors.md). buffers/ bounds the memory of requests and responses in transit.
+//! reason (docs/reference/errors.md). buffers/ bounds the memory of requests and responses.
 //!
 //! Key-value operations have one implementation (kv/operations.rs), which serves both unary RPCs and `Kv.Stream`
 //! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its
@@ -60,6 +60,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
 pub use buffers::Buffers;
+pub(crate) use buffers::{ClientMemory, Reservation};
 pub use context::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 pub(crate) use driver::locate as locate_driver;
 pub use placement::whatif::plan_topology;
@@ -158,12 +159,14 @@ pub async fn services(
         Ok(request)
     };
     let recovery = Arc::new(RecoveryService { admission: admission.clone() });
+    let node_context = Arc::clone(&admission.context);
     let forwarded = Routes::new(InterceptedService::new(placement(false), from_node.clone()))
+        .add_service(crate::backup::peer_service(move || node_context.backups()))
         .add_service(SurvivorServer::from_arc(Arc::clone(&recovery)).max_decoding_message_size(max))
         .add_service(InterceptedService::new(backups(false), from_node.clone()))
         .add_service(InterceptedService::new(nodes(false), from_node));
     let (placement, nodes, backups) = (placement(true), nodes(true), backups(true));
-    let buffers = admission.buffers.clone();
+    let (buffers, router_catalog) = (admission.buffers.clone(), Arc::clone(admission.context.catalog()));
     let diagnostics = DiagnosticsServer::new(DiagnosticsService::new(admission.clone(), render_metrics));
     let watches = WatchesServer::new(WatchService { admission: admission.clone() });
     let coordination = Arc::new(CoordinationService { admission: admission.clone() });
@@ -194,6 +197,6 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    let clients = GrpcRouter::new(authenticator, kv, others, buffers.clone(), max);
+    let clients = GrpcRouter::new(authenticator, kv, others, router_catalog);
     Ok(Services { clients, buffers, forwarded, shared })
 }

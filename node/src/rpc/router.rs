@@ -3,8 +3,11 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_proto::v1::kv_server::{KvServer, SERVICE_NAME};
+use flotilla_system::auth::ROOT;
+use flotilla_types::budget::Consumer;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::body::Body;
@@ -14,11 +17,16 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 use tracing::Instrument as _;
 
-use super::buffers::{Buffers, RequestBody};
+use super::buffers::{ConnectionMemory, RequestBody, Rpc};
 use super::kv::KvService;
-use super::status::denial_status;
+use super::status::{denial_status, internal, overloaded};
 use crate::auth::audit::Action;
-use crate::auth::{Accepted, Authenticator};
+use crate::auth::{Accepted, Authenticator, Principal};
+use crate::listener::{ConnectionInfo, remote_host};
+use crate::system::CatalogCache;
+
+/// Retry delay suggested to a client that has too many connections.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The only way from the client port to the gRPC services. Cloning is cheap.
 #[derive(Clone)]
@@ -28,8 +36,29 @@ struct Services {
     authenticator: Authenticator,
     kv: KvServer<KvService>,
     others: Routes,
-    buffers: Buffers,
-    message_bytes_max: usize,
+    catalog: Arc<CatalogCache>,
+}
+
+impl Services {
+    /// Charges a request, and its connection if that is new, to the shares of its user.
+    fn begin_rpc(&self, request: &Request<Incoming>) -> Result<Arc<Rpc>, Status> {
+        let extensions = request.extensions();
+        let connection = extensions.get::<Arc<ConnectionInfo>>().zip(extensions.get::<Arc<ConnectionMemory>>());
+        let (info, memory) = connection.ok_or_else(|| internal("a request has no connection"))?;
+        let consumer = extensions.get::<Principal>().map_or_else(|| self.consumer_of(info), Principal::consumer);
+        let full = |cause| overloaded(&format!("too many connections, {cause} (--connections-max)"), RETRY_AFTER);
+        info.charge_to(&consumer).map_err(full)?;
+        memory.begin_rpc(&consumer)
+    }
+
+    /// Returns the party to charge for a request that needs no credentials.
+    fn consumer_of(&self, connection: &ConnectionInfo) -> Consumer {
+        let subject = connection.certificate.as_ref().map(|certificate| certificate.subject.as_str());
+        let name = if connection.secure { subject } else { Some(ROOT) };
+        let user =
+            name.and_then(|name| Some(Consumer::user(name, self.catalog.current().privileges(name)?.is_admin())));
+        user.unwrap_or_else(|| Consumer::Unauthenticated(remote_host(connection.remote.ip())))
+    }
 }
 
 fn is_kv_path(path: &str) -> bool {
@@ -41,10 +70,9 @@ impl GrpcRouter {
         authenticator: Authenticator,
         kv: KvServer<KvService>,
         others: Routes,
-        buffers: Buffers,
-        message_bytes_max: usize,
+        catalog: Arc<CatalogCache>,
     ) -> Self {
-        Self(Arc::new(Services { authenticator, kv, others, buffers, message_bytes_max }))
+        Self(Arc::new(Services { authenticator, kv, others, catalog }))
     }
 
     /// Authenticates a request and dispatches it to its service. Skips `poll_ready`, because these services are always
@@ -61,11 +89,18 @@ impl GrpcRouter {
             };
             // Only the paths of known RPCs get here, so the span has no text that a client chose.
             let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
-            let request = RequestBody::wrap(request, &services.buffers, services.message_bytes_max);
-            let response = if is_kv_path(request.uri().path()) {
-                services.kv.clone().call(request).instrument(span).await?
-            } else {
-                services.others.clone().call(request).instrument(span).await?
+            let response = match services.begin_rpc(&request) {
+                Ok(rpc) => {
+                    let request = RequestBody::wrap(request.map(Body::new), Arc::clone(&rpc));
+                    let mut response = if is_kv_path(request.uri().path()) {
+                        services.kv.clone().call(request).instrument(span).await?
+                    } else {
+                        services.others.clone().call(request).instrument(span).await?
+                    };
+                    response.extensions_mut().insert(rpc);
+                    response
+                }
+                Err(status) => status.into_http(),
             };
             if let Some(action) = action {
                 audit_result(action, &response);

@@ -52,15 +52,17 @@ where
             }
             pending().await
         };
-        let (remote, responses) = (connection.control.info.remote, Responses::new(buffers));
-        let tracked = Arc::clone(&responses);
-        let handler = move |request: Request<Incoming>| {
-            let track = tracked.tracker(request.uri().path());
-            handler(request).map_ok(track)
+        let (remote, memory) = (connection.control.info.remote, buffers.add_connection());
+        let responses = Responses::new(Arc::clone(&memory));
+        let (tracked, shared) = (Arc::clone(&responses), Arc::clone(&memory));
+        let handler = move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(Arc::clone(&shared));
+            handler(request).map_ok(tracked.tracker())
         };
         tokio::select! {
             () = http2::serve(connection, settings, PINGS, handler) => {}
             () = responses.supervise() => tracing::warn!(%remote, "closed a connection that has many stalled streams"),
+            () = memory.must_close() => {}
             () = close_before_expiry => {}
         }
     };

@@ -43,6 +43,8 @@ pub(super) struct NodeState {
     identity: OnceLock<(ClusterId, NodeId)>,
     components: ArcSwapOption<Components>,
     stopping: AtomicBool,
+    /// Whether the threads of the SQL sessions have stopped running new tasks.
+    pub(super) sql_is_stalled: AtomicBool,
     catalog: Arc<CatalogCache>,
     login_throttle: Arc<Mutex<Throttle>>,
     certificate: CertificateStatus,
@@ -74,7 +76,18 @@ impl NodeState {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
         let (catalog, login_throttle) = (CatalogCache::new(), Arc::default());
-        Arc::new(Self { clock, role, identity, components, stopping, catalog, login_throttle, certificate, config })
+        Arc::new(Self {
+            clock,
+            role,
+            identity,
+            components,
+            stopping,
+            sql_is_stalled: AtomicBool::new(false),
+            catalog,
+            login_throttle,
+            certificate,
+            config,
+        })
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
@@ -200,6 +213,9 @@ impl NodeContext for NodeState {
     fn not_serving(&self) -> Option<String> {
         if let Some(problem) = self.certificate.problem() {
             return Some(problem.to_owned());
+        }
+        if self.sql_is_stalled.load(Ordering::Relaxed) {
+            return Some("the SQL threads do not respond".to_owned());
         }
         if matches!(self.role, Role::Gateway(_)) {
             return self.gateway_not_serving();

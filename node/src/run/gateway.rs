@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_kv::Router;
+use flotilla_system::nodes::last_recovery;
 use flotilla_types::{Contact, NodeId, VersionRange};
 use futures::future::BoxFuture;
 use metrics::gauge;
@@ -22,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::{NodeState, Role};
 use super::routing::start_router;
 use super::servers::{Listeners, Servers};
-use super::{NodeError, first_panic, new_peers};
+use super::{NodeError, ProcessMemory, Watchdog, first_panic, new_peers, thread_error};
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
 use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
@@ -36,6 +38,7 @@ const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the nodes may disagree with the clock before the gateway exits. The HLC never steps back, so only a restart
 /// helps once a wall clock that was far ahead has been corrected.
 const WRONG_CLOCK_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A running gateway. Call [`Gateway::stop`] to shut it down.
 pub struct Gateway {
@@ -69,10 +72,10 @@ impl Gateway {
 
     async fn start_unboxed(config: GatewayConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let budget = FileBudget::for_gateway(open_file_limit())?;
+        let budget = FileBudget::for_gateway(open_file_limit())?.within_memory(config.memory.total, config.connections);
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let listeners =
-            Listeners::bind(&sockets, &config.listen, config.http.as_deref(), config.sql_listen.as_deref()).await?;
+        let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
+        let listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
         let sql = listeners.sql_address();
         let (client, http) = listeners.addresses();
         sockets.log_warnings(&config.advertise);
@@ -88,9 +91,9 @@ impl Gateway {
         );
         let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, _) = listeners
-            .serve(Arc::clone(&context) as _, config.admission, &sql_server, metrics, config.profiling)
-            .await?;
+        let (servers, _) =
+            listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;
+        peers.start_heartbeat_thread().await.map_err(thread_error)?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
         let lifecycle =
@@ -121,6 +124,14 @@ impl Gateway {
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         self.context.not_serving()
+    }
+
+    /// Starts a thread that cancels the largest consumers of memory when the process nears its limit.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn watch_memory(&self, memory: ProcessMemory) -> Result<Watchdog, NodeError> {
+        Watchdog::start(memory, Arc::clone(&self.context), self.servers.buffers.clone()).map_err(thread_error)
     }
 
     /// Waits until the gateway stops on its own because of an error. Call [`Gateway::stop`] next, which returns it.
@@ -186,10 +197,15 @@ impl Lifecycle {
             () = stop.cancelled() => Ok(()),
             reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
             error = first_panic(&mut tasks) => Err(error),
+            () = recovery_recorded(&router) => Err(NodeError::Restart),
             wrong = self.monitor() => Err(NodeError::Clock(wrong)),
         };
-        if let Err(error) = &result {
-            tracing::error!(%error, "gateway is stopping because of an error");
+        match &result {
+            Ok(()) => {}
+            Err(NodeError::Restart) => {
+                tracing::warn!("restarting, because the cluster has recovered from a lost quorum")
+            }
+            Err(error) => tracing::error!(%error, "gateway is stopping because of an error"),
         }
         background.shutdown(ROLLBACK_TIMEOUT).await;
         tasks.shutdown().await;
@@ -220,6 +236,20 @@ impl Lifecycle {
             {
                 return wrong;
             }
+        }
+    }
+}
+
+/// Waits until the cluster has recorded another recovery from a lost quorum. That may have rolled back the users, the
+/// settings and the SQL catalog, whose caches never accept an older version.
+async fn recovery_recorded(router: &Router) {
+    let (mut interval, mut first) = (ticks(RECOVERY_POLL_INTERVAL), None);
+    loop {
+        interval.tick().await;
+        if let Ok(last) = last_recovery(router, router.clock().mono() + RECOVERY_POLL_INTERVAL).await
+            && *first.get_or_insert(last) != last
+        {
+            return;
         }
     }
 }

@@ -11,6 +11,7 @@
 //!
 //! [`Gateway`] runs the same services without a store.
 
+mod adoptions;
 mod context;
 mod gateway;
 mod member;
@@ -19,6 +20,7 @@ mod servers;
 pub mod single_node;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,6 +42,7 @@ use self::context::{NodeState, Role};
 pub use self::gateway::Gateway;
 use self::member::Member;
 use self::servers::{Listeners, Servers, listen};
+pub use self::watchdog::{ProcessMemory, Watchdog};
 use crate::backup::NodeBackups;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
@@ -115,7 +118,8 @@ pub enum NodeError {
     /// The node was removed from its cluster, by a decommission or a recovery. Exit code 7.
     #[error("{0}")]
     Removed(String),
-    /// The node has staged a recovery plan, and applies it when it is started again. `flotilla start` does that itself.
+    /// The node has staged a recovery plan, and applies it when it is started again; or a gateway has noticed a
+    /// recovery, and must discard its caches. `flotilla start` and `flotilla gateway` restart by themselves.
     #[error("the node must restart to apply a recovery plan")]
     Restart,
     /// A gateway's clock has disagreed with the nodes for too long. Exit code 6.
@@ -192,10 +196,10 @@ impl Node {
 
     async fn start_unboxed(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let budget = FileBudget::for_node(open_file_limit())?;
+        let budget = FileBudget::for_node(open_file_limit())?.within_memory(config.memory.total, config.connections);
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let listeners =
-            Listeners::bind(&sockets, &config.listen, config.http.as_deref(), config.sql_listen.as_deref()).await?;
+        let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
+        let listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
         let sql = listeners.sql_address();
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
@@ -245,10 +249,10 @@ impl Node {
         let job_thread = SqlThreads::start("jobs", 1).map_err(NodeError::SqlThreads)?;
         let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, forwarded) = listeners
-            .serve(Arc::clone(&context) as _, config.admission, &sql_server, metrics, config.profiling)
-            .await?;
-        peer::serve(&peers, peer_listener, forwarded, servers.stop.clone());
+        let (servers, forwarded) =
+            listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;
+        let peer_listener = peers.start_heartbeat_thread().await.and_then(|runtime| peer_listener.move_to(runtime));
+        peer::serve(&peers, peer_listener.map_err(thread_error)?, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
             config,
             contact,
@@ -316,6 +320,14 @@ impl Node {
     /// Makes the periodic checks for expired certificates use a time that is `ahead` of the wall clock. For tests.
     pub fn skew_certificate_clock(&self, ahead: Duration) {
         self.certificates.skew_clock(ahead);
+    }
+
+    /// Starts a thread that cancels the largest consumers of memory when the process nears its limit.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn watch_memory(&self, memory: ProcessMemory) -> Result<Watchdog, NodeError> {
+        Watchdog::start(memory, Arc::clone(&self.context), self.servers.buffers.clone()).map_err(thread_error)
     }
 
     /// Returns a receiver that tracks the node's lifecycle stage.
@@ -503,7 +515,8 @@ impl Lifecycle {
         let mut member = member?;
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers);
-        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, self.job_thread.handle().clone());
+        let job_runtime = self.job_thread.handle().clone();
+        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, &self.peers, job_runtime);
         member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
@@ -546,6 +559,10 @@ async fn first_panic(tasks: &mut JoinSet<()>) -> NodeError {
     std::future::pending().await
 }
 
+fn thread_error(error: io::Error) -> NodeError {
+    NodeError::Thread(error.to_string())
+}
+
 /// Runs blocking disk I/O on a new thread and waits for the result.
 async fn run_blocking<T: Send + 'static>(
     name: &str,
@@ -556,10 +573,7 @@ async fn run_blocking<T: Send + 'static>(
         // The receiver is gone if the waiting task was cancelled.
         let _ = done.send(work());
     };
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(run)
-        .map_err(|error| NodeError::Thread(error.to_string()))?;
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(thread_error)?;
     outcome.await.map_err(|_| NodeError::Thread(format!("'{name}' panicked")))
 }
 

@@ -2,24 +2,30 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::NodeError;
-use crate::auth::Authenticator;
+use super::context::NodeState;
+use crate::auth::{AllowedHosts, Authenticator};
 use crate::console::Console;
 use crate::listener::{Listener, Port, Sockets};
 use crate::observability::http;
 use crate::pg;
-use crate::rpc::{self, AdmissionConfig, NodeContext};
+use crate::rpc::{self, AdmissionConfig, Buffers, NodeContext};
 
 /// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which the SQL threads are probed, and the number of intervals after which they count as stalled.
+const SQL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const SQL_PROBE_MISSES: u32 = 3;
 
 pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
     let (purpose, option) = match port {
@@ -36,6 +42,7 @@ pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Resu
 pub(super) struct Listeners {
     client: Listener,
     http: Option<Listener>,
+    http_hosts: AllowedHosts,
     sql: Option<Listener>,
 }
 
@@ -45,11 +52,12 @@ impl Listeners {
         client: &str,
         http: Option<&str>,
         sql: Option<&str>,
+        http_hosts: AllowedHosts,
     ) -> Result<Self, NodeError> {
         let client = listen(sockets, Port::Client, client).await?;
         let http = OptionFuture::from(http.map(|address| listen(sockets, Port::Http, address))).await.transpose()?;
         let sql = OptionFuture::from(sql.map(|address| listen(sockets, Port::Sql, address))).await.transpose()?;
-        Ok(Self { client, http, sql })
+        Ok(Self { client, http, http_hosts, sql })
     }
 
     pub(super) fn sql_address(&self) -> Option<SocketAddr> {
@@ -64,30 +72,54 @@ impl Listeners {
     /// Starts serving. Also returns the services to which other processes forward requests, for a node's peer port.
     pub(super) async fn serve(
         self,
-        context: Arc<dyn NodeContext>,
+        state: Arc<NodeState>,
         admission: AdmissionConfig,
         sql_server: &Arc<pg::Server>,
         metrics: Option<PrometheusHandle>,
         profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
         let stop = CancellationToken::new();
+        let context: Arc<dyn NodeContext> = Arc::<NodeState>::clone(&state);
         let endpoints = endpoints(Arc::clone(&context), Arc::clone(sql_server), metrics, profiling);
         let metrics_source = endpoints.clone();
         let render_metrics = Box::new(move || metrics_source.render_metrics());
         let rpc::Services { clients, buffers, forwarded, shared } =
             rpc::services(Arc::clone(&context), admission, render_metrics, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
-        let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
-        let sql = self.sql.map(|listener| sql_server.serve(listener)).transpose().map_err(NodeError::SqlThreads)?;
+        let grpc = rpc::serve(dispatch, self.client, buffers.clone(), stop.clone().cancelled_owned());
+        let mut tasks = vec![tokio::spawn(grpc)];
+        let sql = self.sql.map(|listener| sql_server.serve(listener, buffers.clone()));
+        let sql = sql.transpose().map_err(NodeError::SqlThreads)?;
+        if let Some(sql) = &sql {
+            tasks.push(tokio::spawn(probe_sql(sql.runtime().clone(), state, stop.clone())));
+        }
         let console = Console::new(context, shared);
         let forwarded = console.add_peer_service(forwarded);
         tasks.push(tokio::spawn(Arc::clone(&console).run(endpoints.metrics.clone(), stop.clone())));
         if let Some(listener) = self.http {
-            let served = http::serve(listener, endpoints, console.http_routes(), stop.clone().cancelled_owned());
+            let stopped = stop.clone().cancelled_owned();
+            let served = http::serve(listener, self.http_hosts, endpoints, console.http_routes(), stopped);
             tasks.push(tokio::spawn(served));
         }
-        Ok((Servers { tasks, sql, stop }, forwarded))
+        Ok((Servers { tasks, sql, buffers, stop }, forwarded))
     }
+}
+
+/// Makes the process unready while `threads` do not run a task. gRPC needs no probe: `/readyz` runs on its threads.
+/// Counting timeouts, and not the elapsed time, keeps a pause of the whole process from looking like a stall.
+async fn probe_sql(threads: Handle, state: Arc<NodeState>, stop: CancellationToken) {
+    let probe = async {
+        loop {
+            tokio::time::sleep(SQL_PROBE_INTERVAL).await;
+            let (mut task, mut misses) = (threads.spawn(async {}), 0);
+            while tokio::time::timeout(SQL_PROBE_INTERVAL, &mut task).await.is_err() {
+                misses += 1;
+                state.sql_is_stalled.store(misses >= SQL_PROBE_MISSES, Ordering::Relaxed);
+            }
+            state.sql_is_stalled.store(false, Ordering::Relaxed);
+        }
+    };
+    let _: Option<()> = stop.run_until_cancelled(probe).await;
 }
 
 fn endpoints(
@@ -113,7 +145,8 @@ fn endpoints(
 /// The running servers. They own the SQL threads, so drop them only after the KV router has shut down.
 pub(super) struct Servers {
     tasks: Vec<JoinHandle<()>>,
-    sql: Option<pg::OpenPort>,
+    pub(super) sql: Option<pg::OpenPort>,
+    pub(super) buffers: Buffers,
     /// Cancelled by [`Servers::stop`].
     pub(super) stop: CancellationToken,
 }

@@ -1,4 +1,4 @@
-//! Tests that a node's background work does not end silently.
+//! Tests that a node's background work does not end silently, and is not delayed by blocked threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,6 +22,51 @@ async fn panic_in_a_background_task_stops_the_node() {
     let stopped = node.stop().await;
     assert!(ended.is_ok(), "the node kept running");
     assert_eq!(stopped.unwrap_err().exit_code(), 1);
+}
+
+#[tokio::test]
+async fn heartbeats_continue_while_the_runtime_that_serves_clients_is_blocked() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = member(&dirs[0]).await;
+    let join = vec![first.peer_address().to_string()];
+    let second = Node::start(NodeConfig { join, ..NodeConfig::local(dirs[1].path().to_owned()) }, None).await.unwrap();
+    while first.peers.reachable().is_empty() || second.peers.reachable().is_empty() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    // This thread is the runtime of both nodes. Each measurement is a frame and its response on a heartbeat stream.
+    for node in [&first, &second] {
+        let round_trip = || node.peers.statuses()[0].round_trip;
+        let (before, started) = (round_trip(), std::time::Instant::now());
+        while round_trip().is_none() || round_trip() == before {
+            assert!(started.elapsed() < 4 * TIMEOUT, "no heartbeat was answered: {:?}", node.peers.statuses());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+    second.stop().await.unwrap();
+    first.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn node_is_not_ready_while_its_sql_threads_are_blocked() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = NodeConfig { sql_listen: Some("127.0.0.1:0".to_owned()), ..NodeConfig::local(dir.path().to_owned()) };
+    let node = Node::start(config, None).await.unwrap();
+    let wait_until_stalled_is = async |expected: bool| {
+        let started = std::time::Instant::now();
+        while node.not_ready().is_some_and(|reason| reason.contains("SQL threads")) != expected {
+            assert!(started.elapsed() < 4 * TIMEOUT, "{:?}", node.not_ready());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let threads = node.servers.sql.as_ref().unwrap().runtime();
+    let (unblock, blocked) = crossbeam::channel::bounded::<()>(0);
+    for blocked in vec![blocked; threads.metrics().num_workers()] {
+        threads.spawn(async move { blocked.recv() });
+    }
+    wait_until_stalled_is(true).await;
+    drop(unblock);
+    wait_until_stalled_is(false).await;
+    node.stop().await.unwrap();
 }
 
 #[test]

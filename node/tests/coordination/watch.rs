@@ -14,7 +14,7 @@ use super::{acquire, connect, final_reason, next, put_op, session, start, value}
 use crate::test_node::{Cluster, eventually, ready_gateway, reason, soon, stall_tolerant_config, start_node, text};
 
 fn after(timestamp: Option<v1::Timestamp>) -> Option<v1::WatchCursor> {
-    Some(v1::WatchCursor { timestamp, key: None })
+    Some(v1::WatchCursor { timestamp, key: None, cluster: None })
 }
 
 /// Reads at least `count` events, up to a complete cursor.
@@ -43,6 +43,8 @@ async fn watch_sends_the_changes_of_its_span_and_resumes_from_any_cursor() {
     let mut watch = open(None).await.unwrap();
     let first = next(&mut watch).await;
     assert_eq!(first.events, []);
+    let foreign = first.cursor.clone().map(|own| v1::WatchCursor { cluster: Some(!own.cluster.unwrap()), ..own });
+    assert_eq!(reason(&open(foreign).await.map(drop).unwrap_err()), Reason::HistoryReset);
     ok!(node, Admin.split, SplitRequest { key: keys::user(b"m").into_bytes() });
     let written = ok!(node, Kv.batch, BatchRequest { ops: ["y", "x", "b", "a"].map(|key| put_op(key, "new")).into() });
     ok!(node, Kv.delete, DeleteRequest { key: text("x") });
@@ -54,10 +56,11 @@ async fn watch_sends_the_changes_of_its_span_and_resumes_from_any_cursor() {
     assert_eq!([all[0].timestamp, all[1].timestamp], [written.timestamp; 2]);
     assert!(all[0].txn_id == all[1].txn_id && all[1].txn_id != all[2].txn_id);
 
-    let partial = Some(v1::WatchCursor { timestamp: written.timestamp, key: Some(text("b")) });
+    let partial = Some(v1::WatchCursor { timestamp: written.timestamp, key: Some(text("b")), cluster: None });
     for (skipped, cursor) in [first.cursor, partial, after(written.timestamp)].into_iter().enumerate() {
         let mut resumed = open(cursor.clone()).await.unwrap();
-        assert_eq!(next(&mut resumed).await.cursor, cursor);
+        let position = |cursor: v1::WatchCursor| (cursor.timestamp, cursor.key);
+        assert_eq!(next(&mut resumed).await.cursor.map(position), cursor.map(position));
         assert_eq!(events(&mut resumed, 3 - skipped).await, all[skipped..]);
     }
 
@@ -71,7 +74,7 @@ async fn watch_sends_the_changes_of_its_span_and_resumes_from_any_cursor() {
 
 #[tokio::test]
 async fn watchers_that_never_read_delay_no_write_and_are_ended() {
-    const LIMIT: usize = 4 << 20;
+    const LIMIT: usize = 8 << 20;
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let _guard = metrics::set_default_local_recorder(&recorder);
     let sample = |name: &str| -> usize {

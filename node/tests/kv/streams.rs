@@ -9,6 +9,7 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, txn_request::Step};
+use flotilla_types::budget::Budget;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -179,11 +180,11 @@ async fn assert_none_rejected(server: &mut TestNode, puts: usize, rest: &[Operat
     assert!(rejected.is_none(), "{rejected:?}");
 }
 
-/// The node has slots for exactly one full stream and the blocking transaction. If it kept reading the stream, it would
+/// The user has slots for exactly one full stream and the blocking transaction. If it kept reading the stream, it would
 /// have to reject operations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_stream_applies_backpressure_instead_of_rejecting() {
-    let mut server = start_initialized(|config| config.admission.in_flight_max = 1025).await;
+    let mut server = start_initialized(|config| config.admission.in_flight_max = Budget::limit_for(1025)).await;
     let mut rest = vec![Operation::Get(get("b")); 100];
     rest.insert(0, Operation::Put(put("a", "2")));
     assert_none_rejected(&mut server, 1023, &rest).await;

@@ -542,7 +542,7 @@ async fn many_pipelined_steps_do_not_close_shared_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactional_writes_reserve_and_wait_for_write_memory() {
+async fn transactional_writes_reserve_memory_but_are_not_rejected_for_it() {
     let mut server = test_node::start_initialized(|config| {
         config.admission.limits.request_bytes = 64 << 10;
         config.admission.in_flight_bytes_max = 64 << 10;

@@ -12,6 +12,7 @@
 //! | `group`, `barrier` | group membership, barriers and double barriers |
 //! | `queue`, `topic` | work queues, and publish-subscribe |
 //! | `action` | the operations on queues and topics that can be part of a client's transaction |
+//! | `repair` | what a restore and a recovery from a lost quorum change in the rows |
 //! | `rows`, `mirror` | transactions on encoded rows, and copies of a span that a watch keeps current |
 //!
 //! Like `flotilla_kv`, the crate depends on no async runtime and runs in the simulator. Every `deadline` and
@@ -23,7 +24,9 @@
 //! - Safety never depends on a timeout. An expired session or claim only allows a transaction to take the lock or the
 //!   task away, and the former holder's writes then fail.
 //! - Whatever a session owns is listed under its id, by a transaction that commits while the session is alive.
-//! - Each operation is idempotent or takes a request id, except that the tasks of a lost claim wait for their lease.
+//! - An operation that changes something takes effect at most once per request id, even if a duplicate arrives after a
+//!   later request. Keepalives and the end of a session need no id.
+//! - Only an operation that adds no live data has a purpose other than `Purpose::Data`.
 
 mod action;
 mod barrier;
@@ -35,6 +38,7 @@ mod mirror;
 mod name;
 mod owned;
 mod queue;
+mod repair;
 mod rows;
 mod session;
 mod session_id;
@@ -44,7 +48,7 @@ mod write;
 use std::sync::Arc;
 
 use flotilla_kv::Router;
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::{KeySpan, Purpose, keys};
 
 pub use action::{Action, Executed};
 pub use error::CoordinationError;
@@ -53,6 +57,7 @@ pub use lock::{Acquired, Candidate, Holder, LockObserver, LockState};
 pub use name::Name;
 pub use owned::{owned_version, ownership_span};
 pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, TaskId};
+pub use repair::{RepairStep, restored_value};
 pub use session::{EXPIRY_GRACE, SessionLease, TTL_DEFAULT};
 pub use session_id::SessionId;
 pub use topic::{Message, TopicState};
@@ -68,19 +73,32 @@ pub struct Coordinator {
     /// The user whose sessions this handle may use, or `None` for all sessions.
     user: Option<Arc<str>>,
     dispatchers: Arc<queue::Dispatchers>,
+    /// The number of sessions that the expiry task divides among the users.
+    sessions_max: usize,
 }
 
 impl Coordinator {
     /// Creates a coordinator that may use all sessions.
     #[must_use]
     pub fn new(router: Router) -> Self {
-        Self { router, user: None, dispatchers: Arc::default() }
+        Self { router, user: None, dispatchers: Arc::default(), sessions_max: session::SESSIONS_MAX }
     }
 
     /// Returns a handle that creates sessions for `user`, and treats all other sessions as expired.
     #[must_use]
     pub fn for_user(&self, user: &str) -> Self {
         Self { user: Some(user.into()), ..self.clone() }
+    }
+
+    /// Returns a handle that sends its requests through `router`, a handle of the same gateway's router.
+    #[must_use]
+    pub fn with_router(self, router: Router) -> Self {
+        Self { router, ..self }
+    }
+
+    /// Returns a handle whose writes have `purpose`, which decides whether a nearly full disk admits them.
+    fn for_purpose(&self, purpose: Purpose) -> Self {
+        self.clone().with_router(self.router.for_purpose(purpose))
     }
 }
 

@@ -193,13 +193,22 @@ pub struct ErrorFields {
     pub(crate) conflict_key: Option<Key>,
 }
 
+/// Truncates a text that quotes a large value. Errors are logged, stored in job records and held for slow clients.
+fn shortened(text: String) -> String {
+    const BYTES_MAX: usize = 16 << 10;
+    match (BYTES_MAX..text.len()).find(|end| text.is_char_boundary(*end)) {
+        Some(end) => format!("{}...", &text[..end]),
+        None => text,
+    }
+}
+
 impl SqlError {
     /// Creates an error. As in PostgreSQL, `message` starts in lower case and has no final period.
     #[must_use]
     pub fn new(state: SqlState, message: impl Into<String>) -> Self {
         Self(Box::new(ErrorFields {
             state,
-            message: message.into(),
+            message: shortened(message.into()),
             detail: None,
             hint: None,
             context: None,
@@ -226,7 +235,7 @@ impl SqlError {
     /// Adds a detail, which consists of complete sentences.
     #[must_use]
     pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
-        self.0.detail = Some(detail.into());
+        self.0.detail = Some(shortened(detail.into()));
         self
     }
 
@@ -253,6 +262,16 @@ impl SqlError {
             return self;
         }
         error!(SYSTEM_ERROR, "could not complete an auxiliary transaction: {}", self.message)
+    }
+
+    /// Replaces a message that can quote the values of rows, for a reader who may not see them. The messages of
+    /// violated constraints, exceeded limits, cancellations and denials only name objects. The SQLSTATE stays.
+    pub(crate) fn without_values(self) -> Self {
+        let class = &self.state.code()[..2];
+        if matches!(class, "23" | "53" | "54" | "57") || self.state == SqlState::INSUFFICIENT_PRIVILEGE {
+            return self;
+        }
+        Self::new(self.state, "an error occurred whose message is withheld, because it can contain values of rows")
     }
 
     /// Changes any of the fields.
@@ -331,9 +350,12 @@ impl From<KvError> for SqlError {
                     .with_hint("Set flotilla.fence to a new token, or reset it.");
             }
             KvError::Overloaded { .. } => SqlState::INSUFFICIENT_RESOURCES,
+            KvError::OutOfMemory { .. } => SqlState::OUT_OF_MEMORY,
             KvError::DiskFull { .. } => SqlState::DISK_FULL,
             KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,
-            KvError::BelowGcThreshold { .. } | KvError::TxnTooOld { .. } => SqlState::SNAPSHOT_TOO_OLD,
+            KvError::BelowGcThreshold { .. } | KvError::HistoryReset { .. } | KvError::TxnTooOld { .. } => {
+                SqlState::SNAPSHOT_TOO_OLD
+            }
             KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
             KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
             KvError::Diverged { .. } => SqlState::DATA_CORRUPTED,

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchEvent, WatchRequest};
 use flotilla_types::Timestamp;
+use flotilla_types::budget::Consumer;
 use futures::future::BoxFuture;
 use thiserror::Error;
 
@@ -120,8 +121,18 @@ impl TableWatch {
         if start > present.plus(router.clock().max_offset()) {
             return Err(KvError::FutureTimestamp { timestamp: start }.into());
         }
-        let target = Target::resolve(&request, &catalog.snapshot_at(start, deadline).await?, &roles.current())?;
+        let target = Target::resolve(&request, &catalog.snapshot_at(start, deadline).await?, start, &roles.current());
         let current = catalog.current(deadline).await?;
+        if target.is_err()
+            && let Ok(restored) = Target::resolve(&request, &current, present, &roles.current())
+        {
+            // A restored table has a new id, so it does not exist at any cursor from before the restore.
+            let at = router.history_start(&restored.span().start, deadline).await?;
+            if start < at {
+                return Err(KvError::HistoryReset { cursor: start, at }.into());
+            }
+        }
+        let target = target?;
         target.check_current_privileges(&current, &roles.current())?;
         target.check_owner_if_dropped(&current, &roles.current())?;
         let span = target.span();
@@ -131,6 +142,7 @@ impl TableWatch {
         let history = catalog.history(&target.ids(), start, deadline).await?;
         let mut rows =
             router.watch(WatchRequest { span, after: Some(cursor.clone()), previous_values }, deadline).await?;
+        rows.charge_to(Consumer::user(&request.user, false));
         let mut pending = VecDeque::new();
         if request.after.is_none() {
             // Until the start is resolved, a node with a slower clock could still commit a new write below it.

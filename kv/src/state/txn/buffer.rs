@@ -9,14 +9,13 @@
 //!   └─── layer: a=1, b=1 ───┘       └──── layer: a=3, c deleted ────┘
 //! ```
 //!
-//! Its size is limited per transaction and per gateway. A write that does not fit is not an error: the caller flushes
-//! the buffer, or sends the write itself. This module sends nothing.
+//! Its size is limited per transaction and per user. A write that does not fit is not an error: the caller flushes the
+//! buffer, or sends the write itself. This module sends nothing.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use flotilla_types::budget::{Reservation, Share};
 use flotilla_types::{Key, KeySpan, Row, Seq, Timestamp};
 
 /// A key and its new value. `None` deletes the key.
@@ -24,35 +23,6 @@ pub(crate) type Mutation = (Key, Option<Bytes>);
 
 /// Approximate memory that one write occupies in addition to its key and value, in bytes.
 const OVERHEAD_BYTES: usize = 160;
-
-/// The memory that the write buffers of one gateway share.
-#[derive(Debug)]
-pub(crate) struct BufferMemory {
-    used: AtomicUsize,
-    max: usize,
-}
-
-impl BufferMemory {
-    /// Creates a budget of `max` bytes.
-    pub(crate) const fn new(max: usize) -> Self {
-        Self { used: AtomicUsize::new(0), max }
-    }
-
-    /// Returns the bytes that all buffers hold.
-    pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    fn try_reserve(&self, bytes: usize) -> bool {
-        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.max);
-        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
-    }
-
-    fn release(&self, bytes: usize) {
-        let used = self.used.fetch_sub(bytes, Ordering::Relaxed);
-        assert!(used >= bytes, "a write buffer released {bytes} bytes, but only {used} were reserved");
-    }
-}
 
 /// The limit that keeps a write out of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,9 +46,8 @@ pub(crate) struct WriteBuffer {
     /// The writes of each key, oldest first. Never empty.
     writes: BTreeMap<Key, Vec<(Seq, Option<Bytes>)>>,
     /// The memory that is reserved for `writes`.
-    bytes: usize,
+    memory: Reservation,
     bytes_max: usize,
-    memory: Arc<BufferMemory>,
 }
 
 /// Returns the size of a write as the transaction's limits count it, in bytes.
@@ -92,8 +61,8 @@ fn cost(key: &Key, value: Option<&Bytes>) -> usize {
 
 impl WriteBuffer {
     /// Creates an empty buffer that may hold `bytes_max` bytes of `memory`.
-    pub(crate) const fn new(bytes_max: usize, memory: Arc<BufferMemory>) -> Self {
-        Self { writes: BTreeMap::new(), bytes: 0, bytes_max, memory }
+    pub(crate) fn new(bytes_max: usize, memory: &Share) -> Self {
+        Self { writes: BTreeMap::new(), memory: memory.reservation(), bytes_max }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -143,13 +112,10 @@ impl WriteBuffer {
     /// Adds none of the writes if they would exceed a limit.
     pub(crate) fn insert(&mut self, seq: Seq, writes: &[Mutation], savepoint: Option<Seq>) -> Result<(), Full> {
         let bytes: usize = writes.iter().map(|(key, value)| cost(key, value.as_ref())).sum();
-        if self.bytes + bytes > self.bytes_max {
+        if self.memory.amount() + bytes > self.bytes_max {
             return Err(Full::Transaction);
         }
-        if !self.memory.try_reserve(bytes) {
-            return Err(Full::Gateway);
-        }
-        self.bytes += bytes;
+        self.memory.try_grow(bytes).map_err(|_| Full::Gateway)?;
         let mut freed = 0;
         for (key, value) in writes {
             // Copy the key and the value, which may be slices that keep a much larger receive buffer alive.
@@ -160,7 +126,7 @@ impl WriteBuffer {
             freed += earlier.drain(kept..).map(|(_, value)| cost(key, value.as_ref())).sum::<usize>();
             earlier.push((seq, value.as_deref().map(Bytes::copy_from_slice)));
         }
-        self.free(freed);
+        self.memory.shrink(freed);
         Ok(())
     }
 
@@ -187,25 +153,13 @@ impl WriteBuffer {
             freed += removed.map(|(_, value)| cost(key, value.as_ref())).sum::<usize>();
             !writes.is_empty()
         });
-        self.free(freed);
-    }
-
-    fn free(&mut self, bytes: usize) {
-        if bytes > 0 {
-            self.bytes -= bytes;
-            self.memory.release(bytes);
-        }
-    }
-}
-
-impl Drop for WriteBuffer {
-    fn drop(&mut self) {
-        self.free(self.bytes);
+        self.memory.shrink(freed);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use flotilla_types::budget::{Budget, Consumer};
     use proptest::prelude::*;
 
     use super::*;
@@ -215,14 +169,16 @@ mod tests {
     }
 
     #[test]
-    fn buffers_share_the_memory_of_their_gateway() {
+    fn buffers_share_the_memory_of_their_user() {
         let one_write = 2 + OVERHEAD_BYTES;
-        let memory = Arc::new(BufferMemory::new(3 * one_write));
-        let [mut first, mut second] = [(); 2].map(|()| WriteBuffer::new(2 * one_write, Arc::clone(&memory)));
+        let memory = Budget::with_reserve(4 * one_write + 1, 0);
+        let buffer = |user| WriteBuffer::new(2 * one_write, &memory.share(&Consumer::user(user, false)));
+        let [mut first, mut second] = ["alice"; 2].map(buffer);
         assert_eq!(first.insert(Seq(1), &[put(1, 0), put(2, 0)], None), Ok(()));
         assert_eq!(first.insert(Seq(2), &[put(3, 0)], None), Err(Full::Transaction));
         assert_eq!(second.insert(Seq(1), &[put(1, 0), put(2, 0)], None), Err(Full::Gateway));
         assert!(second.is_empty(), "a batch that does not fit adds nothing");
+        assert_eq!(buffer("bob").insert(Seq(1), &[put(1, 0)], None), Ok(()));
         drop(first);
         for seq in 1..10 {
             assert_eq!(second.insert(Seq(seq), &[put(1, 0)], None), Ok(()));
@@ -235,8 +191,8 @@ mod tests {
         /// order must pass through the state at each savepoint.
         #[test]
         fn layers_agree_with_the_reference_model(steps in prop::collection::vec((0u8..8, 0u8..5, any::<u8>()), 0..60)) {
-            let memory = Arc::new(BufferMemory::new(usize::MAX));
-            let mut buffer = WriteBuffer::new(usize::MAX / 2, Arc::clone(&memory));
+            let memory = Budget::new(usize::MAX);
+            let mut buffer = WriteBuffer::new(usize::MAX / 2, &memory.share(&Consumer::Node));
             let (mut model, mut saved, mut savepoints) = (BTreeMap::new(), Vec::new(), Vec::<Seq>::new());
             for (seq, (kind, key, value)) in (1..).map(Seq).zip(steps) {
                 let depth = usize::from(value) % savepoints.len().max(1);

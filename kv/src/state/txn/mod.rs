@@ -1,6 +1,8 @@
-//! Write buffers, heartbeat state, the limits on cleanup, and the registry of open transactions and lock waits.
+//! Write buffers, heartbeat state, the limits on memory and cleanup, and the registry of open transactions and lock
+//! waits.
 
 pub(crate) mod buffer;
 pub(crate) mod heartbeat;
 pub(crate) mod limiter;
+pub(crate) mod memory;
 pub(crate) mod registry;

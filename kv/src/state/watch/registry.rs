@@ -1,15 +1,13 @@
 //! All subscriptions and feeds of a gateway. The registry does no I/O: it queues [`Task`]s, which its caller spawns.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{FeedMessage, FeedUpdate, KeySpan, StoreId, SubscriptionId, Timestamp};
 use futures::channel::mpsc;
 
 use super::WatchStats;
-use super::backlog::Reservation;
 use super::subscription::{Job, Output, RETENTION, Subscription, WatcherId};
 use crate::{KvError, WatchConfig};
 
@@ -20,7 +18,7 @@ const LINGER_INTERVALS: u32 = 3;
 /// Maximum number of updates in one request.
 const UPDATES_MAX: usize = 256;
 /// A pass over stored changes does not start with less than this fraction of the memory for backlogs. That limits the
-/// number of concurrent passes to about twenty.
+/// number of one user's concurrent passes to about twenty.
 const BACKLOG_SHARE_MIN: usize = 1024;
 
 /// A background task to spawn.
@@ -58,8 +56,8 @@ pub(crate) struct WatchRegistry {
     watchers: usize,
     /// The memory of the subscriptions' recent changes.
     recent_bytes: usize,
-    /// The memory that is reserved for the watchers' backlogs.
-    backlog_bytes: Arc<AtomicUsize>,
+    /// The memory for the watchers' backlogs.
+    backlogs: Budget,
     /// Whether a reservation has failed since the last maintenance.
     lacks_backlog_memory: bool,
     is_maintained: bool,
@@ -76,7 +74,7 @@ impl WatchRegistry {
             feeds: BTreeMap::new(),
             watchers: 0,
             recent_bytes: 0,
-            backlog_bytes: Arc::default(),
+            backlogs: Budget::with_reserve(config.memory_max / 2, 0),
             lacks_backlog_memory: false,
             is_maintained: false,
             tasks: Vec::new(),
@@ -88,7 +86,7 @@ impl WatchRegistry {
     }
 
     pub(crate) fn stats(&self) -> WatchStats {
-        let memory_bytes = self.recent_bytes + self.backlog_bytes.load(Ordering::Relaxed);
+        let memory_bytes = self.recent_bytes + self.backlogs.used();
         WatchStats { watchers: self.watchers, subscriptions: self.subscriptions.len(), memory_bytes }
     }
 
@@ -166,15 +164,15 @@ impl WatchRegistry {
         }
     }
 
-    /// Reserves a quarter of the free memory for backlogs.
-    pub(crate) fn reserve_backlog(&mut self) -> Result<Reservation, KvError> {
-        let max = self.config.memory_max / 2;
-        let share = max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed)) / 4;
-        if share <= max / BACKLOG_SHARE_MIN {
+    /// Reserves a quarter of the memory for backlogs that is available to `consumer`.
+    pub(crate) fn reserve_backlog(&mut self, consumer: &Consumer) -> Result<Reservation, KvError> {
+        let share = self.backlogs.share(consumer);
+        let bytes = share.available_within(usize::MAX) / 4;
+        let is_enough = bytes > self.backlogs.limit() / BACKLOG_SHARE_MIN;
+        is_enough.then(|| share.try_reserve(bytes).ok()).flatten().ok_or_else(|| {
             self.lacks_backlog_memory = true;
-            return Err(overloaded("the watches that are catching up"));
-        }
-        Ok(Reservation::new(&self.backlog_bytes, share))
+            overloaded("the watches that are catching up")
+        })
     }
 
     fn send(&mut self, store: StoreId, id: SubscriptionId, update: FeedUpdate) {

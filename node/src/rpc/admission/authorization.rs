@@ -11,15 +11,22 @@ use tonic::Status;
 
 use super::Admitted;
 use crate::auth::{Operation, Principal};
+use crate::rpc::buffers::ClientMemory;
 use crate::rpc::status::denial_status;
 
 /// An admitted `Kv` request whose keys have not been checked against the user's grants. Dropping it releases its slot.
-pub(crate) struct Unauthorized(pub(super) Admitted);
+pub(crate) struct Unauthorized(Admitted);
 
 impl Unauthorized {
+    /// Wraps an admitted request, and makes its writes count against its user's quota on a nearly full disk.
+    pub(super) fn new(mut admitted: Admitted) -> Self {
+        admitted.router = admitted.router.for_user(admitted.principal.user());
+        Self(admitted)
+    }
+
     /// Admits an operation for which its stream has already acquired a slot.
-    pub(crate) const fn for_stream(router: Router, principal: Principal, deadline: Duration) -> Self {
-        Self(Admitted { router, principal, deadline, _slot: None })
+    pub(crate) fn for_stream(router: Router, principal: Principal, memory: ClientMemory, deadline: Duration) -> Self {
+        Self::new(Admitted { router, principal, memory, deadline, _slot: None })
     }
 
     /// Returns the user of the request.

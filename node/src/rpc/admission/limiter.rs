@@ -7,12 +7,16 @@
 //! While the delay exceeds `TARGET_DELAY`, the limit drops to the number of requests that would meet the target.
 //! Otherwise it grows by an eighth per probe, up to the configured maximum. A request that gets no slot is rejected
 //! before any work is done for it, which is much cheaper than executing it.
+//!
+//! The slots are a [`Budget`], so each user has a share of the current limit. A lower limit takes no slots back, so a
+//! user who holds only a few is exempt from it. Otherwise another user's idle transactions could lock it out.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_types::Priority;
+use flotilla_types::budget::{Budget, Consumer, Reservation, Share};
 use metrics::Gauge;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -23,6 +27,8 @@ const TARGET_DELAY: Duration = Duration::from_millis(100);
 /// Lower bound of the adaptive limit. If the delay is high with this few requests, other work is using the CPUs, and
 /// rejecting requests would not help.
 const LIMIT_MIN: usize = 256;
+/// The maximum divided by this is the number of slots that a user may hold regardless of the adaptive limit.
+const EXEMPT_DIVISOR: usize = 64;
 
 /// Extra slots for keepalives, so that sessions do not expire because their node is overloaded.
 const KEEP_ALIVE_SLOTS: usize = 256;
@@ -32,12 +38,16 @@ const ADMIN_SLOTS: usize = 64;
 /// Counts the requests in flight against a limit that adapts to scheduling delay.
 #[derive(Debug)]
 pub(super) struct ConcurrencyLimiter {
-    in_flight: AtomicUsize,
+    slots: Budget,
+    keep_alive_slots: Budget,
+    admin_slots: Budget,
     /// The current limit. Never exceeds `max`.
     limit: AtomicUsize,
     max: usize,
     /// If false, `limit` stays at `max`.
     is_adaptive: bool,
+    /// Whether the probe task waits for `wake_probe`.
+    is_paused: AtomicBool,
     /// Wakes the idle probe task when a request arrives or the limiter is dropped.
     wake_probe: Arc<Notify>,
 }
@@ -49,58 +59,74 @@ impl Drop for ConcurrencyLimiter {
 }
 
 impl ConcurrencyLimiter {
+    fn new(max: usize, is_adaptive: bool) -> Self {
+        Self {
+            slots: Budget::new(max),
+            keep_alive_slots: Budget::new(KEEP_ALIVE_SLOTS),
+            admin_slots: Budget::new(ADMIN_SLOTS),
+            limit: AtomicUsize::new(max),
+            max,
+            is_adaptive,
+            is_paused: AtomicBool::new(false),
+            wake_probe: Arc::default(),
+        }
+    }
+
     /// Creates a limiter and spawns its probe task, which ends when the limiter is dropped.
     pub(super) fn start(max: usize, is_adaptive: bool) -> Arc<Self> {
-        let (in_flight, limit) = (AtomicUsize::new(0), AtomicUsize::new(max));
-        let limiter = Arc::new(Self { in_flight, limit, max, is_adaptive, wake_probe: Arc::default() });
+        let limiter = Arc::new(Self::new(max, is_adaptive));
         tokio::spawn(probe(Arc::downgrade(&limiter), Arc::clone(&limiter.wake_probe)));
         limiter
     }
 
-    /// Acquires up to `wanted` slots and returns the number acquired.
-    pub(super) fn acquire(&self, wanted: usize, priority: Priority) -> usize {
-        self.acquire_below(self.limit_for(priority), wanted)
+    /// Returns a reservation of no slots, for [`Self::acquire`].
+    pub(super) fn reservation(&self, consumer: &Consumer) -> Reservation {
+        self.slots.share(consumer).reservation()
     }
 
-    /// Acquires a slot for a keepalive. Returns false if even the extra slots are in use.
-    pub(super) fn acquire_keep_alive(&self) -> bool {
-        self.acquire_below(self.max + KEEP_ALIVE_SLOTS, 1) == 1
-    }
-
-    /// Returns whether a request of `priority` would get a slot now.
-    pub(super) fn has_free_slot(&self, priority: Priority) -> bool {
-        self.in_flight.load(Ordering::Relaxed) < self.limit_for(priority)
-    }
-
-    /// Acquires a slot for an `Admin` RPC. Returns false if even the extra slots are in use.
-    pub(super) fn acquire_admin(&self) -> bool {
-        self.acquire_below(self.max + KEEP_ALIVE_SLOTS + ADMIN_SLOTS, 1) == 1
-    }
-
-    /// Returns the number of slots that can be taken before three quarters of the current limit are in use.
-    pub(super) fn spare(&self) -> usize {
-        (self.limit_for(Priority::Normal) / 4 * 3).saturating_sub(self.in_flight.load(Ordering::Relaxed))
-    }
-
-    fn acquire_below(&self, limit: usize, wanted: usize) -> usize {
-        let free = |in_flight: usize| wanted.min(limit.saturating_sub(in_flight));
-        let before = self
-            .in_flight
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |in_flight| Some(in_flight + free(in_flight)));
-        let before = before.unwrap_or_else(|in_flight| in_flight);
-        if before == 0 {
+    /// Adds up to `wanted` slots to `slots`, and returns their number.
+    pub(super) fn acquire(&self, slots: &mut Reservation, wanted: usize, priority: Priority) -> usize {
+        let (before, limit, share) = (slots.amount(), self.limit_for(priority), slots.share());
+        let exempt = self.exempt_slots(share).min(share.available_within(self.max));
+        let available = share.available_within(limit).max(exempt);
+        // Single slots are for the case that this loses a race, and for the reserve of administrators.
+        let _ = slots.try_grow(wanted.min(available));
+        while slots.amount() < before + wanted && slots.try_grow_within(1, limit).is_ok() {}
+        if self.is_paused.load(Ordering::SeqCst) {
             self.wake_probe.notify_one();
         }
-        free(before)
+        slots.amount() - before
     }
 
-    pub(super) fn release(&self, count: usize) {
-        self.in_flight.fetch_sub(count, Ordering::Relaxed);
+    /// Acquires one slot, or returns `None` if the consumer's share is used up.
+    pub(super) fn acquire_one(&self, consumer: &Consumer, priority: Priority) -> Option<Reservation> {
+        let mut slot = self.reservation(consumer);
+        (self.acquire(&mut slot, 1, priority) == 1).then_some(slot)
     }
 
-    /// Returns whether a request that already holds a slot would also have been admitted at `priority`.
-    pub(super) fn would_admit(&self, priority: Priority) -> bool {
-        self.in_flight.load(Ordering::Relaxed) <= self.limit_for(priority)
+    /// Acquires a slot for a keepalive. Returns `None` if even the extra slots are in use.
+    pub(super) fn acquire_keep_alive(&self, consumer: &Consumer) -> Option<Reservation> {
+        self.acquire_one(consumer, Priority::High).or_else(|| self.keep_alive_slots.share(consumer).try_reserve(1).ok())
+    }
+
+    /// Acquires a slot for an `Admin` RPC. Returns `None` if even the extra slots are in use.
+    pub(super) fn acquire_admin(&self, consumer: &Consumer) -> Option<Reservation> {
+        self.acquire_one(consumer, Priority::High).or_else(|| self.admin_slots.share(consumer).try_reserve(1).ok())
+    }
+
+    /// Returns the number of slots that `share` can take if the current limit were a quarter lower.
+    pub(super) fn spare(&self, share: &Share) -> usize {
+        share.available_within(self.limit_for(Priority::Normal) / 4 * 3)
+    }
+
+    /// Returns whether a request of `consumer` that already holds a slot would also have been admitted at `priority`.
+    pub(super) fn would_admit(&self, consumer: &Consumer, priority: Priority) -> bool {
+        self.slots.used() <= self.limit_for(priority) || self.exempt_slots(&self.slots.share(consumer)) > 0
+    }
+
+    /// Returns the number of further slots to which the adaptive limit does not apply.
+    fn exempt_slots(&self, share: &Share) -> usize {
+        (self.max / EXEMPT_DIVISOR).saturating_sub(share.held())
     }
 
     /// Returns the limit for `priority`. High priority ignores the adaptive limit, and low priority gets half of it.
@@ -115,7 +141,7 @@ impl ConcurrencyLimiter {
 
     /// Returns whether probing can pause: no request is in flight and the limit is at its maximum.
     fn is_idle(&self) -> bool {
-        self.in_flight.load(Ordering::Relaxed) == 0 && self.limit.load(Ordering::Relaxed) == self.max
+        self.slots.used() == 0 && self.limit.load(Ordering::Relaxed) == self.max
     }
 
     /// Updates the limit from a measured scheduling delay.
@@ -123,7 +149,7 @@ impl ConcurrencyLimiter {
         if !self.is_adaptive {
             return;
         }
-        let (in_flight, limit) = (self.in_flight.load(Ordering::Relaxed), self.limit.load(Ordering::Relaxed));
+        let (in_flight, limit) = (self.slots.used(), self.limit.load(Ordering::Relaxed));
         self.limit.store(next_limit(limit, in_flight, delay).min(self.max), Ordering::Relaxed);
     }
 }
@@ -146,9 +172,13 @@ async fn probe(limiter: Weak<ConcurrencyLimiter>, wake_probe: Arc<Notify>) {
         let Some(limiter) = limiter.upgrade() else { return };
         limiter.adjust(Instant::now().saturating_duration_since(due));
         gauge.set(limiter.limit.load(Ordering::Relaxed) as f64);
+        // A request that arrives after the check then sees the flag.
+        limiter.is_paused.store(true, Ordering::SeqCst);
         if limiter.is_idle() {
             drop(limiter);
             wake_probe.notified().await;
+        } else {
+            limiter.is_paused.store(false, Ordering::SeqCst);
         }
     }
 }
@@ -160,13 +190,14 @@ mod tests {
     #[tokio::test]
     async fn limit_drops_while_runtime_is_blocked_and_then_recovers() {
         let limiter = ConcurrencyLimiter::start(1_000, true);
-        assert_eq!(limiter.acquire(2_000, Priority::Normal), 1_000);
-        while limiter.would_admit(Priority::Normal) {
+        let mut slots = limiter.reservation(&Consumer::Node);
+        assert_eq!(limiter.acquire(&mut slots, 2_000, Priority::Normal), 751);
+        while limiter.would_admit(&Consumer::Node, Priority::Normal) {
             std::thread::sleep(TARGET_DELAY * 2);
             tokio::task::yield_now().await;
         }
-        assert!(limiter.would_admit(Priority::High));
-        while !limiter.would_admit(Priority::Normal) {
+        assert!(limiter.would_admit(&Consumer::Node, Priority::High));
+        while !limiter.would_admit(&Consumer::Node, Priority::Normal) {
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
@@ -184,20 +215,24 @@ mod tests {
 
     #[test]
     fn higher_priority_gets_more_slots() {
-        let limiter = ConcurrencyLimiter {
-            in_flight: AtomicUsize::new(0),
-            limit: AtomicUsize::new(10),
-            max: 12,
-            is_adaptive: true,
-            wake_probe: Arc::default(),
-        };
-        assert_eq!(limiter.acquire(9, Priority::Low), 5);
-        assert_eq!(limiter.acquire(9, Priority::Low), 0);
-        assert_eq!(limiter.acquire(9, Priority::Normal), 5);
-        assert_eq!(limiter.acquire(9, Priority::Normal), 0);
-        assert_eq!(limiter.acquire(9, Priority::High), 2);
-        assert!(limiter.acquire_admin() && limiter.spare() == 0);
-        limiter.release(9);
-        assert_eq!(limiter.acquire(9, Priority::Low), 1);
+        let (limiter, user) = (ConcurrencyLimiter::new(15, true), Consumer::user("alice", false));
+        limiter.limit.store(10, Ordering::Relaxed);
+        let mut slots = limiter.reservation(&user);
+        let priorities = [Priority::Low, Priority::Low, Priority::Normal, Priority::Normal, Priority::High];
+        assert_eq!(priorities.map(|priority| limiter.acquire(&mut slots, 9, priority)), [4, 0, 4, 0, 4]);
+        assert!(limiter.acquire_admin(&user).is_some() && limiter.spare(slots.share()) == 0);
+        slots.shrink(9);
+        assert_eq!(limiter.acquire(&mut slots, 9, Priority::Low), 1);
+    }
+
+    #[test]
+    fn one_user_leaves_slots_for_others_even_if_the_limit_drops() {
+        let limiter = ConcurrencyLimiter::new(4096, true);
+        let [mut greedy, mut other] = ["alice", "bob"].map(|user| limiter.reservation(&Consumer::user(user, false)));
+        assert_eq!(limiter.acquire(&mut greedy, 5000, Priority::High), 3072);
+        limiter.limit.store(LIMIT_MIN, Ordering::Relaxed);
+        assert_eq!(limiter.acquire(&mut other, 5000, Priority::Normal), 64);
+        let root = Consumer::user("root", true);
+        assert_eq!(std::iter::from_fn(|| limiter.acquire_one(&root, Priority::Normal)).collect::<Vec<_>>().len(), 320);
     }
 }

@@ -1,13 +1,9 @@
 //! Admission control: the checks that a request passes before it reaches the KV router.
 //!
-//! [`Admission`] rejects a request if the node is not serving, if its keys or values are too large, or if one of two
-//! resources is exhausted:
-//!
-//! - slots for requests in flight, whose number adapts to CPU load (limiter.rs);
-//! - memory for the keys and values of writes in flight.
-//!
-//! Both are released by guards when the request ends. Admission also derives the request's deadline.
-//! [`Buffers`] bounds the memory of requests before they get this far, and of their responses.
+//! [`Admission`] rejects a request if the node is not serving, if its keys or values are too large, or if its user has
+//! no free slot for requests in flight. The number of slots adapts to CPU load (limiter.rs), and a guard releases a
+//! slot when the request ends. Admission also derives the request's deadline. [`Buffers`] has counted the request's
+//! memory before it gets this far.
 //!
 //! An admitted `Kv` request must still be authorized (authorization.rs). Watches and requests that wait have a limit of
 //! their own (waiting.rs).
@@ -25,10 +21,9 @@ use flotilla_kv::{Router, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
 use metrics::{Counter, Gauge, Histogram};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
@@ -36,7 +31,7 @@ use tonic::{Request, Status};
 pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
 use self::waiting::WaitingSlot;
-use super::buffers::Buffers;
+use super::buffers::{BufferLimits, Buffers, ClientMemory, Rpc};
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
@@ -46,13 +41,8 @@ use crate::auth::Principal;
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 /// Retry delay suggested to clients when the node is overloaded.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Maximum time that a transactional write waits for memory. The waiter at the head of the queue polls at
-/// `MEMORY_POLL_INTERVAL`.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(1);
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Granularity, in bytes, of the accounting of write memory.
-const MEMORY_UNIT: usize = 1 << 10;
+/// The number of RPCs that may be open beyond those that the limits on requests and watchers allow.
+const EXTRA_RPCS: usize = 1024;
 
 /// Limits that admission control enforces.
 #[derive(Debug, Clone, Copy)]
@@ -65,8 +55,8 @@ pub struct AdmissionConfig {
     pub adaptive_limit: bool,
     /// Maximum number of streams of changes and of requests that wait.
     pub watchers_max: u32,
-    /// Maximum total size of the keys and values of writes in flight, in bytes. A value below the maximum request size
-    /// is raised to that size. Requests and responses in transit may hold as much again.
+    /// Maximum memory of the requests that are being executed, in bytes. It is raised if one user's share would not
+    /// hold the largest request. Requests and responses in transit may hold as much again.
     pub in_flight_bytes_max: usize,
     /// Timeout for requests that do not set a deadline.
     pub timeout: Duration,
@@ -75,10 +65,20 @@ pub struct AdmissionConfig {
 }
 
 impl AdmissionConfig {
-    /// Creates the pool for requests and responses in transit, which is large enough for the largest message.
+    /// Creates the pools for requests and responses. One user's share of each holds the largest message.
     #[must_use]
     pub fn buffers(&self) -> Buffers {
-        Buffers::new(self.in_flight_bytes_max.max(self.limits.message_bytes()), self.stall_timeout)
+        let (request_bytes, message_bytes) = (self.limits.request_bytes, self.limits.message_bytes());
+        // An eighth covers the framing of a request and its decoded form.
+        let pool = |largest: usize| self.in_flight_bytes_max.max(Budget::limit_for(largest + largest / 8));
+        Buffers::new(BufferLimits {
+            network_bytes: pool(message_bytes),
+            request_bytes: pool(request_bytes),
+            // An RPC is also open while its request arrives and while its response is sent.
+            rpcs: self.in_flight_max.saturating_mul(2).saturating_add(self.watchers_max as usize + EXTRA_RPCS),
+            message_bytes,
+            stall_timeout: self.stall_timeout,
+        })
     }
 
     /// Returns the KV router's limits for watches that may buffer `memory_max` bytes. The router allows more watches
@@ -112,12 +112,8 @@ pub(crate) struct Admission {
     pub(crate) config: AdmissionConfig,
     pub(crate) buffers: Buffers,
     limiter: Arc<ConcurrencyLimiter>,
-    /// The free slots for streams of changes and for requests that wait.
-    waiting: Arc<Semaphore>,
-    /// Memory available to writes. One permit stands for `MEMORY_UNIT` bytes.
-    memory: Arc<Semaphore>,
-    /// FIFO queue of the transactional writes that wait for memory. The waiter at the head holds the lock.
-    memory_queue: Arc<Mutex<()>>,
+    /// The slots for streams of changes and for requests that wait.
+    waiting: Budget,
     metrics: Arc<Metrics>,
     /// Cancelled when the node shuts down, which ends operation streams and transaction streams.
     pub(crate) stop: CancellationToken,
@@ -129,6 +125,8 @@ pub(crate) struct Admitted {
     pub(crate) router: Router,
     /// The user who sent the request.
     pub(crate) principal: Principal,
+    /// The user's shares of the memory for responses.
+    pub(crate) memory: ClientMemory,
     /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
     /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
@@ -143,15 +141,12 @@ enum Slot {
 
 impl Admission {
     pub(crate) fn new(context: Arc<dyn NodeContext>, config: AdmissionConfig, stop: CancellationToken) -> Self {
-        let units = config.in_flight_bytes_max.max(config.limits.request_bytes).div_ceil(MEMORY_UNIT);
         Self {
             context,
             config,
             buffers: config.buffers(),
             limiter: ConcurrencyLimiter::start(config.in_flight_max, config.adaptive_limit),
-            waiting: Arc::new(Semaphore::new(config.watchers_max as usize)),
-            memory: Arc::new(Semaphore::new(units)),
-            memory_queue: Arc::default(),
+            waiting: Budget::new(config.watchers_max as usize),
             metrics: Arc::new(Metrics::new()),
             stop,
         }
@@ -159,7 +154,7 @@ impl Admission {
 
     /// Admits a request that needs grants. Fails if the node is not serving or has no free slot.
     pub(crate) fn admit_kv<M>(&self, method: Method, request: &Request<M>) -> Result<Unauthorized, Status> {
-        self.admit(method, request).map(Unauthorized)
+        self.admit(method, request).map(Unauthorized::new)
     }
 
     /// Admits a request of any other service, which the rule of its path has already authorized.
@@ -170,24 +165,28 @@ impl Admission {
     fn admit<M>(&self, method: Method, request: &Request<M>) -> Result<Admitted, Status> {
         let principal = Principal::of(request)?;
         let router = if matches!(method, Method::Admin) { self.router()? } else { self.kv_router()? };
+        let memory = self.client_memory(request, &principal);
         let acquired = match method {
-            Method::Admin => self.limiter.acquire_admin(),
-            Method::KeepAlive => self.limiter.acquire_keep_alive(),
+            Method::Admin => self.limiter.acquire_admin(memory.consumer()),
+            Method::KeepAlive => self.limiter.acquire_keep_alive(memory.consumer()),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
-            Method::Txn => self.limiter.acquire(1, Priority::High) == 1,
-            _ => self.limiter.acquire(1, Priority::Normal) == 1,
+            Method::Txn => self.limiter.acquire_one(memory.consumer(), Priority::High),
+            _ => self.limiter.acquire_one(memory.consumer(), Priority::Normal),
         };
-        if !acquired {
-            return Err(too_many_requests());
-        }
-        let slot = Slot::InFlight { _slot: RequestSlot::new(self, method) };
+        let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, acquired.ok_or_else(too_many_requests)?) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
-        Ok(Admitted { router, principal, deadline, _slot: Some(slot) })
+        Ok(Admitted { router, principal, memory, deadline, _slot: Some(slot) })
+    }
+
+    /// Returns the shares of a request's user. The requests of the console and of other nodes have no [`Rpc`].
+    fn client_memory<M>(&self, request: &Request<M>, principal: &Principal) -> ClientMemory {
+        let rpc = request.extensions().get::<Arc<Rpc>>();
+        rpc.map_or_else(|| self.buffers.client(&principal.consumer()), |rpc| rpc.memory.clone())
     }
 
     /// Checks that the current load allows an already admitted transaction to begin at `priority`.
-    pub(crate) fn check_txn_priority(&self, priority: Priority) -> Result<(), Status> {
-        if self.limiter.would_admit(priority) { Ok(()) } else { Err(too_many_requests()) }
+    pub(crate) fn check_txn_priority(&self, admitted: &Admitted, priority: Priority) -> Result<(), Status> {
+        if self.limiter.would_admit(admitted.memory.consumer(), priority) { Ok(()) } else { Err(too_many_requests()) }
     }
 
     /// Returns the KV router, or an error that explains why the node is not serving.
@@ -219,7 +218,7 @@ impl Admission {
     pub(crate) fn coordinator(&self, admitted: &Admitted) -> Result<Coordinator, Status> {
         let coordinator = self.context.coordinator().ok_or_else(|| not_serving("node is starting"))?;
         let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
-        Ok(if is_admin { coordinator } else { coordinator.for_user(admitted.principal.user()) })
+        Ok(if is_admin { coordinator } else { coordinator.for_user(&admitted.principal.identity()) })
     }
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives
@@ -301,55 +300,15 @@ impl Admission {
         Ok(())
     }
 
-    /// Reserves memory for the keys and values of a write until the permit is dropped. Fails if the request is too
-    /// large or the memory is exhausted.
-    pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        let permit = Arc::clone(&self.memory).try_acquire_many_owned(self.units(bytes)?);
-        let permit = permit.map_err(|_| overloaded("write memory is exhausted (--request-memory)", RETRY_AFTER))?;
-        self.metrics.write_bytes.increment(bytes as u64);
-        Ok(permit)
-    }
-
-    /// Reserves memory for a write of an interactive transaction, waiting up to the shorter of `wait_max` and
-    /// `MEMORY_WAIT_MAX`.
-    ///
-    /// Other requests may be waiting for the transaction's locks, so the write is not rejected. After the wait it
-    /// proceeds without a reservation (`None`), because the requests that hold the memory may be the ones waiting for
-    /// those locks.
-    pub(crate) async fn reserve_txn_memory(
-        &self,
-        bytes: usize,
-        wait_max: Duration,
-    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
-        let units = self.units(bytes)?;
-        self.metrics.write_bytes.increment(bytes as u64);
-        let try_reserve = || Arc::clone(&self.memory).try_acquire_many_owned(units).ok();
-        if let Some(permit) = try_reserve() {
-            return Ok(Some(permit));
-        }
-        // Do not wait on the semaphore: it would assign all released permits to its waiters and starve
-        // `reserve_memory`. Only the head of the queue polls, because an overloaded node may have thousands of waiters.
-        // A waiter that finds too little memory moves to the back, so that a large write does not block small ones.
-        let wait = async {
-            loop {
-                let _head = self.memory_queue.lock().await;
-                if let Some(permit) = try_reserve() {
-                    return permit;
-                }
-                tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
-            }
-        };
-        Ok(timeout(wait_max.min(MEMORY_WAIT_MAX), wait).await.ok())
-    }
-
-    /// Checks the total size of a request and converts it to memory permits.
-    fn units(&self, bytes: usize) -> Result<u32, Status> {
+    /// Checks the total size of the keys and values of a write, and counts it in the metrics.
+    pub(crate) fn check_request_size(&self, bytes: usize) -> Result<(), Status> {
         let max = self.config.limits.request_bytes;
         if bytes > max {
             let text = format!("request is too large: {bytes} bytes of keys and values, the limit is {max}");
             return Err(error_status(Reason::TooLarge, &text));
         }
-        Ok(u32::try_from(bytes.div_ceil(MEMORY_UNIT)).unwrap_or(u32::MAX))
+        self.metrics.write_bytes.increment(bytes as u64);
+        Ok(())
     }
 
     /// Checks the number of keys in a batch or conditional transaction.
@@ -364,8 +323,8 @@ impl Admission {
         Err(error_status(Reason::TooLarge, &text))
     }
 
-    /// Validates the writes of a batch and reserves memory for them.
-    pub(crate) fn check_batch(&self, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
+    /// Validates the writes of a batch.
+    pub(crate) fn check_batch(&self, ops: Vec<v1::BatchOp>) -> Result<Vec<BatchOp>, Status> {
         self.check_key_count(ops.len())?;
         let (mut checked, mut bytes) = (Vec::with_capacity(ops.len()), 0);
         for op in ops {
@@ -382,7 +341,7 @@ impl Admission {
                 None => return Err(error_status(Reason::Invalid, "a batch operation must be a put or a delete")),
             });
         }
-        let memory = self.reserve_memory(bytes)?;
+        self.check_request_size(bytes)?;
         let mut keys: Vec<&Key> = checked.iter().map(BatchOp::key).collect();
         keys.sort_unstable();
         if keys.windows(2).any(|pair| pair[0] == pair[1]) {
@@ -391,7 +350,7 @@ impl Admission {
                 "batch contains a duplicate key: each key may be written only once",
             ));
         }
-        Ok((checked, memory))
+        Ok(checked)
     }
 
     /// Returns the size limit of a scan chunk, in bytes: `wanted` capped at the node's maximum. Zero selects the
@@ -427,40 +386,36 @@ fn body_len(key: &Key) -> usize {
 /// The slots held by the operations of one `Kv.Stream`. Dropping it releases them all.
 pub(crate) struct StreamSlots {
     admission: Admission,
-    /// Number of slots currently held.
-    held: usize,
+    slots: Reservation,
 }
 
 impl StreamSlots {
-    pub(crate) const fn new(admission: Admission) -> Self {
-        Self { admission, held: 0 }
+    pub(crate) fn new(admission: Admission, consumer: &Consumer) -> Self {
+        Self { slots: admission.limiter.reservation(consumer), admission }
     }
 
     /// Acquires up to `wanted` slots and returns the number acquired.
     pub(crate) fn acquire(&mut self, wanted: usize) -> usize {
-        let count = self.admission.limiter.acquire(wanted, Priority::Normal);
-        self.held += count;
+        let count = self.admission.limiter.acquire(&mut self.slots, wanted, Priority::Normal);
         self.admission.metrics.in_flight.increment(count as f64);
         count
     }
 
     /// Returns how many more slots are available to a stream that has reached its own limit.
     pub(crate) fn spare(&self) -> usize {
-        self.admission.limiter.spare()
+        self.admission.limiter.spare(self.slots.share())
     }
 
     /// Releases the slots of `count` finished operations.
     pub(crate) fn release(&mut self, count: usize) {
-        assert!(count <= self.held, "releasing {count} slots, but the stream holds only {}", self.held);
-        self.held -= count;
-        self.admission.limiter.release(count);
+        self.slots.shrink(count);
         self.admission.metrics.in_flight.decrement(count as f64);
     }
 }
 
 impl Drop for StreamSlots {
     fn drop(&mut self) {
-        self.release(self.held);
+        self.release(self.slots.amount());
     }
 }
 
@@ -557,7 +512,7 @@ impl Metrics {
 
 /// The slot of one RPC. Dropping it releases the slot and records the RPC's latency.
 struct RequestSlot {
-    limiter: Arc<ConcurrencyLimiter>,
+    _slot: Reservation,
     metrics: Arc<Metrics>,
     method: Method,
     started: Instant,
@@ -565,20 +520,14 @@ struct RequestSlot {
 
 impl RequestSlot {
     /// Wraps a slot that the caller has already acquired from the limiter.
-    fn new(admission: &Admission, method: Method) -> Self {
+    fn new(admission: &Admission, method: Method, slot: Reservation) -> Self {
         admission.metrics.in_flight.increment(1);
-        Self {
-            limiter: Arc::clone(&admission.limiter),
-            metrics: Arc::clone(&admission.metrics),
-            method,
-            started: Instant::now(),
-        }
+        Self { _slot: slot, metrics: Arc::clone(&admission.metrics), method, started: Instant::now() }
     }
 }
 
 impl Drop for RequestSlot {
     fn drop(&mut self) {
-        self.limiter.release(1);
         self.metrics.in_flight.decrement(1);
         self.metrics.seconds[self.method as usize].record(self.started.elapsed().as_secs_f64());
     }
@@ -586,7 +535,7 @@ impl Drop for RequestSlot {
 
 /// Returns the error for a request that finds no free slot.
 pub(crate) fn too_many_requests() -> Status {
-    overloaded("too many requests in flight", RETRY_AFTER)
+    overloaded("too many requests in flight, of this user or in total (--requests-max)", RETRY_AFTER)
 }
 
 /// Returns the error for a node that is running but cannot serve requests.

@@ -4,14 +4,14 @@
 //! left out of the latency metrics. Because they last long, a shutdown or a revocation interrupts them.
 
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::Priority;
+use flotilla_types::budget::Reservation;
 use futures::stream::{self, Stream, StreamExt as _};
 use metrics::Gauge;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{Admission, Admitted, Slot, Unauthorized, client_timeout, not_serving, too_many_requests};
@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The slot of one stream or waiting request. Dropping it releases the slot.
 pub(super) struct WaitingSlot {
-    _permit: OwnedSemaphorePermit,
+    _permit: Reservation,
     count: Gauge,
 }
 
@@ -53,12 +53,15 @@ impl Admission {
         wait: Duration,
     ) -> Result<(Unauthorized, Duration), Status> {
         let (principal, router) = (Principal::of(request)?, self.kv_router()?);
+        let memory = self.client_memory(request, &principal);
         // The request does some work before it waits, so an overloaded node rejects it like any other.
-        if !self.limiter.has_free_slot(Priority::Normal) {
+        if self.limiter.acquire_one(memory.consumer(), Priority::Normal).is_none() {
             return Err(too_many_requests());
         }
-        let full = |_| overloaded("too many watches and waiting requests (--watchers-max)", RETRY_AFTER);
-        let permit = Arc::clone(&self.waiting).try_acquire_owned().map_err(full)?;
+        let full = |cause| {
+            overloaded(&format!("too many watches and waiting requests, {cause} (--watchers-max)"), RETRY_AFTER)
+        };
+        let permit = self.waiting.share(memory.consumer()).try_reserve(1).map_err(full)?;
         self.metrics.waiting.increment(1);
         let slot = Slot::Waiting { _slot: WaitingSlot { _permit: permit, count: self.metrics.waiting.clone() } };
         let (wait, given) = (wait.min(WAIT_MAX), client_timeout(request.metadata()));
@@ -68,7 +71,8 @@ impl Admission {
             None => (wait, wait + timeout),
         };
         let now = router.clock().mono();
-        Ok((Unauthorized(Admitted { router, principal, deadline: now + timeout, _slot: Some(slot) }), now + wait))
+        let admitted = Admitted { router, principal, memory, deadline: now + timeout, _slot: Some(slot) };
+        Ok((Unauthorized::new(admitted), now + wait))
     }
 
     /// Runs `work`, and returns its result if the user may still execute `operation` then. Drops it and fails if the
@@ -101,7 +105,7 @@ impl Admission {
         operation: impl Operation + Send + 'static,
         messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> Response<Unbuffered<M>> {
-        let stop = self.stop.child_token();
+        let (stop, memory) = (self.stop.child_token(), admitted.memory.clone());
         let draining = self.context.lifecycle().map(|lifecycle| lifecycle.watch_draining());
         let interrupted = Box::pin(async move {
             let status = tokio::select! {
@@ -114,15 +118,15 @@ impl Admission {
             drop(admitted);
             status
         });
-        let (start, memory_timeout) = ((Box::pin(messages), interrupted, self.buffers.clone()), self.config.timeout);
-        unbuffered_response(stream::try_unfold(start, move |(mut messages, mut interrupted, buffers)| async move {
+        let (start, memory_timeout) = ((Box::pin(messages), interrupted, memory), self.config.timeout);
+        unbuffered_response(stream::try_unfold(start, move |(mut messages, mut interrupted, memory)| async move {
             let message = tokio::select! {
                 // No message is sent after a revocation.
                 biased;
                 status = &mut interrupted => return Err(status),
-                message = buffers.when_available(messages.next(), memory_timeout) => message?.transpose()?,
+                message = memory.when_available(messages.next(), memory_timeout) => message?.transpose()?,
             };
-            Ok(message.map(|message| (message, (messages, interrupted, buffers))))
+            Ok(message.map(|message| (message, (messages, interrupted, memory))))
         }))
     }
 }

@@ -1,171 +1,384 @@
-//! Counts the memory of large requests that are still being received, and ends requests that stall.
+//! Receives the requests of every RPC on the client port, counts their memory, and ends those that stall.
 //!
-//! tonic buffers a whole message before its handler runs, so the handlers' checks come too late for this memory. A
-//! request body therefore reserves the length that each gRPC prefix announces, and fails before the rest is read if
-//! that does not fit. It cannot wait instead: waiting streams would use up the connection's flow-control window, and
-//! block the streams that hold the memory.
+//! tonic allocates the length that a prefix announces, decodes a message whatever that takes, and keeps its largest
+//! buffer for as long as a stream is open. A [`Receiver`] therefore assembles each message itself. It counts the bytes
+//! that have arrived in `network_buffers`, and the complete message with its decoded size in `requests`. A single
+//! request is then passed on to tonic ([`RequestBody`]). A stream of requests bypasses tonic: its handler must read
+//! [`Messages`] instead of the `Streaming` that it is given, which is empty.
+//!
+//! A message for which there is no memory fails its RPC. It cannot wait instead: waiting streams would use up the
+//! connection's flow-control window, and block the streams that hold the memory.
 //!
 //! A client stream may be idle between messages for any time. Within a message, and until the end of any other request,
 //! the client must send [`PIECE_BYTES`] per stall timeout.
 
+use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use flotilla_client::progress::PIECE_BYTES;
+use flotilla_proto::reason::Reason;
+use flotilla_types::budget::Consumer;
+use futures::Stream;
 use hyper::Request;
-use hyper::body::{Body, Frame};
+use hyper::body::{Body as _, Frame};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::Status;
-use tonic::codegen::StdError;
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use tonic::body::Body;
+use tonic::{Code, Status};
 
-use super::{Buffers, Level, Reservation, SMALL_BYTES, exhausted, stalled};
+use super::connection::evicted;
+use super::decoded::{Method, Rejected};
+use super::{ClientMemory, Reservation, Rpc, TINY_REQUEST_BYTES, exhausted};
+use crate::rpc::status::{error_status, internal};
 
 /// A gRPC message begins with a compression flag and its length, as a big-endian `u32`.
 pub(super) const PREFIX_BYTES: usize = 5;
+/// Maximum size of a message without credentials, and of one for the health or reflection service.
+const OPEN_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// Maximum memory that decoding one message may allocate, in bytes. That is enough for about 25,000 operations.
+const DECODED_BYTES_MAX: usize = 16 << 20;
 
-/// Returns whether the RPC at `path` has a stream of requests.
-pub(super) fn is_client_stream(path: &str) -> bool {
-    matches!(path.rsplit_once('/'), Some((_, "Stream" | "Txn" | "ServerReflectionInfo")))
+/// A complete message.
+pub(crate) struct Decoded<M> {
+    pub(crate) message: M,
+    /// The memory that the message needs, encoded and decoded.
+    pub(crate) bytes: usize,
+    /// Covers `bytes`, unless the message is tiny. It must be kept for as long as any part of the message.
+    pub(crate) memory: Option<Reservation>,
+    /// False if the user's share of `requests` is used up, so that the message stays in `network_buffers`.
+    pub(crate) is_admitted: bool,
 }
 
-/// A request body that fails with `OVERLOADED` if there is no memory for a message, and with `STALLED` if the client
-/// stops sending.
-pub(crate) struct RequestBody<B> {
-    body: B,
+/// Splits the body of a request into messages.
+struct Receiver {
+    body: Body,
+    rpc: Arc<Rpc>,
+    /// `None` for the health and reflection services, whose requests have no repeated fields.
+    method: Option<Method>,
     is_stream: bool,
     message_bytes_max: usize,
-    /// Covers the current message. A single request keeps it until the body is dropped, just before the handler runs.
+    /// The rest of the latest frame of `body`.
+    input: Bytes,
+    /// The incomplete message with its prefix, and its memory.
+    partial: Vec<u8>,
     memory: Reservation,
-    prefix: [u8; PREFIX_BYTES],
-    /// The number of bytes of `prefix` that have arrived. It is zero between messages.
-    prefix_read: usize,
-    /// The number of bytes that are missing from the current message, once its prefix is complete.
-    missing: usize,
     /// The start of the wait for the next piece, and the number of bytes that have arrived since.
     waiting: Option<(Instant, usize)>,
     timer: Option<Pin<Box<Sleep>>>,
+    evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// Whether this stream counts in `Usage::unread_streams`.
+    is_unread: bool,
 }
 
-impl<B> RequestBody<B> {
-    /// Wraps the body of `request`, whose service rejects messages above `message_bytes_max` without reading them.
-    pub(crate) fn wrap(request: Request<B>, buffers: &Buffers, message_bytes_max: usize) -> Request<Self> {
-        let is_stream = is_client_stream(request.uri().path());
-        request.map(|body| Self {
+impl Receiver {
+    fn new(path: &str, body: Body, rpc: Arc<Rpc>) -> Self {
+        let (method, memory) = (Method::at(path), &rpc.memory);
+        let is_open = method.is_none() || matches!(memory.consumer(), Consumer::Unauthenticated(_));
+        Self {
             body,
-            is_stream,
-            message_bytes_max,
-            memory: buffers.reservation(),
-            prefix: [0; PREFIX_BYTES],
-            prefix_read: 0,
-            missing: 0,
+            method,
+            is_stream: method.map_or_else(|| path.ends_with("/ServerReflectionInfo"), |method| method.is_stream),
+            message_bytes_max: if is_open { OPEN_MESSAGE_BYTES_MAX } else { memory.pool().limits.message_bytes },
+            input: Bytes::new(),
+            partial: Vec::new(),
+            memory: memory.reservation(),
             waiting: None,
             timer: None,
-        })
+            evicted: None,
+            is_unread: false,
+            rpc,
+        }
     }
 
-    /// Follows the message boundaries in `data`, and reserves the length of each large message.
-    fn inspect(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        let waiting = self.waiting.map(|(since, arrived)| (since, arrived + data.len()));
-        self.waiting = waiting.filter(|(_, arrived)| *arrived < PIECE_BYTES);
-        while !data.is_empty() {
-            if self.prefix_read < PREFIX_BYTES {
-                let (part, rest) = data.split_at(data.len().min(PREFIX_BYTES - self.prefix_read));
-                self.prefix[self.prefix_read..][..part.len()].copy_from_slice(part);
-                (self.prefix_read, data) = (self.prefix_read + part.len(), rest);
-                if self.prefix_read < PREFIX_BYTES {
-                    break;
-                }
-                let [_, length @ ..] = self.prefix;
-                self.missing = u32::from_be_bytes(length) as usize;
-                let is_large = (SMALL_BYTES..=self.message_bytes_max).contains(&self.missing);
-                if is_large && !self.memory.try_grow(self.missing, Level::Full) {
-                    return Err(exhausted());
-                }
+    /// Returns the next message, with its prefix.
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Decoded<Bytes>>, Status>> {
+        loop {
+            if let Some(message) = self.take_message()? {
+                self.set_unread(self.is_stream);
+                self.waiting = None;
+                return Poll::Ready(self.admit(message).map(Some));
             }
-            let count = data.len().min(self.missing);
-            (self.missing, data) = (self.missing - count, &data[count..]);
-            if self.missing == 0 {
-                self.prefix_read = 0;
-                if self.is_stream {
-                    self.memory.resize(0);
-                    self.waiting = None;
-                }
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+                self.set_unread(false);
+                return self.poll_interrupted(context).map(Err);
+            };
+            let Some(frame) = frame.transpose()? else {
+                self.set_unread(false);
+                let truncated = || error_status(Reason::Invalid, "the request ends in the middle of a message");
+                return Poll::Ready(if self.partial.is_empty() { Ok(None) } else { Err(truncated()) });
+            };
+            self.input = frame.into_data().unwrap_or_default();
+            let waiting = self.waiting.map(|(since, arrived)| (since, arrived + self.input.len()));
+            self.waiting = waiting.filter(|(_, arrived)| *arrived < PIECE_BYTES);
+        }
+    }
+
+    /// Returns the size of the message that begins with `data`, including its prefix, once that is complete.
+    fn size(&self, data: &[u8]) -> Result<Option<usize>, Status> {
+        let Some(&[is_compressed, a, b, c, d]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let (length, max) = (u32::from_be_bytes([a, b, c, d]) as usize, self.message_bytes_max);
+        if is_compressed != 0 {
+            return Err(Status::unimplemented("compressed messages are not supported"));
+        }
+        if length > max {
+            return Err(Status::out_of_range(format!("message is too large: {length} bytes, the limit is {max}")));
+        }
+        Ok(Some(PREFIX_BYTES + length))
+    }
+
+    /// Consumes `input` up to the end of a message.
+    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+        let is_whole = |size: &usize| *size <= self.input.len();
+        if self.partial.is_empty()
+            && let Some(size) = self.size(&self.input)?.filter(is_whole)
+        {
+            // A slice would keep h2's read buffer. tonic copies a single request itself.
+            let message = self.input.split_to(size);
+            return Ok(Some(if self.is_stream { Bytes::copy_from_slice(&message) } else { message }));
+        }
+        while !self.input.is_empty() {
+            let size = self.size(&self.partial)?.unwrap_or(PREFIX_BYTES);
+            let part = self.input.split_to(self.input.len().min(size - self.partial.len()));
+            if !self.memory.append(&mut self.partial, &part, size) {
+                return Err(exhausted());
+            }
+            if self.size(&self.partial)? == Some(self.partial.len()) {
+                return Ok(Some(std::mem::take(&mut self.partial).into()));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Returns an error once the client has stalled. Call it while no data is available.
-    fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        if self.is_stream && self.prefix_read == 0 {
+    /// Reserves the memory that a complete message needs from now on.
+    fn admit(&mut self, message: Bytes) -> Result<Decoded<Bytes>, Status> {
+        let decoded = self.method.map(|method| method.decoded_bytes(&message[PREFIX_BYTES..], DECODED_BYTES_MAX));
+        let bytes = message.len() + decoded.transpose().map_err(rejection)?.unwrap_or(0);
+        let admitted = |memory| Decoded { message, bytes, memory, is_admitted: true };
+        if bytes <= TINY_REQUEST_BYTES {
+            return Ok(admitted(None));
+        }
+        let client = &self.rpc.memory;
+        let mut arrived = std::mem::replace(&mut self.memory, client.reservation());
+        if client.0.usage.evicted.is_cancelled() {
+            return Err(evicted());
+        }
+        match client.reserve_request(bytes) {
+            Some(memory) => Ok(admitted(Some(memory))),
+            // A stream need not end: its handler can reject single operations.
+            None if self.is_stream && arrived.try_hold(bytes) => {
+                Ok(Decoded { is_admitted: false, ..admitted(Some(arrived)) })
+            }
+            None => Err(exhausted()),
+        }
+    }
+
+    /// Returns an error once the client has stalled or its connection is evicted. Call it while no data is available.
+    fn poll_interrupted(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        let client = &self.rpc.memory;
+        let eviction = self.evicted.get_or_insert_with(|| Box::pin(client.0.usage.evicted.clone().cancelled_owned()));
+        if eviction.as_mut().poll(context).is_ready() {
+            return Poll::Ready(evicted());
+        }
+        if self.is_stream && self.partial.is_empty() {
             return Poll::Pending;
         }
-        let buffers = &self.memory.buffers;
         let (since, _) = *self.waiting.get_or_insert_with(|| (Instant::now(), 0));
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(buffers.check_interval())));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(client.check_interval())));
         loop {
             ready!(timer.as_mut().poll(context));
-            let timeout = if self.memory.bytes > 0 { buffers.stall_timeout() } else { buffers.0.stall_timeout };
+            let timeout = self.memory.stall_timeout();
             if since.elapsed() >= timeout {
-                return Poll::Ready(stalled("sending its request", timeout, buffers));
+                return Poll::Ready(client.stalled("sending its request", timeout));
             }
-            timer.set(sleep(buffers.check_interval()));
+            timer.set(sleep(client.check_interval()));
+        }
+    }
+
+    fn set_unread(&mut self, is_unread: bool) {
+        let count = &self.rpc.memory.0.usage.unread_streams;
+        match (std::mem::replace(&mut self.is_unread, is_unread), is_unread) {
+            (false, true) => count.fetch_add(1, Ordering::Relaxed),
+            (true, false) => count.fetch_sub(1, Ordering::Relaxed),
+            _ => 0,
+        };
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.set_unread(false);
+    }
+}
+
+fn rejection(rejected: Rejected) -> Status {
+    match rejected {
+        Rejected::Malformed => error_status(Reason::Invalid, "cannot decode the request: it is not valid protobuf"),
+        Rejected::TooLarge => {
+            let text = format!(
+                "the request would need more than {DECODED_BYTES_MAX} bytes of memory once decoded: send fewer \
+                 operations, keys or other elements in one message"
+            );
+            error_status(Reason::TxnTooLarge, &text)
         }
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for RequestBody<B> {
-    type Data = Bytes;
-    type Error = StdError;
+/// The body from which tonic reads a request. It has only complete messages for which there is memory.
+pub(crate) struct RequestBody {
+    /// `None` if the handler reads [`Messages`].
+    receiver: Option<Receiver>,
+    has_message: bool,
+}
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-            return self.poll_stall(context).map(|status| Some(Err(status.into())));
+/// The HTTP extension that carries a stream of requests to its handler. An extension must be `Clone` and `Sync`.
+#[derive(Clone)]
+struct OwnReceiver(Arc<Mutex<Option<Receiver>>>);
+
+impl RequestBody {
+    /// Wraps the body of `request`, and adds `rpc` to its extensions.
+    pub(crate) fn wrap(request: Request<Body>, rpc: Arc<Rpc>) -> Request<Self> {
+        let (mut head, body) = request.into_parts();
+        let receiver = Receiver::new(head.uri.path(), body, Arc::clone(&rpc));
+        head.extensions.insert(rpc);
+        let receiver = if receiver.method.is_some_and(|method| method.is_stream) {
+            head.extensions.insert(OwnReceiver(Arc::new(Mutex::new(Some(receiver)))));
+            None
+        } else {
+            Some(receiver)
         };
-        Poll::Ready(frame.map(|frame| {
-            let frame = frame.map_err(Into::<StdError>::into)?;
-            if let Some(data) = frame.data_ref() {
-                self.inspect(data)?;
-            }
-            Ok(frame)
-        }))
+        Request::from_parts(head, Self { receiver, has_message: false })
+    }
+}
+
+impl hyper::body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { receiver: Some(receiver), has_message } = self.get_mut() else { return Poll::Ready(None) };
+        let Some(Decoded { message, memory, .. }) = ready!(receiver.poll_message(context)?) else {
+            return Poll::Ready(None);
+        };
+        if std::mem::replace(has_message, true) && !receiver.is_stream {
+            return Poll::Ready(Some(Err(error_status(Reason::Invalid, "this RPC takes only one request message"))));
+        }
+        *receiver.rpc.request.lock() = memory;
+        Poll::Ready(Some(Ok(Frame::data(message))))
+    }
+}
+
+/// The decoded messages of an RPC that has a stream of requests. It ends after an error, and if the client cancels.
+pub(crate) struct Messages<M> {
+    receiver: Option<Receiver>,
+    pub(crate) memory: ClientMemory,
+    message: PhantomData<fn() -> M>,
+}
+
+impl<M> Messages<M> {
+    /// Takes the messages of `request`. Fails if they have been taken before, or did not pass the router.
+    pub(crate) fn of(request: &tonic::Request<tonic::Streaming<M>>) -> Result<Self, Status> {
+        let receiver = request.extensions().get::<OwnReceiver>().and_then(|own| own.0.lock().take());
+        let receiver = receiver.ok_or_else(|| internal("a stream of requests has no receiver"))?;
+        Ok(Self { memory: receiver.rpc.memory.clone(), receiver: Some(receiver), message: PhantomData })
+    }
+}
+
+impl<M: prost::Message + Default> Stream for Messages<M> {
+    type Item = Result<Decoded<M>, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(receiver) = &mut self.receiver else { return Poll::Ready(None) };
+        let decode = |Decoded { message, bytes, memory, is_admitted }: Decoded<Bytes>| {
+            let invalid = |error| error_status(Reason::Invalid, &format!("cannot decode the request: {error}"));
+            let message = M::decode(message.slice(PREFIX_BYTES..)).map_err(invalid)?;
+            Ok(Decoded { message, bytes, memory, is_admitted })
+        };
+        let next = ready!(receiver.poll_message(context)).transpose().map(|received| received.and_then(decode));
+        if !matches!(next, Some(Ok(_))) {
+            self.receiver = None;
+        }
+        Poll::Ready(next.filter(|next| !matches!(next, Err(status) if status.code() == Code::Cancelled)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+    use crate::rpc::{AdmissionConfig, Buffers};
 
-    fn body(path: &str, buffers: &Buffers) -> RequestBody<()> {
-        RequestBody::wrap(Request::post(path).body(()).unwrap(), buffers, 17 << 20).into_body()
+    const MIB: usize = 1 << 20;
+
+    fn buffers() -> Buffers {
+        AdmissionConfig { in_flight_bytes_max: 32 * MIB, ..AdmissionConfig::default() }.buffers()
+    }
+
+    fn receiver(buffers: &Buffers, method: &str, user: &str) -> Receiver {
+        let rpc = buffers.add_connection().begin_rpc(&Consumer::user(user, false)).unwrap();
+        Receiver::new(&format!("/flotilla.v1.Kv/{method}"), Body::empty(), rpc)
+    }
+
+    /// Returns a message that consists of an unknown field with `length` bytes.
+    fn padding(length: usize) -> Bytes {
+        let mut message = vec![0xfa, 0x7f];
+        prost::encode_length_delimiter(length, &mut message).unwrap();
+        message.resize(message.len() + length, 7);
+        [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+    }
+
+    fn feed(receiver: &mut Receiver, data: Bytes) -> Result<Option<Decoded<Bytes>>, Status> {
+        receiver.input = data;
+        receiver.take_message()?.map(|message| receiver.admit(message)).transpose()
     }
 
     #[test]
-    fn announced_length_is_reserved_until_the_body_is_dropped() {
-        let buffers = Buffers::new(20 << 20, Duration::from_secs(60));
-        let receive = |length: u32| {
-            let ([first, rest @ ..], mut body) = (length.to_be_bytes(), body("/Kv/Put", &buffers));
-            body.inspect(&[0, first]).and_then(|()| body.inspect(&rest))?;
-            body.inspect(b"the message").map(|()| body)
+    fn only_the_bytes_that_have_arrived_take_memory_from_the_share_of_their_user() {
+        let (buffers, message) = (buffers(), padding(4 * MIB));
+        let begin = |user, bytes: usize| {
+            let mut receiver = receiver(&buffers, "Put", user);
+            feed(&mut receiver, message.slice(..bytes)).map(|_| receiver).map_err(|status| status.code())
         };
-        let (first, _second) = (receive(12 << 20).unwrap(), receive(8 << 20).unwrap());
-        assert_eq!(receive(1 << 20).err().unwrap().code(), tonic::Code::ResourceExhausted);
-        assert!(receive(100).is_ok(), "small requests are not affected");
-        drop(first);
-        assert!(receive(12 << 20).is_ok());
+        let _announced: Vec<_> = (0..90).map(|_| begin("alice", PREFIX_BYTES).unwrap()).collect();
+        assert_eq!(buffers.0.network.used(), 0);
+        let unfinished: Vec<_> = (0..5).map(|_| begin("alice", message.len() - 1).unwrap()).collect();
+        assert_eq!(begin("alice", MIB).err(), Some(Code::ResourceExhausted));
+        assert!(begin("bob", message.len() - 1).is_ok());
+        drop(unfinished);
+        assert_eq!(buffers.0.network.used(), 0);
     }
 
     #[test]
-    fn each_large_message_of_a_stream_is_reserved_until_it_is_complete() {
-        let message = |length: u32| [&[0][..], &length.to_be_bytes(), &vec![7; length as usize]].concat();
-        let sent = [message(0), message(10), message(100_000), message(3)].concat();
-        let mut body = body("/Kv/Txn", &Buffers::new(20 << 20, Duration::from_secs(60)));
-        let mut reserved: Vec<_> =
-            sent.chunks(7).map(|data| body.inspect(data).map(|()| body.memory.bytes).unwrap()).collect();
-        reserved.dedup();
-        assert_eq!((reserved, body.prefix_read), (vec![0, 100_000, 0], 0));
+    fn messages_do_not_depend_on_their_frames() {
+        let (buffers, messages) = (buffers(), [padding(0), Bytes::from_static(&[0; 5]), padding(10_000), padding(3)]);
+        let sent = Bytes::from(messages.concat());
+        for frame_bytes in [1, 7, 5000, sent.len()] {
+            let (mut receiver, mut received) = (receiver(&buffers, "Txn", "alice"), Vec::new());
+            for frame in sent.chunks(frame_bytes) {
+                receiver.input = sent.slice_ref(frame);
+                while let Some(message) = receiver.take_message().unwrap() {
+                    received.push(receiver.admit(message).unwrap());
+                }
+            }
+            assert!(received.iter().map(|decoded| &decoded.message).eq(&messages), "{frame_bytes}");
+            assert_eq!((buffers.0.network.used(), buffers.0.requests.used()), (0, messages[2].len()));
+        }
+    }
+
+    #[test]
+    fn complete_messages_are_counted_until_they_are_dropped() {
+        let (buffers, message) = (buffers(), padding(15 * MIB));
+        let receive = |method| feed(&mut receiver(&buffers, method, "alice"), message.clone());
+        let first = receive("Get").unwrap().unwrap();
+        assert_eq!(receive("Get").err().unwrap().code(), Code::ResourceExhausted);
+        let second = receive("Txn").unwrap().unwrap();
+        assert!(first.is_admitted && !second.is_admitted);
+        assert_eq!(receive("Txn").err().unwrap().code(), Code::ResourceExhausted);
+        assert!(feed(&mut receiver(&buffers, "Get", "alice"), padding(100)).is_ok(), "tiny requests always pass");
+        drop(first);
+        assert!(receive("Get").is_ok());
     }
 }

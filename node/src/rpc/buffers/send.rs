@@ -16,9 +16,11 @@
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use flotilla_client::progress::PIECE_BYTES;
+use flotilla_types::budget::Consumer;
 use futures::task::AtomicWaker;
 use hyper::Response;
 use hyper::body::{Body as _, Frame};
@@ -28,7 +30,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Buffers, Reservation, SMALL_BYTES, receive, response_dropped, stalled, unbuffered};
+use super::{ClientMemory, ConnectionMemory, Reservation, Rpc, SMALL_BYTES, response_dropped, unbuffered};
 
 /// The memory that a queued piece needs besides its data, including its share of the stream's state.
 const PIECE_OVERHEAD_BYTES: usize = 1 << 10;
@@ -45,32 +47,38 @@ pub(crate) enum Reserved {
 
 /// The responses of one connection that have not been written completely.
 pub(crate) struct Responses {
-    buffers: Buffers,
+    connection: Arc<ConnectionMemory>,
     deliveries: Mutex<Slab<Weak<Delivery>>>,
 }
 
 impl Responses {
-    pub(crate) fn new(buffers: Buffers) -> Arc<Self> {
-        Arc::new(Self { buffers, deliveries: Mutex::default() })
+    pub(crate) fn new(connection: Arc<ConnectionMemory>) -> Arc<Self> {
+        Arc::new(Self { connection, deliveries: Mutex::default() })
     }
 
-    /// Returns a function that puts the response to the RPC at `path` under supervision.
-    pub(crate) fn tracker(self: &Arc<Self>, path: &str) -> impl FnOnce(Response<Body>) -> Response<Body> + use<> {
-        let (responses, may_idle) = (Arc::clone(self), receive::is_client_stream(path));
+    /// Returns a function that puts a response under supervision. The memory is charged to the user of the [`Rpc`] in
+    /// its extensions.
+    pub(crate) fn tracker(self: &Arc<Self>) -> impl FnOnce(Response<Body>) -> Response<Body> + use<> {
+        let responses = Arc::clone(self);
         move |mut response| {
-            let may_idle = unbuffered::install_body(&mut response) || may_idle;
+            let may_idle = unbuffered::install_body(&mut response);
+            let rpc = response.extensions_mut().remove::<Arc<Rpc>>();
             if response.body().is_end_stream() {
                 return response;
             }
-            let (reserved, buffers) = (response.extensions().get().copied(), &responses.buffers);
+            let reserved = response.extensions().get().copied();
+            let client = rpc.as_ref().map(|rpc| rpc.memory.clone());
+            let client = client.unwrap_or_else(|| responses.connection.client(&Consumer::Node));
             response.map(|body| {
-                let source = Source { body, rest: Bytes::new(), memory: buffers.reservation(), reserved, may_idle };
+                let memory = client.reservation();
+                let source = Source { body, rest: Bytes::new(), memory, reserved, may_idle, _rpc: rpc };
                 let delivery = Arc::new_cyclic(|delivery| Delivery {
                     key: responses.deliveries.lock().insert(Weak::clone(delivery)),
                     responses: Arc::clone(&responses),
                     source: Mutex::new(Ok(source)),
-                    queued: Mutex::new(Queued { memory: buffers.reservation(), moved_at: Instant::now() }),
+                    queued: Mutex::new(Queued { memory: client.reservation(), moved_at: Instant::now() }),
                     waker: AtomicWaker::new(),
+                    client,
                 });
                 Body::new(ResponseBody(delivery))
             })
@@ -79,24 +87,22 @@ impl Responses {
 
     /// Ends the responses that stall. Returns if the connection must be closed to free its abandoned pieces.
     pub(crate) async fn supervise(&self) {
-        let mut share = AbandonedShare { total: &self.buffers.0.abandoned, bytes: 0 };
+        let buffers = &self.connection.buffers;
+        let mut share = AbandonedShare { total: &buffers.0.abandoned, bytes: 0 };
         loop {
-            sleep(self.buffers.check_interval()).await;
+            sleep(buffers.check_interval()).await;
             let deliveries: Vec<_> = self.deliveries.lock().iter().filter_map(|(_, entry)| entry.upgrade()).collect();
-            let (timeout, mut abandoned) = (self.buffers.stall_timeout(), 0);
-            for delivery in deliveries {
-                let (bytes, moved_at) = {
-                    let queued = delivery.queued.lock();
-                    (queued.memory.bytes, queued.moved_at)
-                };
-                if bytes > 0 && moved_at.elapsed() >= timeout {
-                    delivery.end(|| Some(stalled("reading responses", timeout, &self.buffers)));
-                    delivery.waker.wake();
-                    abandoned += bytes;
-                }
+            // Ending a response can end the shortage, so all of them are judged first.
+            let stalled: Vec<_> =
+                deliveries.into_iter().filter_map(|delivery| Some((delivery.stall()?, delivery))).collect();
+            let mut abandoned = 0;
+            for ((bytes, timeout), delivery) in stalled {
+                delivery.end(|| Some(delivery.client.stalled("reading responses", timeout)));
+                delivery.waker.wake();
+                abandoned += bytes;
             }
             let (total, connections) = share.set(abandoned);
-            if total > self.buffers.0.limit / 4 && abandoned * connections >= total {
+            if total > buffers.0.limits.network_bytes / 4 && abandoned * connections >= total {
                 return;
             }
         }
@@ -134,6 +140,7 @@ impl Drop for AbandonedShare<'_> {
 /// must therefore neither lock `source` nor drop it.
 struct Delivery {
     responses: Arc<Responses>,
+    client: ClientMemory,
     /// The index in `Responses::deliveries`.
     key: usize,
     /// After the response has ended, the status that remains to be sent.
@@ -151,6 +158,13 @@ struct Queued {
 }
 
 impl Delivery {
+    /// Returns the size of the queued pieces and the timeout that they have exceeded, if the client has stalled.
+    fn stall(&self) -> Option<(usize, Duration)> {
+        let queued = self.queued.lock();
+        let (bytes, timeout) = (queued.memory.bytes(), queued.memory.stall_timeout());
+        (bytes > 0 && queued.moved_at.elapsed() >= timeout).then_some((bytes, timeout))
+    }
+
     /// Drops the source and replaces it with `status`, unless that has been done before.
     fn end(&self, status: impl FnOnce() -> Option<Status>) {
         let mut source = self.source.lock();
@@ -174,9 +188,9 @@ struct Source {
     /// Covers tonic's encoding buffer, which stays as large as the largest message.
     memory: Reservation,
     reserved: Option<Reserved>,
-    /// Whether the stream may be idle for any time. If so, only `rest` is reserved. Idle streams never stall, so they
-    /// could otherwise exhaust the pool.
+    /// Whether the body holds no memory between two messages. If so, only `rest` is reserved.
     may_idle: bool,
+    _rpc: Option<Arc<Rpc>>,
 }
 
 impl Source {
@@ -196,7 +210,7 @@ impl Source {
                 return Poll::Ready(Some(Err(response_dropped())));
             }
             if self.reserved != Some(Reserved::UntilDropped) && bytes > PIECE_BYTES {
-                self.memory.resize(bytes.max(self.memory.bytes));
+                self.memory.resize(bytes.max(self.memory.bytes()));
             }
         }
         let piece = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
@@ -248,7 +262,7 @@ struct Piece {
 impl Piece {
     fn new(bytes: Bytes, delivery: Arc<Delivery>) -> Self {
         let mut queued = delivery.queued.lock();
-        let before = queued.memory.bytes;
+        let before = queued.memory.bytes();
         if before == 0 {
             queued.moved_at = Instant::now();
         }
@@ -267,7 +281,7 @@ impl AsRef<[u8]> for Piece {
 impl Drop for Piece {
     fn drop(&mut self) {
         let mut queued = self.delivery.queued.lock();
-        let after = queued.memory.bytes - self.bytes.len() - PIECE_OVERHEAD_BYTES;
+        let after = queued.memory.bytes() - self.bytes.len() - PIECE_OVERHEAD_BYTES;
         queued.memory.resize(after);
         queued.moved_at = Instant::now();
     }

@@ -29,7 +29,7 @@ pub(crate) type Unbuffered<M> = Empty<Result<M, Status>>;
 #[derive(Clone)]
 struct OwnBody(Arc<Mutex<Body>>);
 
-/// Builds a response that sends `messages`. The caller limits their memory with `Buffers::when_available`.
+/// Builds a response that sends `messages`. The caller counts or limits their memory until they are encoded.
 pub(crate) fn unbuffered_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<Unbuffered<M>> {

@@ -23,8 +23,11 @@ use tonic::{Request, Response, Status};
 
 use self::convert::{coordination_status, parse_fences, payload_bytes};
 use super::admission::{Admission, Admitted, Method, Unauthorized};
-use super::buffers::Unbuffered;
+use super::buffers::{Unbuffered, exhausted};
 use crate::auth::Operation;
+
+/// An observer's copy of the observed state is counted if its message is larger than this, in bytes.
+const SMALL_STATE_BYTES: usize = 2 << 10;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 /// A call of the coordinator. It is boxed, because a future that is passed by value takes up its size twice.
@@ -64,7 +67,7 @@ impl CoordinationService {
     ) -> Result<(Call<'_>, M), Status> {
         let (admission, request) = (&self.admission, request.into_inner());
         let admitted = unauthorized.into_authorized(&request).await?;
-        let coordinator = admission.coordinator(&admitted)?;
+        let coordinator = admission.coordinator(&admitted)?.with_router(admitted.router.clone());
         Ok((Call { name, admission, coordinator, deadline: admitted.deadline, wait_until: None, admitted }, request))
     }
 }
@@ -112,8 +115,8 @@ impl Call<'_> {
         fences: &[v1::Fence],
     ) -> Result<Executed, Status> {
         let (id, fences) = (self.admitted.request_id(request_id.as_ref())?, parse_fences(fences)?);
-        let _payload_memory = self.admission.reserve_memory(payload_bytes(&action))?;
-        let (writes, _write_memory) = self.admission.check_batch(writes)?;
+        self.admission.check_request_size(payload_bytes(&action))?;
+        let writes = self.admission.check_batch(writes)?;
         let mut actions = vec![action];
         actions.extend(writes.into_iter().map(|write| match write {
             BatchOp::Put { key, value } => Action::Write(key, Some(value)),
@@ -131,7 +134,17 @@ impl Call<'_> {
     ) -> Response<Unbuffered<M>> {
         let principal = self.admitted.principal.clone();
         let later = later.map_err(move |error| coordination_status(&principal, error));
-        self.admission.stream(self.admitted, request, stream::once(ready(Ok(first))).chain(later))
+        // An observer keeps the rows of the latest state, and their decoded form.
+        let (client, mut memory) = (self.admitted.memory.clone(), None);
+        let charge = move |state: Result<M, Status>| {
+            let bytes = state.as_ref().map_or(0, Message::encoded_len);
+            drop(memory.take());
+            if bytes > SMALL_STATE_BYTES {
+                memory.replace(client.reserve_request(2 * bytes).ok_or_else(exhausted)?);
+            }
+            state
+        };
+        self.admission.stream(self.admitted, request, stream::once(ready(Ok(first))).chain(later).map(charge))
     }
 }
 

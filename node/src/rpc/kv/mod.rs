@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_kv::ScanRequest;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, kv_server::Kv};
-use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use futures::stream::{BoxStream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use self::scan::Scan;
 pub(super) use self::scan::user_body;
 use super::admission::{Admission, Admitted, Method};
-use super::buffers::Reserved;
+use super::buffers::{Messages, Reserved, Unbuffered, unbuffered_response};
 use super::coordination::convert::parse_fences;
 use super::status::{error_status, kv_status};
 use crate::auth::{Operation, Principal};
@@ -91,10 +91,12 @@ impl Kv for KvService {
         }
         let work = pin!(async {
             let id = admitted.request_id(delete.request_id.as_ref())?;
+            // Unlike other requests, a deletion can lock many more keys than its message has.
+            let router = admitted.router.charged_to(admitted.memory.consumer());
             let deleted = if delete.resumable {
-                admitted.router.delete_range(id, span, delete.keys_max, admitted.deadline).await
+                router.delete_range(id, span, delete.keys_max, admitted.deadline).await
             } else {
-                admitted.router.delete_range_atomically(id, span, delete.keys_max, &fences, admitted.deadline).await
+                router.delete_range_atomically(id, span, delete.keys_max, &fences, admitted.deadline).await
             };
             deleted.map_err(|error| kv_status(&error))
         });
@@ -115,7 +117,7 @@ impl Kv for KvService {
         let (bytes_max, at) = (self.admission.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
         let timeout = admitted.deadline.saturating_sub(admitted.router.clock().mono());
-        let memory = self.admission.buffers.reservation();
+        let memory = admitted.memory.reservation();
         let scan = Scan { unauthorized, request: scan, next: Some(first), timeout, memory };
         Ok(response(scan.into_stream(), Reserved::UntilDropped))
     }
@@ -139,24 +141,23 @@ impl Kv for KvService {
         self.unary(Method::Transact, request, v1::TransactRequest::first_key, operations::transact).await
     }
 
-    type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
+    type StreamStream = Unbuffered<v1::StreamResponse>;
 
     async fn stream(&self, request: Request<tonic::Streaming<v1::StreamRequest>>) -> RpcResult<Self::StreamStream> {
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the stream ends, or when the response is dropped.
-        tokio::spawn(stream::serve(self.admission.clone(), Principal::of(&request)?, request.into_inner(), sender));
-        Ok(response(ReceiverStream::new(responses).boxed(), Reserved::UntilEncoded))
+        tokio::spawn(stream::serve(self.admission.clone(), Principal::of(&request)?, Messages::of(&request)?, sender));
+        Ok(unbuffered_response(ReceiverStream::new(responses).map_ok(|(response, _memory)| response)))
     }
 
-    type TxnStream = BoxStream<'static, Result<v1::TxnResponse, Status>>;
+    type TxnStream = Unbuffered<v1::TxnResponse>;
 
     async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> RpcResult<Self::TxnStream> {
         let unauthorized = self.admission.admit_kv(Method::Txn, &request)?;
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the transaction or the client's stream ends.
-        tokio::spawn(txn::serve(self.admission.clone(), unauthorized, request.into_inner(), sender));
-        let responses = ReceiverStream::new(responses).map_ok(|(response, _memory)| response);
-        Ok(response(responses.boxed(), Reserved::UntilEncoded))
+        tokio::spawn(txn::serve(self.admission.clone(), unauthorized, Messages::of(&request)?, sender));
+        Ok(unbuffered_response(ReceiverStream::new(responses).map_ok(|(response, _memory)| response)))
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::OutcomeResponse> {

@@ -32,7 +32,7 @@ pub(super) async fn get(admission: &Admission, admitted: &Admitted, get: v1::Get
         }
     };
     let size = |result: &GetResult| result.row.as_ref().map_or(0, |row| row.value.len());
-    let mut memory = admission.buffers.reservation();
+    let mut memory = admitted.memory.reservation();
     let result = memory.read(|| deadline.saturating_sub(router.clock().mono()), size, read).await?;
     let (mut value, written_at) = result.row.map(|row| (row.value, row.timestamp.into())).unzip();
     memory.attach_to(value.as_mut());
@@ -43,7 +43,7 @@ pub(super) async fn put(admission: &Admission, admitted: &Admitted, put: v1::Put
     admitted.wait_for_token(put.causality_token).await?;
     let key = admission.user_key(&put.key)?;
     admission.check_value(&put.value)?;
-    let _memory = admission.reserve_memory(put.key.len() + put.value.len())?;
+    admission.check_request_size(put.key.len() + put.value.len())?;
     let conditions = write_conditions(&put.fences, put.session.as_ref())?;
     let (_, timestamp) =
         write(admission, admitted, put.request_id.as_ref(), conditions, Write::Put { key, value: put.value }).await?;
@@ -72,8 +72,7 @@ pub(super) async fn compare_and_swap(
     let key = admission.user_key(&swap.key)?;
     let values = [swap.expected.as_ref(), swap.new.as_ref()];
     values.iter().flatten().try_for_each(|value| admission.check_value(value))?;
-    let _memory =
-        admission.reserve_memory(swap.key.len() + values.iter().flatten().map(|value| value.len()).sum::<usize>())?;
+    admission.check_request_size(swap.key.len() + values.iter().flatten().map(|value| value.len()).sum::<usize>())?;
     let command = Write::CompareAndSwap { key, expected: swap.expected, new: swap.new };
     let conditions = write_conditions(&swap.fences, swap.session.as_ref())?;
     let (result, timestamp) = write(admission, admitted, swap.request_id.as_ref(), conditions, command).await?;
@@ -84,7 +83,7 @@ pub(super) async fn compare_and_swap(
             return Err(internal("unexpected result type for a compare-and-swap"));
         }
     };
-    let mut memory = admission.buffers.reservation();
+    let mut memory = admitted.memory.reservation();
     // Only a failed comparison returns a value, and that has no effect.
     if !memory.try_hold(actual.as_ref().map_or(0, Bytes::len)) {
         return Err(exhausted());
@@ -102,7 +101,7 @@ pub(super) async fn batch(
     if batch.ops.is_empty() {
         return Err(error_status(Reason::Invalid, "batch is empty: it must write at least one key"));
     }
-    let (ops, _memory) = admission.check_batch(batch.ops)?;
+    let ops = admission.check_batch(batch.ops)?;
     let conditions = write_conditions(&batch.fences, batch.session.as_ref())?;
     let (_, timestamp) =
         write(admission, admitted, batch.request_id.as_ref(), conditions, Write::Batch { ops }).await?;
@@ -149,7 +148,7 @@ pub(super) async fn transact(
         ops.collect::<Result<Vec<_>, Status>>()
     };
     let (success, failure) = (branch(success)?, branch(failure)?);
-    let _memory = admission.reserve_memory(bytes)?;
+    admission.check_request_size(bytes)?;
     let id = admitted.request_id(request_id.as_ref())?;
     let txn = ConditionalTxn { compares, success, failure };
     let done = if let Some(conditions) = write_conditions(&fences, session.as_ref())? {
@@ -165,7 +164,7 @@ pub(super) async fn transact(
     let read_bytes: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
     let max = admission.config.limits.request_bytes;
     let has_written = txn.branch(done.succeeded).iter().any(ConditionalOp::writes);
-    let mut memory = admission.buffers.reservation();
+    let mut memory = admitted.memory.reservation();
     if read_bytes > max {
         if !has_written {
             let text = format!("response is too large: {read_bytes} bytes, the limit is {max}; read fewer keys");

@@ -32,12 +32,13 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::operations;
 use crate::auth::Principal;
 use crate::rpc::admission::{Admission, Admitted, Method, StreamSlots, Unauthorized, too_many_requests};
+use crate::rpc::buffers::{ClientMemory, Decoded, Messages, Reservation, exhausted};
 use crate::rpc::status::error_status;
 
 /// Base limit on the operations in flight per stream: enough to saturate a node, and a quarter of the default
@@ -52,6 +53,8 @@ const RESPONSE_TARGET_BYTES: usize = 256 << 10;
 /// Number of keys per request message that are sampled for leader hints. A client with stale routing information sends
 /// many messages, so a small sample corrects it quickly.
 const HINT_SAMPLES: usize = 4;
+/// The memory that is assumed for one result until it is encoded, apart from its values. An error has its text in it.
+const RESULT_BYTES: usize = 256;
 
 /// An admitted operation, with the data needed to respond to it.
 struct AdmittedOp {
@@ -60,11 +63,16 @@ struct AdmittedOp {
     received_at: Instant,
     admitted: Unauthorized,
     operation: Operation,
+    /// The memory of the operation's message, which is freed with the last of its operations.
+    memory: Option<Arc<Reservation>>,
 }
 
 /// The operations of one request message that have not started yet.
 struct Queued {
     operations: std::vec::IntoIter<StreamOperation>,
+    memory: Option<Arc<Reservation>>,
+    /// Whether the user had memory to execute the message. If not, only its gets run.
+    may_write: bool,
     router: Router,
     received_at: Instant,
     /// Arrival time on the router's monotonic clock, from which deadlines are computed.
@@ -136,7 +144,8 @@ struct Inbound {
     admission: Arc<Admission>,
     slots: StreamSlots,
     principal: Principal,
-    requests: BoxStream<'static, Result<v1::StreamRequest, Status>>,
+    memory: ClientMemory,
+    requests: BoxStream<'static, Result<Decoded<v1::StreamRequest>, Status>>,
     queued: Option<Queued>,
     /// Leader hints to send with the next response.
     leaders: Vec<v1::RangeLeader>,
@@ -149,9 +158,15 @@ struct Inbound {
 pub(super) async fn serve(
     admission: Admission,
     principal: Principal,
-    requests: Streaming<v1::StreamRequest>,
-    sender: mpsc::Sender<Result<StreamResponse, Status>>,
+    requests: Messages<v1::StreamRequest>,
+    sender: mpsc::Sender<Result<(StreamResponse, Reservation), Status>>,
 ) {
+    let client = requests.memory.clone();
+    let with_memory = |response: StreamResponse| {
+        let mut memory = client.reservation();
+        memory.resize(response.results.len() * RESULT_BYTES);
+        (response, memory)
+    };
     let mut poll_response = responses(admission, principal, requests);
     // No operation starts while this queue is non-empty, so the in-flight limit bounds its length.
     let mut unsent = VecDeque::new();
@@ -167,7 +182,7 @@ pub(super) async fn serve(
             () = sender.closed() => return,
             response = poll_fn(|context| poll_response(context, may_start)), if !has_ended => {
                 has_ended = !matches!(response, Some(Ok(_)));
-                unsent.extend(response);
+                unsent.extend(response.map(|response| response.map(with_memory)));
             }
         }
     }
@@ -178,11 +193,12 @@ pub(super) async fn serve(
 fn responses(
     admission: Admission,
     principal: Principal,
-    requests: Streaming<v1::StreamRequest>,
+    requests: Messages<v1::StreamRequest>,
 ) -> impl FnMut(&mut Context<'_>, bool) -> Poll<Option<Result<StreamResponse, Status>>> {
     let stop = admission.stop.clone().cancelled_owned();
     let mut inbound = Inbound {
-        slots: StreamSlots::new(admission.clone()),
+        slots: StreamSlots::new(admission.clone(), requests.memory.consumer()),
+        memory: requests.memory.clone(),
         admission: Arc::new(admission),
         requests: requests.take_until(stop).take_until(principal.credential_ended()).boxed(),
         principal,
@@ -202,7 +218,7 @@ fn responses(
             for op in inbound.admit(limit.count - running.len(), &mut response) {
                 let (admission, seq) = (Arc::clone(&inbound.admission), limit.on_start());
                 running.push(async move {
-                    let AdmittedOp { operation_id, method, received_at, admitted, operation } = op;
+                    let AdmittedOp { operation_id, method, received_at, admitted, operation, memory: _memory } = op;
                     let reply = match operation {
                         Operation::Batch(_) | Operation::Transact(_) => {
                             execute_in_task(admission, admitted, operation).await
@@ -260,13 +276,15 @@ impl Inbound {
         false
     }
 
-    fn enqueue(&mut self, message: v1::StreamRequest, response: &mut StreamResponse) {
+    fn enqueue(&mut self, request: Decoded<v1::StreamRequest>, response: &mut StreamResponse) {
+        let Decoded { message, memory, is_admitted: may_write, .. } = request;
         match self.admission.kv_router() {
             Ok(router) => {
                 self.collect_hints(&router, &message.operations);
                 let arrived = router.clock().mono();
-                let operations = message.operations.into_iter();
-                self.queued = Some(Queued { operations, router, received_at: Instant::now(), arrived });
+                let (operations, memory) = (message.operations.into_iter(), memory.map(Arc::new));
+                self.queued =
+                    Some(Queued { operations, memory, may_write, router, received_at: Instant::now(), arrived });
             }
             Err(status) => response.results.extend(reject_all(message.operations.into_iter(), &status)),
         }
@@ -280,22 +298,33 @@ impl Inbound {
         let slots = self.slots.acquire(wanted);
         let mut ops = Vec::with_capacity(slots);
         for StreamOperation { operation_id, timeout_ms, operation } in queued.operations.by_ref().take(slots) {
-            let Some(operation) = operation else {
-                let text = "operation is empty or of a type that this node does not support";
-                response.results.push(stream_result(operation_id, Err(error_status(Reason::Invalid, text))));
-                self.slots.release(1);
-                continue;
+            let checked = match operation {
+                Some(operation) if queued.may_write || matches!(operation, Operation::Get(_)) => Ok(operation),
+                Some(_) => Err(exhausted()),
+                None => {
+                    let text = "operation is empty or of a type that this node does not support";
+                    Err(error_status(Reason::Invalid, text))
+                }
+            };
+            let operation = match checked {
+                Ok(operation) => operation,
+                Err(status) => {
+                    response.results.push(stream_result(operation_id, Err(status)));
+                    self.slots.release(1);
+                    continue;
+                }
             };
             let timeout =
                 self.admission.effective_timeout(Some(timeout_ms).filter(|ms| *ms > 0).map(Duration::from_millis));
-            let admitted =
-                Unauthorized::for_stream(queued.router.clone(), self.principal.clone(), queued.arrived + timeout);
+            let (router, principal, memory) = (queued.router.clone(), self.principal.clone(), self.memory.clone());
+            let admitted = Unauthorized::for_stream(router, principal, memory, queued.arrived + timeout);
             ops.push(AdmittedOp {
                 operation_id,
                 method: method(&operation),
                 received_at: queued.received_at,
                 admitted,
                 operation,
+                memory: queued.memory.clone(),
             });
         }
         if slots < wanted {

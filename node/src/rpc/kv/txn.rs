@@ -20,16 +20,16 @@ use flotilla_kv::{
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 use flotilla_types::{Key, Keyspace, Outcome, RecordReader, RecordWriter, RequestId, Row, TxnId, Wait, keys};
-use prost::Message;
+use futures::TryStreamExt as _;
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use tonic_types::StatusExt;
 
 use super::scan::scan_response;
 use super::stream::decode_error;
 use crate::auth::Principal;
 use crate::rpc::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
-use crate::rpc::buffers::{Reservation, exhausted};
+use crate::rpc::buffers::{Decoded, Messages, Reservation, exhausted};
 use crate::rpc::coordination::convert::{self, coordination_status, parse_fences};
 use crate::rpc::status::{denial_status, error_status, kv_status, reason};
 use crate::rpc::trace::Traced;
@@ -40,8 +40,8 @@ const SAVEPOINTS_MAX: usize = 1024;
 /// Maximum length of a savepoint name, in bytes. Names stay in memory while their savepoints are open.
 const NAME_MAX: usize = 256;
 
-/// Maximum size of the pipelined steps buffered per stream, in bytes. Each step counts as at least `STEP_BYTES_MIN`, so
-/// at most 1,024 are buffered.
+/// Maximum memory of the pipelined steps buffered per stream, in bytes. Each step counts as at least `STEP_BYTES_MIN`,
+/// so at most 1,024 are buffered.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const STEP_BYTES_MIN: usize = 256;
 
@@ -116,28 +116,33 @@ struct FencedStep {
 /// The client's request stream. Pipelined steps are buffered here rather than in h2, which closes a connection that has
 /// too many small unread frames.
 struct Steps {
-    stream: Streaming<v1::TxnRequest>,
+    stream: Messages<v1::TxnRequest>,
     /// Results read ahead from `stream`, each with the size that it counts towards `bytes`.
-    buffered: VecDeque<(usize, Result<Option<v1::TxnRequest>, Status>)>,
+    buffered: VecDeque<(usize, NextStep)>,
     /// Total size of `buffered`, limited by `BUFFER_BYTES_MAX`.
     bytes: usize,
+    /// Covers `bytes`, because tiny steps have no reservations of their own.
+    memory: Reservation,
 }
 
+/// A step, or `None` at the end of the stream.
+type NextStep = Result<Option<Decoded<v1::TxnRequest>>, Status>;
+
 impl Steps {
-    /// Returns the next step, or `None` at the end of the stream.
-    async fn next(&mut self) -> Result<Option<v1::TxnRequest>, Status> {
-        let Some((bytes, next)) = self.buffered.pop_front() else { return self.stream.message().await };
+    async fn next(&mut self) -> NextStep {
+        let Some((bytes, next)) = self.buffered.pop_front() else { return self.stream.try_next().await };
         self.bytes -= bytes;
+        self.memory.resize(self.bytes.min(self.memory.bytes()));
         next
     }
 
-    /// Reads ahead until the buffer is full. Never completes, so it can run in a `select!` beside any other future.
+    /// Reads ahead until the buffer is full or the user has no memory. Never completes, so it can run in a `select!`
+    /// beside any other future.
     async fn read_ahead<T>(&mut self) -> T {
-        while self.bytes < BUFFER_BYTES_MAX {
-            let next = self.stream.message().await;
+        while self.bytes < BUFFER_BYTES_MAX && self.memory.try_hold(self.bytes) {
+            let next = self.stream.try_next().await;
             // The end of the stream, or an error, counts as a full buffer so that nothing is read after it.
-            let bytes =
-                if let Ok(Some(step)) = &next { step.encoded_len().max(STEP_BYTES_MIN) } else { BUFFER_BYTES_MAX };
+            let bytes = if let Ok(Some(step)) = &next { step.bytes.max(STEP_BYTES_MIN) } else { BUFFER_BYTES_MAX };
             self.bytes += bytes;
             self.buffered.push_back((bytes, next));
         }
@@ -150,11 +155,12 @@ impl Steps {
 pub(super) async fn serve(
     admission: Admission,
     unauthorized: Unauthorized,
-    steps: Streaming<v1::TxnRequest>,
+    steps: Messages<v1::TxnRequest>,
     sender: mpsc::Sender<Result<(v1::TxnResponse, Reservation), Status>>,
 ) {
     let stop = admission.stop.clone();
-    let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0 };
+    let client = steps.memory.clone();
+    let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0, memory: client.reservation() };
     let mut revoked = pin!(unauthorized.principal().privilege_lost());
     let mut session =
         Session { admission, txn: None, savepoints: Vec::new(), unscoped_id: None, failures: 0, fenced: None };
@@ -168,8 +174,10 @@ pub(super) async fn serve(
             step = steps.next() => step,
             () = stop.cancelled() => break not_serving("node is shutting down"),
         };
-        let request = match step {
-            Ok(Some(request)) => request,
+        // A step runs even if its memory was not admitted. The requests that hold that memory may be waiting for the
+        // locks of this transaction.
+        let (request, request_memory) = match step {
+            Ok(Some(Decoded { message, memory, .. })) => (message, memory),
             Ok(None) => return,
             Err(status) => break decode_error(&status),
         };
@@ -181,8 +189,9 @@ pub(super) async fn serve(
             () = stop.cancelled(), if !is_commit => break not_serving("node is shutting down"),
             denial = &mut revoked, if !is_commit => break denial_status(&denial),
         };
+        drop(request_memory);
         // Only reads have large replies. They do not wait for memory, because the transaction may hold locks.
-        let mut memory = session.admission.buffers.reservation();
+        let mut memory = client.reservation();
         let reply = reply
             .and_then(|reply| if memory.try_hold(reply.encoded_len()) { Ok(reply) } else { Err(exhausted().into()) });
         let reply = reply.unwrap_or_else(|error| {
@@ -280,7 +289,7 @@ impl Session {
                 Ok(Reply::Done(v1::TxnDone {}))
             }
             step => {
-                let reply = self.execute(admitted, &mut txn, step, wait, deadline, timeout).await;
+                let reply = self.execute(admitted, &mut txn, step, wait, deadline).await;
                 self.txn = Some(txn);
                 reply
             }
@@ -300,9 +309,10 @@ impl Session {
             durable_locks: begin.durable_locks,
             unbuffered: begin.unbuffered,
         };
-        self.admission.check_txn_priority(options.priority)?;
+        self.admission.check_txn_priority(admitted, options.priority)?;
         let id = admitted.router.request_id()?;
         let mut txn = admitted.router.begin_with_id(admitted.principal.scoped_id(id), options)?;
+        txn.charge_to(admitted.memory.consumer());
         parse_fences(&begin.fences)?.into_iter().try_for_each(|fence| txn.fence(fence))?;
         self.unscoped_id = Some(id);
         let txn_id = Bytes::copy_from_slice(&txn.id().0);
@@ -317,7 +327,6 @@ impl Session {
         step: Step,
         wait: Wait,
         deadline: Duration,
-        timeout: Duration,
     ) -> Result<Reply, StepError> {
         let admission = &self.admission;
         Ok(match step {
@@ -336,14 +345,14 @@ impl Session {
                 let bytes =
                     writes.iter().map(|write| write.key.len() + write.value.as_ref().map_or(0, Bytes::len)).sum();
                 let writes = check_write_many(admission, writes)?;
-                let _memory = admission.reserve_txn_memory(bytes, timeout).await?;
+                admission.check_request_size(bytes)?;
                 txn.write_many(writes, wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
             Step::Put(put) => {
                 let key = admission.user_key(&put.key)?;
                 admission.check_value(&put.value)?;
-                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), timeout).await?;
+                admission.check_request_size(put.key.len() + put.value.len())?;
                 txn.write(key, Some(put.value), wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
@@ -354,7 +363,7 @@ impl Session {
             Step::Scan(scan) => {
                 let span = admission.user_span(&scan.start, scan.end.as_ref())?;
                 let (reverse, rows_max) = (scan.reverse, scan.rows_max);
-                let mut memory = admission.buffers.reservation();
+                let mut memory = admitted.memory.reservation();
                 let bytes_max = memory.reserve_chunk(admission.chunk_bytes(scan.chunk_bytes), rows_max);
                 let request = ScanRequest { span, reverse, rows_max, bytes_max, at: None };
                 let chunk = txn.scan(request, wait, deadline).await?;
@@ -368,7 +377,7 @@ impl Session {
                 let key = admission.user_key(&body)?;
                 expected.iter().chain(&new).try_for_each(|value| admission.check_value(value))?;
                 let values: usize = expected.iter().chain(&new).map(Bytes::len).sum();
-                let _memory = admission.reserve_txn_memory(body.len() + values, timeout).await?;
+                admission.check_request_size(body.len() + values)?;
                 let (swapped, actual) = txn.compare_and_set(key, expected, new, wait, deadline).await?;
                 Reply::Compared(v1::TxnCompared { swapped, actual })
             }
@@ -432,8 +441,7 @@ impl Session {
         deadline: Duration,
     ) -> Result<Reply, StepError> {
         let coordinator = self.admission.coordinator(admitted)?;
-        let time_left = deadline.saturating_sub(admitted.router.clock().mono());
-        let _memory = self.admission.reserve_txn_memory(convert::payload_bytes(&action), time_left).await?;
+        self.admission.check_request_size(convert::payload_bytes(&action))?;
         match Box::pin(coordinator.execute_in(txn, std::slice::from_ref(&action), deadline)).await {
             Ok(tasks) if matches!(action, Action::Enqueue(..)) => {
                 Ok(Reply::Enqueued(v1::TxnEnqueued { task_ids: tasks.into_iter().map(convert::task_bytes).collect() }))

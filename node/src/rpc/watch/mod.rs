@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{WatchBatch, WatchCursor, WatchEvent, WatchRequest};
+use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, watches_server::Watches};
 use flotilla_types::{Change, keys};
 use futures::future::ready;
@@ -20,10 +21,10 @@ use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
-use super::admission::Admission;
+use super::admission::{Admission, not_serving};
 use super::buffers::Unbuffered;
 use super::kv::user_body;
-use super::status::{kv_status, required};
+use super::status::{error_status, kv_status, required};
 
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -46,17 +47,19 @@ impl Watches for WatchService {
         let admitted = admission.admit_stream(&request)?.into_authorized(request.get_ref()).await?;
         let v1::WatchRequest { start, end, after, previous_values, progress_interval_ms } = request.into_inner();
         let span = admission.user_span(&start, end.as_ref())?;
+        let cluster = cluster_tag(admission, after.as_ref())?;
         let after = after.map(parse_cursor).transpose()?;
         // The keys are copied, because a slice would keep the request's whole buffer for as long as the stream.
         let (start, end) = (Bytes::copy_from_slice(&start), end.as_deref().map(Bytes::copy_from_slice));
         let operation = v1::WatchRequest { start, end, ..v1::WatchRequest::default() };
         let open = admitted.router.watch(WatchRequest { span, after, previous_values }, admitted.deadline);
-        let watch = admission.wait(&admitted, &operation, open).await?.map_err(|error| kv_status(&error))?;
-        let first = cursor_message(watch.cursor())?;
-        let batches = stream::try_unfold(watch, |mut watch| async move {
+        let mut watch = admission.wait(&admitted, &operation, open).await?.map_err(|error| kv_status(&error))?;
+        watch.charge_to(admitted.memory.consumer().clone());
+        let first = cursor_message(watch.cursor(), cluster)?;
+        let batches = stream::try_unfold(watch, move |mut watch| async move {
             let WatchBatch { events, cursor } = watch.next().await.map_err(|error| kv_status(&error))?;
             let events = events.into_iter().map(event_message).collect::<Result<_, _>>()?;
-            Ok(Some(((events, cursor_message(&cursor)?), watch)))
+            Ok(Some(((events, cursor_message(&cursor, cluster)?), watch)))
         });
         let responses = with_progress(first, batches, progress_interval_ms)
             .map_ok(|(events, cursor)| v1::WatchResponse { events, cursor: Some(cursor) });
@@ -101,14 +104,27 @@ fn with_progress<T: Send>(
     stream::once(ready(Ok((Vec::new(), start)))).chain(rest)
 }
 
-fn parse_cursor(v1::WatchCursor { timestamp, key }: v1::WatchCursor) -> Result<WatchCursor, Status> {
+/// Returns the number that marks this cluster's cursors. Fails if `after` has another: a cluster that was restored from
+/// a backup has the same keys as the original, and its clock shows the same time, but their histories differ.
+fn cluster_tag(admission: &Admission, after: Option<&v1::WatchCursor>) -> Result<u64, Status> {
+    let (cluster, _) = admission.context.identity().ok_or_else(|| not_serving("node is starting"))?;
+    let tag = (u128::from_be_bytes(cluster.0) >> 64) as u64;
+    if after.and_then(|cursor| cursor.cluster).is_none_or(|issuer| issuer == tag) {
+        return Ok(tag);
+    }
+    let text = "the cursor is from another cluster: discard what was derived from the changes, read the data again, \
+                and watch from the timestamp of that read";
+    Err(error_status(Reason::HistoryReset, text))
+}
+
+fn parse_cursor(v1::WatchCursor { timestamp, key, .. }: v1::WatchCursor) -> Result<WatchCursor, Status> {
     let timestamp = required(timestamp, "after.timestamp")?.into();
     Ok(key.map_or(WatchCursor::after(timestamp), |key| WatchCursor { timestamp, key: keys::user(&key) }))
 }
 
-fn cursor_message(cursor: &WatchCursor) -> Result<v1::WatchCursor, Status> {
+fn cursor_message(cursor: &WatchCursor, cluster: u64) -> Result<v1::WatchCursor, Status> {
     let key = cursor.is_partial().then(|| user_body(&cursor.key)).transpose()?;
-    Ok(v1::WatchCursor { timestamp: Some(cursor.timestamp.into()), key })
+    Ok(v1::WatchCursor { timestamp: Some(cursor.timestamp.into()), key, cluster: Some(cluster) })
 }
 
 fn event_message(WatchEvent { change, previous }: WatchEvent) -> Result<v1::WatchEvent, Status> {
@@ -127,7 +143,7 @@ mod tests {
     use super::*;
 
     fn cursor(wall: u64, key: Option<&'static str>) -> v1::WatchCursor {
-        v1::WatchCursor { timestamp: Some(Timestamp::from_wall(wall).into()), key: key.map(Bytes::from) }
+        v1::WatchCursor { timestamp: Some(Timestamp::from_wall(wall).into()), key: key.map(Bytes::from), cluster: None }
     }
 
     #[tokio::test]

@@ -106,6 +106,7 @@ impl Coordinator {
         let (results, finished) = mpsc::sync_channel::<(SessionId, std::result::Result<(), ()>)>(CONCURRENT_MAX);
         // Nothing is known about the time before this task started, so its first check counts as a disruption.
         let (mut expiry, mut last_check, count) = (Expiry::default(), None, SessionCount);
+        let mut next_count = Duration::ZERO;
         loop {
             count.set(leases.rows().len());
             if leases.rows().len() == 0 {
@@ -126,6 +127,7 @@ impl Coordinator {
             let now = clock.physical().minus(clock.max_offset());
             let elapsed = last_check.replace(self.mono()).map_or(Duration::MAX, |last| self.mono() - last);
             expiry.available_time += elapsed.min(CHECK_GAP_MAX);
+            self.enforce_session_shares(&leases, &mut next_count)?;
             for (session, lease) in
                 expiry.check(&leases, now, elapsed > CHECK_GAP_MAX || self.has_just_lost_a_node())?
             {

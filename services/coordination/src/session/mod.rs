@@ -6,23 +6,27 @@
 //! | `session/alive/ID` | written once and deleted when the session ends, so that it can serve as a fence |
 //! | `session/lease/ID` | the expiry time, which each keepalive raises; marked as ended until the cleanup is done |
 //! | `session/owns/ID...` | one row for each thing that the session owns |
+//! | `session/limit/USER` | rewritten while the user has used up its share of the sessions (shares.rs) |
 //!
 //! A keepalive and an expiry are both compare-and-swaps on the lease row, so only one of two concurrent ones succeeds.
 //! A keepalive takes no lock, because the lock of a gateway that dies would block the next keepalive for seconds.
 
 mod cleanup;
 mod expiry;
+mod repair;
+mod shares;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use flotilla_kv::KvError;
 use flotilla_types::{
-    Compare, ConditionalOp, ConditionalTxn, Fence, Key, RequestId, Row, Timestamp, Write, WriteResult, keys,
+    Compare, ConditionalOp, ConditionalTxn, Fence, Key, Purpose, RequestId, Row, Timestamp, Write, WriteResult, keys,
     milliseconds,
 };
 
 pub use self::expiry::EXPIRY_GRACE;
+pub(crate) use self::shares::SESSIONS_MAX;
 use crate::error::check_range;
 use crate::rows::{Rows, decode, encode};
 use crate::{CoordinationError, Coordinator, Result, SessionId};
@@ -80,9 +84,11 @@ impl Coordinator {
     /// Creates a session, at most once per `id`.
     ///
     /// # Errors
-    /// Returns `Invalid` unless the TTL is between 2 seconds and 24 hours.
+    /// Returns `Invalid` unless the TTL is between 2 seconds and 24 hours, and `Overloaded` if the user has too many
+    /// sessions.
     pub async fn create_session(&self, id: RequestId, ttl: Duration, deadline: Duration) -> Result<SessionLease> {
         check_range("the session's TTL", ttl, TTL_ALLOWED)?;
+        self.check_session_share(SessionId(id.0), deadline).await?;
         let (session, user) = (SessionId(id.0), self.user.as_deref().unwrap_or_default().to_owned());
         let expires_at = self.now()?.plus(ttl).wall;
         let record = encode(&SessionRecord { user, ttl_ms: milliseconds(ttl), expires_at, has_ended: false });
@@ -99,13 +105,14 @@ impl Coordinator {
     /// # Errors
     /// Returns `SessionExpired` if the session has ended.
     pub async fn keep_alive(&self, session: SessionId, deadline: Duration) -> Result<SessionLease> {
+        let router = self.router.for_purpose(Purpose::Liveness);
         loop {
             let row = self.router.get(session.lease_key(), deadline).await?.row;
-            let (row, mut record) = self.check_alive(session, row)?;
+            let (row, mut record) = self.check_alive(session, row, deadline).await?;
             let ttl = Duration::from_millis(record.ttl_ms);
             record.expires_at = record.expires_at.max(self.now()?.plus(ttl).wall);
             let swap = Write::CompareAndSwap { key: row.key, expected: Some(row.value), new: Some(encode(&record)) };
-            match self.router.write(self.router.request_id()?, swap, deadline).await {
+            match router.write(router.request_id()?, swap, deadline).await {
                 Ok((WriteResult::Done, _)) => return Ok(SessionLease { session, ttl }),
                 Ok(_) => {}
                 Err(KvError::Ambiguous { .. }) if self.mono() < deadline => {}
@@ -137,6 +144,7 @@ impl Coordinator {
         deadline: Duration,
     ) -> Result<bool> {
         let (record, mut ended_at): (SessionRecord, Timestamp) = (decode(lease)?, lease.timestamp);
+        let this = self.for_purpose(Purpose::Liveness);
         if !record.has_ended {
             let ended = encode(&SessionRecord { has_ended: true, ..record });
             let end = ConditionalTxn {
@@ -147,14 +155,14 @@ impl Coordinator {
                 ],
                 failure: Vec::new(),
             };
-            let result = self.router.transact(self.router.request_id()?, &end, deadline).await?;
+            let result = this.router.transact(this.router.request_id()?, &end, deadline).await?;
             if !result.succeeded {
                 return Ok(false);
             }
             metrics::counter!("flotilla_sessions_ended_total", "reason" => reason).increment(1);
             ended_at = result.at;
         }
-        self.clean_up(session, ended_at, deadline).await.map_err(|error| KvError::Ambiguous {
+        this.clean_up(session, ended_at, deadline).await.map_err(|error| KvError::Ambiguous {
             message: format!("session {session} has ended, but its keys and locks may not be removed yet: {error}"),
         })?;
         Ok(true)
@@ -164,8 +172,19 @@ impl Coordinator {
         self.user.as_deref().is_none_or(|user| user == record.user)
     }
 
-    /// Decodes one of the session's rows, or fails unless the session is alive and this handle may use it.
-    fn check_alive(&self, session: SessionId, row: Option<Row>) -> Result<(Row, SessionRecord)> {
+    /// Decodes one of the session's rows, or fails unless the session is alive and this handle may use it. A recovery
+    /// from a lost quorum ends all sessions in its spans, because it may have lost their end or their locks.
+    async fn check_alive(
+        &self,
+        session: SessionId,
+        row: Option<Row>,
+        deadline: Duration,
+    ) -> Result<(Row, SessionRecord)> {
+        if let Some(row) = &row
+            && row.timestamp < self.router.recovered_at(&row.key, deadline).await?
+        {
+            return Err(CoordinationError::SessionExpired(session));
+        }
         let record: Option<SessionRecord> = row.as_ref().map(decode).transpose()?;
         let usable = record.filter(|record| !record.has_ended && self.may_use(record));
         row.zip(usable).ok_or(CoordinationError::SessionExpired(session))
@@ -173,12 +192,14 @@ impl Coordinator {
 
     /// Makes a serializable transaction depend on a session that is alive.
     pub(crate) async fn require_session(&self, rows: &mut Rows<'_>, session: SessionId) -> Result<()> {
-        self.check_alive(session, rows.get_row(&session.alive_key()).await?).map(drop)
+        let row = rows.get_row(&session.alive_key()).await?;
+        self.check_alive(session, row, rows.deadline).await.map(drop)
     }
 
     /// Checks that a session is alive, and returns the fence that holds until it ends.
     pub(crate) async fn session_fence(&self, session: SessionId, deadline: Duration) -> Result<Fence> {
-        let (row, _) = self.check_alive(session, self.router.get(session.alive_key(), deadline).await?.row)?;
+        let row = self.router.get(session.alive_key(), deadline).await?.row;
+        let (row, _) = self.check_alive(session, row, deadline).await?;
         Ok(Fence { key: row.key, token: row.timestamp })
     }
 

@@ -70,6 +70,26 @@ fn another_user_can_neither_renew_nor_close_a_session() {
 }
 
 #[test]
+fn a_user_with_too_many_sessions_is_rejected_until_it_closes_some() {
+    let sim = &mut Scenario::new();
+    let expiry = sim.coordinator().with_sessions_max(8);
+    sim.start(GATEWAY, HOUR, |_, _| async move {
+        futures::FutureExt::map(expiry.run_session_expiry(), drop).await;
+        Ok(())
+    });
+    let [greedy, other] = ["greedy", "other"].map(|user| sim.coordinator().for_user(user));
+    let sessions = [(); 7].map(|()| sim.ok(greedy.create_session(sim.id(), HOUR, sim.deadline())).session);
+    sim.run_for(10 * SECOND);
+    let rejected = sim.run(greedy.create_session(sim.id(), HOUR, sim.deadline())).unwrap_err();
+    assert!(rejected.to_string().contains("share of the cluster's sessions"), "{rejected}");
+    sim.ok(greedy.create_session(RequestId(sessions[0].0), HOUR, sim.deadline()));
+    sim.ok(other.create_session(sim.id(), HOUR, sim.deadline()));
+    sessions[..3].iter().for_each(|session| sim.close(*session));
+    sim.run_for(5 * SECOND);
+    sim.ok(greedy.create_session(sim.id(), HOUR, sim.deadline()));
+}
+
+#[test]
 fn owned_keys_in_several_ranges_are_deleted_in_one_transaction() {
     let sim = &mut Scenario::new();
     let session = session_with_key(sim, 2, "a");

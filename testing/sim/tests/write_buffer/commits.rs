@@ -177,8 +177,27 @@ fn blocked_flush_fails_only_its_step() {
 }
 
 #[test]
+fn locks_of_one_user_leave_memory_for_the_locks_of_others() {
+    let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
+    run(&mut two_ranges(config), |router, deadline| async move {
+        // Each transaction locks one key of 10 KiB, which reserves 8 KiB.
+        let (mut open, mut rejected) = (Vec::new(), Vec::new());
+        for (n, user) in ["alice"; 13].into_iter().chain(["bob"]).enumerate() {
+            let router = router.charged_to(&flotilla_types::budget::Consumer::user(user, false));
+            let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+            match txn.write(key(&format!("a{n:010240}")), value("1"), Wait::Block, deadline).await {
+                Err(KvError::OutOfMemory { .. }) => rejected.push(n),
+                written => written.map(|()| open.push(txn))?,
+            }
+        }
+        assert_eq!((rejected, open.len()), (vec![12], 13));
+        Ok(())
+    });
+}
+
+#[test]
 fn buffered_writes_count_against_the_limits() {
-    let config = TxnConfig { locks_max: 2, bytes_max: 100, buffer_memory_max: 400, ..TxnConfig::default() };
+    let config = TxnConfig { locks_max: 2, bytes_max: 100, buffer_memory_max: 520, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
         let is_too_large = |written| matches!(written, Err(KvError::TxnTooLarge { .. }));
         let mut txn = router.begin(TxnOptions::default())?;
@@ -188,7 +207,7 @@ fn buffered_writes_count_against_the_limits() {
         txn.increment(key("a"), 1, Wait::Block, deadline).await?;
         txn.write(key("b"), value("1"), Wait::Block, deadline).await?;
 
-        // These two writes fill the gateway's memory, so another transaction's write takes its lock at once.
+        // These two writes fill their share of the memory, so another transaction's write takes its lock at once.
         let mut other = router.begin(TxnOptions::default())?;
         other.write(key("z"), value("1"), Wait::Block, deadline).await?;
         let read = router.begin(TxnOptions::default())?.get(key("z"), Wait::Error, deadline).await;

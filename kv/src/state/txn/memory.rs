@@ -1,0 +1,71 @@
+//! The memory that the open transactions of a gateway need for their write buffers and for the keys of their locks.
+//! Each user has a share of both.
+
+use flotilla_types::budget::{Budget, Consumer, Exhausted, Reservation, Share};
+
+use super::buffer::WriteBuffer;
+use crate::TxnConfig;
+
+/// Approximate memory that the coordinator needs for one lock in addition to its key, in bytes.
+const LOCK_OVERHEAD_BYTES: usize = 128;
+/// Memory for locks is reserved in multiples of this, rounded down, so that a small transaction is never rejected.
+const GRANULE_BYTES: usize = 4 << 10;
+
+/// The budgets of all transactions of a gateway.
+#[derive(Debug)]
+pub(crate) struct TxnMemory {
+    buffers: Budget,
+    /// The share of the transactions that are charged to no user.
+    node_buffers: Share,
+    buffer_bytes_max: usize,
+    locks: Budget,
+}
+
+impl TxnMemory {
+    pub(crate) fn new(config: &TxnConfig) -> Self {
+        let buffers = Budget::new(config.buffer_memory_max);
+        Self {
+            node_buffers: buffers.share(&Consumer::Node),
+            buffers,
+            buffer_bytes_max: config.buffer_bytes_max,
+            locks: Budget::new(config.lock_memory_max),
+        }
+    }
+
+    /// Returns the bytes that all write buffers hold.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buffers.used()
+    }
+
+    /// Returns an empty write buffer for a transaction that is charged to no user.
+    pub(crate) fn node_buffer(&self) -> WriteBuffer {
+        WriteBuffer::new(self.buffer_bytes_max, &self.node_buffers)
+    }
+
+    /// Returns an empty write buffer and the accounting of locks for a transaction of `consumer`.
+    pub(crate) fn for_consumer(&self, consumer: &Consumer) -> (WriteBuffer, LockMemory) {
+        let locks = LockMemory { memory: self.locks.share(consumer).reservation(), key_bytes_max: 0 };
+        (WriteBuffer::new(self.buffer_bytes_max, &self.buffers.share(consumer)), locks)
+    }
+}
+
+/// The memory that is reserved for the locks of one transaction.
+#[derive(Debug)]
+pub(crate) struct LockMemory {
+    memory: Reservation,
+    /// The size of the longest locked key.
+    key_bytes_max: usize,
+}
+
+impl LockMemory {
+    /// Records that a key of `bytes` is locked.
+    pub(crate) fn observe_key(&mut self, bytes: usize) {
+        self.key_bytes_max = self.key_bytes_max.max(bytes);
+    }
+
+    /// Reserves memory for `count` locks. `written_bytes` is the size of all locked keys and written values.
+    pub(crate) fn cover(&mut self, count: usize, written_bytes: usize) -> Result<(), Exhausted> {
+        let bytes = count * LOCK_OVERHEAD_BYTES + written_bytes.min(count * self.key_bytes_max);
+        self.memory.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(self.memory.amount()))
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads the messages of an authenticated client, and counts the large ones against its user's share of the memory.
+//!
+//! A large message is counted as it arrives, and until it has been handled. If there is no memory for it, the rest of
+//! it is discarded, and only that message fails with SQLSTATE 53200.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use flotilla_client::progress::PIECE_BYTES;
+use flotilla_sql_lite::{SqlError, SqlState};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use super::backend::{connection_lost, out_of_memory};
+use super::frontend::{Frame, MESSAGE_BYTES_MAX, frame_bytes, split_frame, tag};
+use crate::rpc::{ClientMemory, Reservation};
+
+/// The size of a read from the socket. Larger messages are counted.
+const READ_BYTES: usize = 16 << 10;
+/// A message of up to this size may stay incomplete. libpq holds back the end of its `COPY` data until it has more.
+const UNTIMED_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of messages in a batch. Each takes more memory than the shortest ones have on the wire.
+const BATCH_MAX: usize = 512;
+/// The size of the type byte and the length.
+const HEADER_BYTES: usize = 5;
+
+/// A message from the client.
+pub(super) struct Received {
+    pub(super) tag: u8,
+    /// `None` if there was no memory for the message.
+    body: Option<Bytes>,
+    /// Covers a large message, also after it has been decoded.
+    memory: Option<Box<Reservation>>,
+}
+
+impl Received {
+    /// Returns the message, and the reservation to keep while it is handled.
+    pub(super) fn into_frame(self) -> Result<(Frame, Option<Box<Reservation>>), SqlError> {
+        let body = self.body.ok_or_else(|| out_of_memory("this message"))?;
+        Ok((Frame { tag: self.tag, body }, self.memory))
+    }
+}
+
+/// The receiving half of a connection.
+pub(super) struct Input<R> {
+    pub(super) reader: R,
+    /// The bytes that have been read, but are not part of a message yet.
+    pub(super) buffer: BytesMut,
+    pub(super) memory: ClientMemory,
+}
+
+impl<R: AsyncRead + Unpin> Input<R> {
+    /// Sends the complete messages of each read to `batches`. Returns only on end of file, an I/O error, an invalid
+    /// message length or a stall.
+    pub(super) async fn run(mut self, batches: &mpsc::Sender<Vec<Received>>) -> SqlError {
+        loop {
+            if let Err(error) = self.step(batches).await {
+                return error;
+            }
+        }
+    }
+
+    async fn step(&mut self, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
+        let frames = std::iter::from_fn(|| split_frame(&mut self.buffer, true, MESSAGE_BYTES_MAX).transpose());
+        let small = |Frame { tag, body }| Received { tag, body: Some(body), memory: None };
+        let batch: Vec<_> = frames.take(BATCH_MAX).map(|frame| frame.map(small)).collect::<Result<_, _>>()?;
+        if !batch.is_empty() {
+            send(batches, batch).await;
+            return Ok(());
+        }
+        match frame_bytes(&self.buffer, true, MESSAGE_BYTES_MAX)? {
+            Some(bytes) if bytes > READ_BYTES => self.read_large(bytes - HEADER_BYTES, batches).await,
+            _ => self.read().await,
+        }
+    }
+
+    /// Reads the message at the start of the buffer, whose body has `length` bytes.
+    async fn read_large(&mut self, length: usize, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
+        let tag = self.buffer.split_to(HEADER_BYTES)[0];
+        let (mut body, mut memory, mut missing) = (Some(Vec::new()), self.memory.reservation(), length);
+        // The start of the wait for the next piece, and the number of bytes that were missing then.
+        let mut waiting = (Instant::now(), missing);
+        loop {
+            let count = missing.min(self.buffer.len());
+            if body.take_if(|body| !memory.append(body, &self.buffer[..count], length)).is_some() {
+                memory.resize(0);
+                send(batches, vec![Received { tag, body: None, memory: None }]).await;
+                waiting.0 = Instant::now();
+            }
+            self.buffer.advance(count);
+            missing -= count;
+            if missing == 0 {
+                break;
+            }
+            if waiting.1 - missing >= PIECE_BYTES {
+                waiting = (Instant::now(), missing);
+            }
+            timeout(self.memory.check_interval(), self.read()).await.unwrap_or(Ok(()))?;
+            let (limit, arrived) = (memory.stall_timeout(), waiting.1 - missing + self.buffer.len());
+            if length > UNTIMED_BYTES_MAX && arrived < PIECE_BYTES.min(waiting.1) && waiting.0.elapsed() >= limit {
+                let message = format!("terminating connection because a large message was incomplete for {limit:?}");
+                return Err(SqlError::new(SqlState::OUT_OF_MEMORY, message).with_hint("See --stall-timeout."));
+            }
+        }
+        if let Some(body) = body {
+            send(batches, vec![Received { tag, body: Some(body.into()), memory: Some(Box::new(memory)) }]).await;
+        }
+        Ok(())
+    }
+
+    /// Reads from the socket once. This is cancel safe.
+    async fn read(&mut self) -> Result<(), SqlError> {
+        self.buffer.reserve(READ_BYTES);
+        match self.reader.read_buf(&mut self.buffer).await.map_err(connection_lost)? {
+            0 => Err(connection_lost("end of file")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Sends a batch. Never completes if it has `Terminate`: the end of file that follows would terminate the session, and
+/// the requests before `Terminate` must still run.
+async fn send(batches: &mpsc::Sender<Vec<Received>>, batch: Vec<Received>) {
+    let has_terminate = batch.iter().any(|message| message.tag == tag::TERMINATE);
+    if batches.send(batch).await.is_err() || has_terminate {
+        std::future::pending::<()>().await;
+    }
+}

@@ -1,0 +1,123 @@
+//! The memory that one gRPC connection holds, and the eviction of a connection by the memory watchdog.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotilla_types::budget::{self, Consumer};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::{Buffers, ClientMemory, Reservation};
+use crate::rpc::status::overloaded;
+use crate::rpc::{CONNECTION_WINDOW, STREAM_WINDOW};
+
+/// The memory that is assumed for the state of an open RPC: its tasks, headers and initial buffers.
+const RPC_BYTES: usize = 16 << 10;
+/// The time that an evicted connection gets to send its errors before it is closed.
+const EVICTION_GRACE: Duration = Duration::from_millis(200);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// What the RPCs of one connection hold.
+#[derive(Default)]
+pub(super) struct Usage {
+    /// The total of their reservations, and of [`RPC_BYTES`] for each.
+    pub(super) bytes: AtomicUsize,
+    /// The number of request streams whose handlers are not waiting for data. h2 may buffer a whole window for each.
+    pub(super) unread_streams: AtomicUsize,
+    pub(super) evicted: CancellationToken,
+}
+
+/// The accounting of one connection. The server puts it into the extensions of every request.
+pub(crate) struct ConnectionMemory {
+    pub(super) buffers: Buffers,
+    /// The index in `Pool::connections`.
+    key: usize,
+    usage: Arc<Usage>,
+    /// The shares of the latest request's user. A connection rarely has another one.
+    latest: Mutex<Option<ClientMemory>>,
+}
+
+impl Buffers {
+    /// Registers a new gRPC connection.
+    pub(crate) fn add_connection(&self) -> Arc<ConnectionMemory> {
+        Arc::new_cyclic(|connection| ConnectionMemory {
+            key: self.0.connections.lock().insert(Weak::clone(connection)),
+            buffers: self.clone(),
+            usage: Arc::default(),
+            latest: Mutex::default(),
+        })
+    }
+
+    /// Returns the open gRPC connections.
+    pub(crate) fn connections(&self) -> Vec<Arc<ConnectionMemory>> {
+        self.0.connections.lock().iter().filter_map(|(_, connection)| connection.upgrade()).collect()
+    }
+}
+
+impl ConnectionMemory {
+    /// Returns the shares of `consumer`, whose reservations count as this connection's.
+    pub(super) fn client(&self, consumer: &Consumer) -> ClientMemory {
+        let mut latest = self.latest.lock();
+        latest.take_if(|client| client.consumer() != consumer);
+        latest.get_or_insert_with(|| self.buffers.client_with(consumer, Arc::clone(&self.usage))).clone()
+    }
+
+    /// Counts a new RPC of `consumer`. Fails with `OVERLOADED` if that has too many.
+    pub(crate) fn begin_rpc(&self, consumer: &Consumer) -> Result<Arc<Rpc>, Status> {
+        let memory = self.client(consumer);
+        let full = |cause| overloaded(&format!("too many open RPCs, {cause}"), RETRY_AFTER);
+        let slot = memory.0.rpcs.try_reserve(1).map_err(full)?;
+        self.usage.bytes.fetch_add(RPC_BYTES, Ordering::Relaxed);
+        Ok(Arc::new(Rpc { memory, request: Mutex::default(), _slot: slot }))
+    }
+
+    /// Returns an estimate of the memory that closing the connection would free, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let unread = self.usage.unread_streams.load(Ordering::Relaxed) * STREAM_WINDOW as usize;
+        self.usage.bytes.load(Ordering::Relaxed) + unread.min(CONNECTION_WINDOW as usize)
+    }
+
+    /// Returns the user of the latest request, or `None` if that had no credentials.
+    pub(crate) fn user(&self) -> Option<String> {
+        self.latest.lock().as_ref()?.consumer().name().map(str::to_owned)
+    }
+
+    /// Fails the requests that are being received with `OVERLOADED`, and closes the connection shortly afterwards.
+    pub(crate) fn evict(&self) {
+        self.usage.evicted.cancel();
+    }
+
+    /// Completes when the connection must be closed because it was evicted.
+    pub(crate) async fn must_close(&self) {
+        self.usage.evicted.cancelled().await;
+        tokio::time::sleep(EVICTION_GRACE).await;
+    }
+}
+
+impl Drop for ConnectionMemory {
+    fn drop(&mut self) {
+        self.buffers.0.connections.lock().remove(self.key);
+    }
+}
+
+/// An open RPC. The router puts it into the extensions of the request and of the response, so that it lives until
+/// both have ended.
+pub(crate) struct Rpc {
+    pub(crate) memory: ClientMemory,
+    /// Covers the request. Its decoded fields are slices of one buffer, which a handler may keep until it ends.
+    pub(super) request: Mutex<Option<Reservation>>,
+    _slot: budget::Reservation,
+}
+
+impl Drop for Rpc {
+    fn drop(&mut self) {
+        self.memory.0.usage.bytes.fetch_sub(RPC_BYTES, Ordering::Relaxed);
+    }
+}
+
+/// Returns the error for a request on an evicted connection.
+pub(super) fn evicted() -> Status {
+    overloaded("it is almost out of memory (--memory), and this connection holds much of it", RETRY_AFTER)
+}
