@@ -293,6 +293,17 @@ groups:
           summary: "The free disk space of {{ $labels.instance }} is below the watermark."
           runbook_url: docs/guides/runbook.md#flotilladiskfull
 
+  - name: flotilla-jobs
+    rules:
+      - alert: FlotillaJobPaused
+        expr: max by (cluster) (flotilla_jobs_paused_after_failures) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} jobs were paused because the nodes that ran them kept failing."
+          runbook_url: docs/guides/runbook.md#flotillajobpaused
+
   - name: flotilla-backups
     rules:
       - alert: FlotillaBackupFailed

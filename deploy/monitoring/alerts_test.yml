@@ -467,6 +467,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaDiskFull", instance="a"}', value: 1}
 
+  - name: FlotillaJobPaused
+    interval: 1m
+    input_series:
+      - series: flotilla_jobs_paused_after_failures{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaJobPaused"}', value: 1}
+
   - name: FlotillaBackupFailed
     interval: 1m
     input_series:

@@ -46,12 +46,15 @@ mod session;
 mod value;
 mod watch;
 
+pub use catalog::role_dependents;
 pub use codec::data_span;
+pub use context::Login;
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use functions::{Signature, SignatureKind, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
-    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, StatementTotals, TransactionStatus,
+    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer, StatementTotals, TIME_SLICE,
+    TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

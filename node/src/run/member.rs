@@ -1,6 +1,7 @@
 //! The components that run only once the node belongs to a cluster: the store, the KV router, the cluster's background
 //! tasks, and the task that persists the peer directory.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::routing::{BackgroundTasks, start_router};
-use super::{NodeError, run_blocking};
+use super::{NodeError, adoptions, run_blocking};
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, ClusterConfig, Membership, RangeWorker};
 use crate::config::NodeConfig;
@@ -71,6 +72,7 @@ pub(super) struct Member {
     background: Arc<BackgroundTasks>,
     rollback_timeout: Duration,
     saver: Saver,
+    store_dir: PathBuf,
 }
 
 impl Member {
@@ -109,7 +111,9 @@ impl Member {
         };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let saver = Saver::start(Arc::clone(directory));
-        Ok(Self { store, router, cluster, owner, tasks, background, rollback_timeout: config.rollback_timeout, saver })
+        let (store_dir, rollback_timeout) = (config.store.clone(), config.rollback_timeout);
+        adoptions::load(&store_dir, &cluster.system().jobs).await;
+        Ok(Self { store, router, cluster, owner, tasks, background, rollback_timeout, saver, store_dir })
     }
 
     /// Starts the node's job runner with all kinds of job on `thread`, and the scheduler of backups.
@@ -132,6 +136,7 @@ impl Member {
     pub(super) async fn stop(mut self) -> Result<(), NodeError> {
         self.background.shutdown(self.rollback_timeout).await;
         self.tasks.shutdown().await;
+        adoptions::save(&self.store_dir, &self.cluster.system().jobs).await;
         self.saver.stop().await;
         run_blocking("close-store", move || self.owner.close()).await
     }

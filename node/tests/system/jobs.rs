@@ -20,10 +20,14 @@ use super::{deadline, flotilla, soon, stop, system_of, two_nodes, wait_until};
 use crate::test_node::{TestNode, single_node_client, start_initialized};
 
 const HOUR: Duration = Duration::from_secs(3600);
-const FAST: RunnerConfig =
-    RunnerConfig { lease_duration: Duration::from_secs(3), poll_interval: Duration::from_millis(50), running_max: 1 };
+const FAST: RunnerConfig = RunnerConfig {
+    lease_duration: Duration::from_secs(3),
+    poll_interval: Duration::from_millis(50),
+    running_max: 1,
+    owner_failures_max: u32::MAX,
+};
 /// A runner with this configuration notices nothing by polling.
-const NEVER_POLLS: RunnerConfig = RunnerConfig { lease_duration: HOUR, poll_interval: HOUR, running_max: 1 };
+const NEVER_POLLS: RunnerConfig = RunnerConfig { lease_duration: HOUR, poll_interval: HOUR, ..FAST };
 
 /// A job that appends the numbers below its payload to a list, one for each instruction from the test. The list shows
 /// whether every step took effect exactly once. The clean-up deletes it.

@@ -97,6 +97,10 @@ impl Variables {
         }
     }
 
+    pub(super) const fn count(&self) -> usize {
+        self.vars.count()
+    }
+
     pub(super) fn into_vars(self) -> Vars {
         self.vars
     }

@@ -2,8 +2,10 @@
 //!
 //! The size of the text is no such bound: views and `*` expand, and a flat list of tables becomes a deep tree of joins.
 
+use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, error};
 use crate::parse::DEPTH_MAX;
+use crate::plan::{Expr, VARIABLE_BYTES};
 use crate::value::Datum;
 
 /// Maximum length of a select list or a row constructor, as in PostgreSQL.
@@ -15,18 +17,38 @@ const EXPANDED_COLUMNS_MAX: usize = 1 << 20;
 /// Maximum work for parsing the constants of one statement, which is at least their size in bytes.
 const CONSTANT_STEPS_MAX: usize = 128 << 20;
 
-#[derive(Default)]
+/// Counts what the binder builds, and charges it to the session.
 pub(super) struct Limits {
     depth: usize,
     operators: usize,
     view_bytes: usize,
     expanded_columns: usize,
     constant_steps: usize,
+    variables: usize,
+    memory: Reservation,
 }
 
 impl Limits {
+    pub(super) fn new(budget: &MemoryBudget) -> Self {
+        let memory = budget.reserve();
+        Self { depth: 0, operators: 0, view_bytes: 0, expanded_columns: 0, constant_steps: 0, variables: 0, memory }
+    }
+
+    /// Returns the memory of what has been counted.
+    pub(super) fn into_memory(self) -> Reservation {
+        self.memory
+    }
+
+    /// Counts a node of the syntax tree, and enters it.
     pub(super) fn descend(&mut self) -> Result<()> {
-        charge(&mut self.depth, 1, DEPTH_MAX, "levels of nesting")
+        charge(&mut self.depth, 1, DEPTH_MAX, "levels of nesting")?;
+        self.memory.grow(size_of::<Expr>())
+    }
+
+    /// Records the number of variables so far. Each reference to a table adds one for each of its columns.
+    pub(super) fn set_variables(&mut self, count: usize) -> Result<()> {
+        let added = count.saturating_sub(std::mem::replace(&mut self.variables, count));
+        self.memory.grow(added * VARIABLE_BYTES)
     }
 
     pub(super) const fn ascend(&mut self) {
@@ -49,11 +71,13 @@ impl Limits {
 
     /// Counts a constant that was parsed. A short one such as `1e100000` can be large.
     pub(super) fn add_constant(&mut self, value: &Datum) -> Result<()> {
-        charge(&mut self.constant_steps, value.work_steps(), CONSTANT_STEPS_MAX, "steps of work for its constants")
+        charge(&mut self.constant_steps, value.work_steps(), CONSTANT_STEPS_MAX, "steps of work for its constants")?;
+        self.memory.grow(value.size_bytes())
     }
 
     pub(super) fn add_columns(&mut self, count: usize) -> Result<()> {
-        charge(&mut self.expanded_columns, count, EXPANDED_COLUMNS_MAX, "expanded columns")
+        charge(&mut self.expanded_columns, count, EXPANDED_COLUMNS_MAX, "expanded columns")?;
+        self.memory.grow(count * size_of::<Expr>())
     }
 }
 

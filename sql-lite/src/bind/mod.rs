@@ -28,7 +28,7 @@ use self::limits::Limits;
 use self::parameters::Parameters;
 use self::query::{Ctes, Relations};
 use self::scope::Scope;
-pub(crate) use self::stored::{bind_standalone, bind_table};
+pub(crate) use self::stored::{bind_standalone, bind_table, parse_stored};
 use crate::context::Environment;
 use crate::error::{Result, error};
 use crate::plan::{Command, Node, OutputColumn, Plan, Statement};
@@ -59,7 +59,7 @@ impl<'a> Binder<'a> {
             scope: Scope::default(),
             ctes: Ctes::default(),
             relations: Relations::default(),
-            limits: Limits::default(),
+            limits: Limits::new(&env.memory),
             writes: false,
             view_literals: None,
         }
@@ -71,6 +71,7 @@ impl<'a> Binder<'a> {
         self.env.check_canceled()?;
         let bound = bind(self)?;
         self.limits.ascend();
+        self.limits.set_variables(self.vars.count())?;
         // Each enclosing level may now make a pass over the result.
         self.env.check_canceled().map(|()| bound)
     }
@@ -103,6 +104,7 @@ pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &
         vars: binder.vars.into_vars(),
         accesses: binder.relations.into_accesses(),
         writes: binder.writes,
+        memory: binder.limits.into_memory(),
     })
 }
 

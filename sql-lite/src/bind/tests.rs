@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::bind_statement;
+use super::{bind_standalone, bind_statement};
 use crate::context::{Environment, SessionState, SessionTable, statement_timeout};
 use crate::error::{Result, SqlState};
 use crate::optimize::optimize;
-use crate::parse::{Ast, DEPTH_MAX, parse};
+use crate::parse::{Ast, DEPTH_MAX, parse, parse_expr};
 use crate::plan::{Node, Statement};
 use crate::value::{BaseType, Datum, Type};
 
@@ -122,5 +122,21 @@ fn planning_stops_at_whichever_check_finds_a_cancellation() {
     assert!(result.is_ok() && checks > 0, "{result:?} after {checks} checks");
     for failing in 0..checks {
         assert_eq!(plan_counting(sql, Some(failing)), (Err(statement_timeout()), failing + 1));
+    }
+}
+
+#[test]
+fn one_long_expression_or_function_call_stops_at_a_cancellation() {
+    for sql in [
+        "ARRAY[repeat('x', 900000) = '', repeat('x', 900000) = '']",
+        "repeat('a', 10000) LIKE '%' || repeat('_', 5000) || 'b%'",
+        "repeat('ab', 10000) ~ '[ab]*a[ab]{250}c'",
+        "''::char(100000) = ANY (string_to_array(repeat('a', 1000), NULL)::char[])",
+        "array_positions(string_to_array(repeat('a', 1000), NULL)::char[], ''::char(100000))",
+    ] {
+        let expr = bind_standalone(&parse_expr(sql).unwrap(), None, None, "a test", &Environment::for_test()).unwrap();
+        let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing: Some(0) });
+        let env = Environment { session, ..Environment::for_test() };
+        assert_eq!(expr.evaluate_on_row(&[], &env).err(), Some(statement_timeout()), "{sql}");
     }
 }

@@ -10,12 +10,14 @@ use flotilla_types::{Strength, Wait};
 use futures::FutureExt;
 
 use super::keys;
-use crate::context::{TimeLimits, Transaction};
+use crate::context::{MemoryBudget, Reservation, TimeLimits, Transaction};
 use crate::error::{Result, SqlState, error};
 use crate::schema::Oid;
 
 /// Maximum number of distinct advisory locks that a session holds.
 const LOCKS_MAX: usize = 1024;
+/// The memory that is assumed for the transaction of a lock and its heartbeat task, in bytes.
+const LOCK_BYTES: usize = 8 << 10;
 
 /// The key of an advisory lock. The two forms do not conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +31,7 @@ pub(crate) struct AdvisoryLocks {
     router: Router,
     database: Oid,
     held: BTreeMap<AdvisoryKey, Held>,
+    memory: MemoryBudget,
 }
 
 /// A lock keeps its highest strength until the session has released it in all modes.
@@ -40,6 +43,7 @@ struct Held {
     exclusive_count: u64,
     /// Whether the lock is held until the end of the session's transaction.
     is_transactional: bool,
+    _memory: Reservation,
 }
 
 impl Held {
@@ -49,8 +53,8 @@ impl Held {
 }
 
 impl AdvisoryLocks {
-    pub(crate) const fn new(router: Router, database: Oid) -> Self {
-        Self { router, database, held: BTreeMap::new() }
+    pub(crate) const fn new(router: Router, database: Oid, memory: MemoryBudget) -> Self {
+        Self { router, database, held: BTreeMap::new(), memory }
     }
 
     /// Returns whether the lock was acquired, which it always is if `wait` is set.
@@ -62,6 +66,7 @@ impl AdvisoryLocks {
         wait: bool,
         limits: TimeLimits,
     ) -> Result<bool> {
+        let _memory = self.memory.reserve_bytes(if self.held.contains_key(&key) { 0 } else { LOCK_BYTES })?;
         let txn = match self.held.get(&key) {
             Some(held) => held.txn.clone(),
             None if self.held.len() >= LOCKS_MAX => {
@@ -82,7 +87,8 @@ impl AdvisoryLocks {
                 result => result?,
             };
         }
-        let new = Held { txn, is_exclusive: false, shared_count: 0, exclusive_count: 0, is_transactional: false };
+        let new =
+            Held { txn, is_exclusive: false, shared_count: 0, exclusive_count: 0, is_transactional: false, _memory };
         let held = self.held.entry(key).or_insert(new);
         held.is_exclusive |= !shared;
         held.is_transactional |= transactional;

@@ -3,6 +3,7 @@
 //! The cache is read again only while statements use it, so an idle node sends nothing. Shortly before it expires, a
 //! background task renews it, so a busy node's statements do not wait.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,15 +11,16 @@ use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::IdAllocator;
-use flotilla_types::{Key, Timestamp};
+use flotilla_types::{Key, Purpose, Timestamp};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::keys;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
+use crate::context::NodeMemory;
 use crate::error::{Result, error};
-use crate::schema::{Oid, Snapshot};
+use crate::schema::{Descriptor, Oid, Snapshot};
 
 const CHUNK_BYTES: u64 = 1 << 20;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,12 +34,15 @@ pub(crate) struct Catalog(Arc<Shared>);
 
 struct Shared {
     router: Router,
+    memory: NodeMemory,
     cached: Mutex<Option<Version>>,
     /// Held while descriptors are read, so that concurrent statements share one scan.
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
     ids: IdAllocator,
     row_ids: IdAllocator,
+    /// Whether `skip_lost_ids` has succeeded. Every process restarts after a recovery, so once is enough.
+    has_checked_counters: AtomicBool,
 }
 
 /// One version of the catalog, and the timestamps at which it is known to be the current one.
@@ -52,12 +57,14 @@ pub(super) struct Version {
 }
 
 impl Catalog {
-    pub(crate) fn new(router: Router) -> Self {
+    pub(crate) fn new(router: Router, memory: NodeMemory) -> Self {
         Self(Arc::new(Shared {
             router,
+            memory,
             cached: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
+            has_checked_counters: AtomicBool::new(false),
             ids: IdAllocator::new(keys::id_counter(), 0, ID_BLOCK),
             row_ids: IdAllocator::new(keys::row_id_counter(), 0, ROW_ID_BLOCK),
         }))
@@ -65,6 +72,10 @@ impl Catalog {
 
     pub(crate) fn router(&self) -> &Router {
         &self.0.router
+    }
+
+    pub(crate) fn memory(&self) -> &NodeMemory {
+        &self.0.memory
     }
 
     /// Returns the descriptors with all changes that were acknowledged before this call.
@@ -145,35 +156,64 @@ impl Catalog {
         })
     }
 
-    /// Returns the descriptors of version `number`, which is the current one at timestamp `at`.
+    /// Returns the descriptors of version `number`, which is the current one at timestamp `at`. They share the memory
+    /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        if let Some(cached) = self.0.cached.lock().as_ref().filter(|cached| cached.number == number) {
-            return Ok(cached.snapshot.clone());
-        }
-        if number == 0 {
-            return Ok(Snapshot::initial());
-        }
-        let (mut snapshot, mut span) = (Snapshot::default(), keys::descriptors());
+        let cached = self.0.cached.lock().as_ref().map(|cached| (cached.number, cached.snapshot.clone()));
+        let (is_old, mut snapshot) = match cached {
+            Some((cached, snapshot)) if cached == number => return Ok(snapshot),
+            _ if number == 0 => return Ok(Snapshot::initial()),
+            Some((cached, snapshot)) => (number < cached, snapshot),
+            None => (false, Snapshot::default()),
+        };
+        let reserve = |descriptor: &Descriptor| {
+            let (memory, bytes) = (&self.0.memory, descriptor.size_bytes());
+            if is_old {
+                return memory.charge_old_descriptor(bytes);
+            }
+            Ok(memory.charge_current_descriptor(&descriptor.header().owner, bytes))
+        };
+        let mut absent: BTreeSet<Oid> = snapshot.descriptors().map(|descriptor| descriptor.header().id).collect();
+        let mut span = keys::descriptors();
         while span.start < span.end {
             let request =
                 ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at: Some(at) };
             let chunk = self.router().scan(request, deadline).await?;
             for row in &chunk.rows {
-                snapshot.insert(keys::decode(&row.value)?);
+                let descriptor: Descriptor = keys::decode(&row.value)?;
+                let id = descriptor.header().id;
+                absent.remove(&id);
+                if snapshot.get(id) != Some(&descriptor) {
+                    snapshot.insert(descriptor);
+                    snapshot.charge(id, reserve)?;
+                }
             }
             span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
         }
+        absent.into_iter().for_each(|id| snapshot.remove(id));
         Ok(snapshot)
     }
 
-    /// Allocates an unused number for an `Oid` or a `StorageId`. This is not transactional.
-    pub(crate) async fn allocate_id(&self, deadline: Duration) -> Result<u32> {
-        self.allocate_ids(1, deadline).await
+    async fn check_counters(&self, deadline: Duration) -> Result<()> {
+        if !self.0.has_checked_counters.load(Ordering::Acquire) {
+            Box::pin(self.skip_lost_ids(deadline)).await?;
+            self.0.has_checked_counters.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Allocates an unused number for an `Oid` or a `StorageId`. This is not transactional. `router` is the
+    /// caller's handle, so that on a nearly full disk a user's statements count against that user's quota.
+    pub(crate) async fn allocate_id(&self, router: &Router, deadline: Duration) -> Result<u32> {
+        self.allocate_ids(router, 1, deadline).await
     }
 
     /// Allocates `count` consecutive numbers like [`Self::allocate_id`], and returns the first.
-    pub(crate) async fn allocate_ids(&self, count: u64, deadline: Duration) -> Result<u32> {
-        let offsets = self.0.ids.allocate(self.router(), count, deadline).await?;
+    pub(crate) async fn allocate_ids(&self, router: &Router, count: u64, deadline: Duration) -> Result<u32> {
+        self.check_counters(deadline).await?;
+        // `DROP` and `TRUNCATE` need ids too.
+        let router = router.for_purpose(Purpose::FreeSpace);
+        let offsets = self.0.ids.allocate(&router, count, deadline).await?;
         let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
         let first = id(offsets.end).and(id(offsets.start));
         first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
@@ -181,6 +221,7 @@ impl Catalog {
 
     /// Allocates `count` unused numbers for `Table::row_id`. They increase on each node.
     pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Range<i64>> {
+        self.check_counters(deadline).await?;
         let ids = self.0.row_ids.allocate(self.router(), count, deadline).await?;
         Ok(ids.start.cast_signed()..ids.end.cast_signed())
     }

@@ -14,17 +14,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, Router};
 use flotilla_system::auth;
-use flotilla_types::{Isolation, KeySpan, Timestamp, Wait};
+use flotilla_types::{Isolation, KeySpan, Purpose, Timestamp, Wait};
 use parking_lot::Mutex;
 
 use super::cache::{Catalog, Version};
 use super::window::{self, State};
-use super::{keys, table_lock};
+use super::{keys, size, table_lock};
 use crate::codec::storage_span;
-use crate::context::Transaction;
+use crate::context::{LaterCatalog, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Snapshot};
 
@@ -54,6 +55,8 @@ struct View {
     has_announced: bool,
     /// Whether `keep_window_open` has been started, which the first table lock does.
     has_table_locks: bool,
+    /// The time of creation of each role that a statement has named.
+    named_roles: BTreeMap<String, Timestamp>,
 }
 
 /// The transaction's uncommitted schema changes.
@@ -118,10 +121,6 @@ impl TxnCatalog {
 
     pub(crate) fn txn(&self) -> &Transaction {
         &self.0.txn
-    }
-
-    pub(crate) fn is_historical(&self) -> bool {
-        self.0.as_of.is_some()
     }
 
     fn router(&self) -> &Router {
@@ -194,6 +193,18 @@ impl TxnCatalog {
     pub(crate) fn version(&self) -> Option<u64> {
         let view = self.0.view.lock();
         view.base.as_ref().filter(|_| view.changes.is_none()).map(|base| base.number)
+    }
+
+    /// Returns the current descriptors, or `None` if the transaction works on them.
+    pub(crate) async fn later(&self, deadline: Duration) -> Result<Option<LaterCatalog>> {
+        let Version { number, snapshot, .. } = self.0.catalog.current_version(deadline).await?;
+        let is_later = self.0.view.lock().base.as_ref().is_some_and(|base| base.number < number);
+        Ok(is_later.then_some(LaterCatalog { snapshot, as_of: self.0.as_of }))
+    }
+
+    /// Records which role a statement means by `name`, so that the commit gives nothing to a later role of that name.
+    pub(crate) fn note_role(&self, name: &str, created: Timestamp) {
+        self.0.view.lock().named_roles.entry(name.to_owned()).or_insert(created);
     }
 
     /// Declares that the transaction reads or writes the data of a relation. The transaction then fails with a
@@ -291,6 +302,32 @@ impl TxnCatalog {
         pairs.filter(|(before, after)| before.is_some() || after.is_some()).collect()
     }
 
+    /// Lets the rest of the transaction write to a nearly full disk if its schema changes do not make the catalog
+    /// larger. Call this when only the commit remains.
+    pub(crate) async fn set_purpose_of_changes(&self) -> Result<()> {
+        for (before, after) in self.changes() {
+            if grows(before.as_ref(), after.as_ref())? {
+                return Ok(());
+            }
+        }
+        self.0.txn.set_purpose(Purpose::FreeSpace).await
+    }
+
+    /// Charges the descriptors that the transaction has changed to `budget`, for as long as they are kept.
+    pub(crate) fn charge_changes(&self, budget: &MemoryBudget) -> Result<()> {
+        let mut view = self.0.view.lock();
+        let Some(Changes { snapshot, ids, .. }) = &mut view.changes else { return Ok(()) };
+        ids.iter().try_for_each(|id| snapshot.charge(*id, |descriptor| budget.reserve_bytes(descriptor.size_bytes())))
+    }
+
+    /// Estimates the memory of the result of [`Self::savepoint`], in bytes.
+    pub(crate) fn savepoint_bytes(&self) -> usize {
+        const ENTRY_BYTES: usize = 48;
+        let view = self.0.view.lock();
+        let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + changes.scanned.len());
+        (view.used.len() + changed) * ENTRY_BYTES
+    }
+
     pub(crate) fn savepoint(&self) -> CatalogSavepoint {
         let view = self.0.view.lock();
         CatalogSavepoint { changes: view.changes.clone(), used: view.used.clone() }
@@ -339,6 +376,7 @@ impl TxnCatalog {
 
     async fn write_changes(&self, changes: &Changes, base: &Version) -> Result<()> {
         let txn = &self.0.txn;
+        self.set_purpose_of_changes().await?;
         window::open(self.router(), txn.deadline()).await?;
         // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
         txn.begin_statement().await?;
@@ -351,11 +389,15 @@ impl TxnCatalog {
             return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
         }
         txn.set_commit_deadline(state.end()).await?;
+        let mut latest = base.snapshot.clone();
         if state.version != base.number {
-            let latest = self.0.catalog.snapshot(state.version, read, txn.deadline()).await?;
-            check_conflicts(changes, &base.snapshot, latest)?;
+            latest = self.0.catalog.snapshot(state.version, read, txn.deadline()).await?;
+            check_conflicts(changes, &base.snapshot, latest.clone())?;
         }
-        check_roles(txn, changes, &base.snapshot).await?;
+        let memory_bytes = self.0.catalog.memory().budget.limit();
+        size::check_growth(&latest, &changes.snapshot, &changes.ids, memory_bytes, txn.is_privileged())?;
+        let named_roles = self.0.view.lock().named_roles.clone();
+        check_roles(txn, changes, &base.snapshot, &named_roles).await?;
         let mut next = state.extended(now);
         next.version += 1;
         let mut ids = changes.ids.clone();
@@ -379,8 +421,13 @@ impl TxnCatalog {
 
 /// Checks that each new owner or grantee in `changes` still exists at the commit. Descriptors refer to roles by name,
 /// so a role created later with a dropped role's name would otherwise inherit its privileges. In the opposite order of
-/// commits, `DROP ROLE` fails, because it has read the catalog version.
-async fn check_roles(txn: &Transaction, changes: &Changes, base: &Snapshot) -> Result<()> {
+/// commits, dropping the role fails, because it reads the descriptors (see [`super::role_dependents`]).
+async fn check_roles(
+    txn: &Transaction,
+    changes: &Changes,
+    base: &Snapshot,
+    named_roles: &BTreeMap<String, Timestamp>,
+) -> Result<()> {
     let roles_of = |snapshot: &Snapshot, id| -> BTreeSet<String> {
         let header = snapshot.get(id).map(Descriptor::header);
         header.into_iter().flat_map(|header| header.grants.keys().chain([&header.owner])).cloned().collect()
@@ -393,10 +440,23 @@ async fn check_roles(txn: &Transaction, changes: &Changes, base: &Snapshot) -> R
     let record = txn.get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
     txn.guard(KeySpan::point(auth::catalog_key()), txn.read_timestamp().await.unwrap_or_default()).await?;
     let current = auth::decode_catalog(record.as_deref())?;
-    match added.iter().find(|name| !current.roles().contains_key(*name)) {
+    let exists = |name: &String| {
+        current.roles().get(name).is_some_and(|role| named_roles.get(name).is_none_or(|at| *at == role.created))
+    };
+    match added.iter().find(|name| !exists(name)) {
         Some(name) => Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped")),
         None => Ok(()),
     }
+}
+
+/// Returns whether a change makes a descriptor larger, apart from the digits of the numbers that `TRUNCATE` replaces.
+fn grows(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Result<bool> {
+    /// The most digits that a storage id and the first value of a sequence can have together.
+    const DIGITS_MAX: usize = 32;
+    let Some((before, after)) = before.zip(after) else { return Ok(after.is_some()) };
+    let old_storage = before.storage();
+    let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count();
+    Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + replaced * DIGITS_MAX)
 }
 
 /// Extends the window periodically until the transaction ends, so that writers keep checking for its table locks.
@@ -447,7 +507,6 @@ fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> 
 }
 
 pub(super) fn conflict(object: Option<&Descriptor>) -> SqlError {
-    let object = object.map_or("an object".to_owned(), |object| format!("{} {}", object.kind(), object.header().name));
-    error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change of {object}")
-        .with_hint("The transaction might succeed if retried.")
+    let unnamed = || error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change");
+    object.map_or_else(unnamed, Descriptor::conflict)
 }

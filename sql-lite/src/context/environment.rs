@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use flotilla_kv::Clock;
-use flotilla_system::auth::{self, ADMIN};
+use flotilla_system::auth;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
 
-use super::{MemoryBudget, Settings, WorkMeter};
-use crate::error::{Result, error};
-use crate::schema::{Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Relation, Snapshot};
+use super::{LaterCatalog, MemoryBudget, Settings, WorkMeter};
+use crate::error::Result;
+use crate::schema::{Oid, Privilege, Relation, Snapshot};
 use crate::value::{BaseType, Datum, FormatContext, TimeZone};
 
 /// The work of converting between the name and the OID of an object.
 const LOOKUP_STEPS: usize = 4 << 10;
+/// The further work for each schema of the search path.
+const SCHEMA_STEPS: usize = 128;
 
 /// The state of the session and the catalog at the start of a statement. Cloning is cheap.
 #[derive(Clone)]
@@ -21,7 +23,11 @@ pub(crate) struct Environment {
     /// The descriptors, including the changes of the transaction's earlier statements.
     pub(crate) snapshot: Snapshot,
     pub(crate) database: Oid,
+    /// The current descriptors, if they differ from those on which the transaction works. They have the privileges.
+    pub(crate) later: Option<LaterCatalog>,
+    /// The role whose privileges apply. It differs from `session_user` only in a referential action.
     pub(crate) user: Arc<str>,
+    pub(crate) session_user: Arc<str>,
     pub(crate) roles: Arc<auth::Catalog>,
     pub(crate) settings: Arc<Settings>,
     /// The value of `now()`, as a `timestamptz`.
@@ -32,6 +38,8 @@ pub(crate) struct Environment {
     pub(crate) session: Arc<dyn SessionState>,
     /// The session's budget for syntax trees and plans.
     pub(crate) memory: MemoryBudget,
+    /// The statement's budget for rows and values.
+    pub(crate) statement_memory: MemoryBudget,
     pub(crate) work: WorkMeter,
 }
 
@@ -70,9 +78,16 @@ pub(crate) trait SessionState: Send + Sync {
 
 impl Environment {
     /// Fails if the statement was canceled or terminated, or has timed out. The binder and the optimizer cannot yield,
-    /// so they call this about once for each pass over the plan. The error is reported only once: do not discard it.
+    /// so they call this about once for each pass over the plan.
     pub(crate) fn check_canceled(&self) -> Result<()> {
         self.session.check_canceled()
+    }
+
+    /// Accounts for work that cannot yield, and calls [`Self::check_canceled`] every few milliseconds of it. Once this
+    /// has failed, the following calls fail too.
+    pub(crate) fn add_work(&self, steps: usize) -> Result<()> {
+        self.work.add(steps);
+        self.work.check_if_due(|| self.check_canceled())
     }
 
     pub(crate) fn database_name(&self) -> &str {
@@ -114,45 +129,6 @@ impl Environment {
         };
         names.filter_map(|name| self.schema_id(name)).filter(may_use).collect()
     }
-
-    /// Calls [`is_member`] with the statement's roles.
-    pub(crate) fn is_member(&self, user: &str, role: &str) -> bool {
-        is_member(&self.roles, user, role)
-    }
-
-    pub(crate) fn has_privilege(&self, user: &str, object: &Header, privilege: Privilege) -> bool {
-        has_privilege(&self.roles, user, object, privilege)
-    }
-
-    /// Calls [`check_privilege`] with the statement's roles.
-    pub(crate) fn check_privilege(&self, user: &str, object: &Descriptor, privilege: Privilege) -> Result<()> {
-        check_privilege(&self.roles, user, object, privilege)
-    }
-}
-
-/// Returns whether `user` is `role`, a member of it, or an administrator.
-pub(crate) fn is_member(roles: &auth::Catalog, user: &str, role: &str) -> bool {
-    [role, ADMIN].contains(&user)
-        || role == PUBLIC_ROLE
-        || roles.inherited_roles(user).iter().any(|inherited| inherited == role || inherited == ADMIN)
-}
-
-fn has_privilege(roles: &auth::Catalog, user: &str, object: &Header, privilege: Privilege) -> bool {
-    is_member(roles, user, &object.owner)
-        || object.grants.iter().any(|(role, granted)| granted.contains(&privilege) && is_member(roles, user, role))
-}
-
-/// Fails with SQLSTATE 42501 if `user` lacks `privilege` on `object`.
-pub(crate) fn check_privilege(
-    roles: &auth::Catalog,
-    user: &str,
-    object: &Descriptor,
-    privilege: Privilege,
-) -> Result<()> {
-    if has_privilege(roles, user, object.header(), privilege) {
-        return Ok(());
-    }
-    Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {} {}", object.kind(), object.header().name))
 }
 
 impl FormatContext for Environment {
@@ -173,12 +149,13 @@ impl FormatContext for Environment {
     }
 
     fn object_name(&self, kind: BaseType, oid: u32) -> Option<String> {
-        self.work.add(LOOKUP_STEPS);
+        // The caller reports an interruption, with its own next call of `add_work`.
+        self.add_work(LOOKUP_STEPS + SCHEMA_STEPS * self.settings.search_path.len()).ok()?;
         self.session.object_name(kind, oid, self)
     }
 
     fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32> {
-        self.work.add(LOOKUP_STEPS);
+        self.add_work(LOOKUP_STEPS + SCHEMA_STEPS * self.settings.search_path.len())?;
         self.session.object_oid(kind, name, self)
     }
 }
@@ -244,7 +221,9 @@ mod fixture {
             Self {
                 database: snapshot.lookup(Oid::NONE, "flotilla").expect("a new cluster has this database"),
                 snapshot,
+                later: None,
                 user: auth::ROOT.into(),
+                session_user: auth::ROOT.into(),
                 roles: Arc::new(auth::Catalog::builtin()),
                 settings: Arc::default(),
                 transaction_time: 0,
@@ -252,7 +231,8 @@ mod fixture {
                 clock: Arc::new(Idle),
                 rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
                 session: Arc::new(Idle),
-                memory: MemoryBudget::for_node(usize::MAX),
+                memory: MemoryBudget::unlimited(),
+                statement_memory: MemoryBudget::unlimited(),
                 work: WorkMeter::default(),
             }
         }

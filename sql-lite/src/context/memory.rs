@@ -1,67 +1,248 @@
-//! Accounting for the memory that statements hold. Nothing spills to disk: a statement over its budget fails.
+//! Accounting for memory (docs/design/sql.md, "Memory"). Nothing spills to disk: a statement over its budget fails.
+//!
+//! ```text
+//!  the node's budget ─► a user's share ─► one session or job ─┬─► what the session keeps: trees, plans, settings
+//!                                                             └─► each statement or cursor: rows and values
+//! ```
+//!
+//! A data structure is charged through its [`Reservation`]. A large value is charged from when it is built until
+//! nothing refers to it, whoever keeps it (see [`MemoryBudget::track`]).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
+use flotilla_system::auth::{ADMIN, ROOT};
+use flotilla_types::budget::{self, Budget, Consumer, Exhausted, Share};
+use parking_lot::Mutex;
+
+use super::large_values::{LARGE_BYTES, LargeValues, may_be_large};
 use crate::error::{Result, SqlError, error};
+use crate::value::Datum;
 
 /// A reservation takes memory from its budget in multiples of this, so that most rows touch no shared counter.
 const GRANULE_BYTES: usize = 4 << 10;
+/// The same for the initial size of a reservation. A session can keep thousands of small ones that never grow.
+const INITIAL_GRANULE_BYTES: usize = 512;
 
-/// A limit on memory. The budgets of sessions and statements are part of the node's. Clones share the count.
+/// The memory of a node's SQL layer. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct NodeMemory {
+    pub(crate) budget: Budget,
+    /// The part of `budget` that cached descriptors take, in bytes.
+    catalog_bytes: Arc<AtomicUsize>,
+    jobs: Arc<Mutex<Vec<Weak<JobMemory>>>>,
+}
+
+/// The memory of one step of a job.
+pub(crate) struct JobMemory {
+    /// The owner of the table on which the job works.
+    pub(crate) owner: Arc<str>,
+    pub(crate) budget: MemoryBudget,
+    is_evicted: AtomicBool,
+}
+
+/// The memory of a descriptor in the node's cache.
+pub(crate) struct CachedDescriptor {
+    memory: budget::Reservation,
+    catalog_bytes: Arc<AtomicUsize>,
+}
+
+impl Drop for CachedDescriptor {
+    fn drop(&mut self) {
+        self.catalog_bytes.fetch_sub(self.memory.amount(), Ordering::Relaxed);
+    }
+}
+
+/// Returns the party that pays for the objects of the role `owner`.
+pub(crate) fn owner_consumer(owner: &str) -> Consumer {
+    Consumer::user(owner, [ROOT, ADMIN].contains(&owner))
+}
+
+impl NodeMemory {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { budget: Budget::new(limit), catalog_bytes: Arc::default(), jobs: Arc::default() }
+    }
+
+    /// Returns the memory that sessions hold, in bytes.
+    pub(crate) fn session_bytes(&self) -> usize {
+        let job_bytes: usize = self.jobs().iter().map(|job| job.budget.used_bytes()).sum();
+        self.budget.used().saturating_sub(self.catalog_bytes.load(Ordering::Relaxed) + job_bytes)
+    }
+
+    /// Charges a descriptor of the latest catalog to its owner. This cannot be refused, because no statement can run
+    /// without that catalog. An owner who is over their share cannot change descriptors any further.
+    pub(crate) fn charge_current_descriptor(&self, owner: &str, bytes: usize) -> CachedDescriptor {
+        let mut memory = self.budget.share(&owner_consumer(owner)).reservation();
+        memory.resize(bytes);
+        self.cached(memory)
+    }
+
+    /// Charges a descriptor of an older catalog to the node, since any user may have asked for it.
+    pub(crate) fn charge_old_descriptor(&self, bytes: usize) -> Result<CachedDescriptor> {
+        // Not `Consumer::Node`, whose small reservations would use up the administrators' reserve. No role has this
+        // name.
+        let memory = self.budget.share(&Consumer::user("", false)).try_reserve(bytes).map_err(exhausted)?;
+        Ok(self.cached(memory))
+    }
+
+    fn cached(&self, memory: budget::Reservation) -> CachedDescriptor {
+        self.catalog_bytes.fetch_add(memory.amount(), Ordering::Relaxed);
+        CachedDescriptor { memory, catalog_bytes: Arc::clone(&self.catalog_bytes) }
+    }
+
+    /// Returns the memory for a step of a job on a table of `owner`. [`Self::jobs`] lists it until it is dropped.
+    pub(crate) fn begin_job(&self, owner: &str) -> Arc<JobMemory> {
+        let memory = Mutex::new(self.budget.share(&owner_consumer(owner)).reservation());
+        let budget = MemoryBudget::of_kind(Kind::Job(memory), usize::MAX);
+        let job = Arc::new(JobMemory { owner: owner.into(), budget, is_evicted: AtomicBool::new(false) });
+        let mut jobs = self.jobs.lock();
+        jobs.retain(|job| job.strong_count() > 0);
+        jobs.push(Arc::downgrade(&job));
+        job
+    }
+
+    pub(crate) fn jobs(&self) -> Vec<Arc<JobMemory>> {
+        self.jobs.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl JobMemory {
+    /// Makes [`Self::check`] fail from now on.
+    pub(crate) fn evict(&self) {
+        self.is_evicted.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.is_evicted.load(Ordering::Relaxed) { Err(evicted("canceling job")) } else { Ok(()) }
+    }
+}
+
+/// Returns the error for work that was stopped to keep the node within its memory. `action` begins the message.
+pub(crate) fn evicted(action: &str) -> SqlError {
+    error!(OUT_OF_MEMORY, "{action} because the node is running out of memory")
+        .with_hint("Process fewer or smaller values at a time, or raise --memory.")
+}
+
+/// Returns the error for a reservation that the node's budget has rejected.
+fn exhausted(cause: Exhausted) -> SqlError {
+    error!(OUT_OF_MEMORY, "out of SQL memory on this node: {cause}").with_hint(
+        "Close cursors and prepared statements, retry when fewer large statements are running, or raise --sql-memory.",
+    )
+}
+
+/// Grows the reservation of a job. A step that needs little fails with SQLSTATE 53000 instead of 53200, so that the job
+/// waits for the memory that others hold, and only fails if it needs much itself.
+fn grow_for_job(memory: &mut budget::Reservation, bytes: usize) -> Result<()> {
+    memory.try_grow(bytes).map_err(|cause| {
+        if memory.amount().saturating_add(bytes) > memory.share().pool_limit() / 4 {
+            return exhausted(cause);
+        }
+        error!(INSUFFICIENT_RESOURCES, "the job is waiting for SQL memory: {cause}")
+    })
+}
+
+/// A limit on memory, within a share of the node's. Clones share the count.
 #[derive(Debug, Clone)]
 pub(crate) struct MemoryBudget(Arc<Account>);
 
-#[derive(Debug, Clone, Copy)]
-enum Owner {
-    Node,
-    Session,
-    Statement,
+#[derive(Debug)]
+struct Account {
+    kind: Kind,
+    limit: usize,
+    used: AtomicUsize,
+    peak: AtomicUsize,
+    values: Mutex<TrackedValues>,
 }
 
-impl Owner {
-    fn exceeded(self, limit: usize) -> SqlError {
+#[derive(Debug)]
+enum Kind {
+    /// Everything that a session holds. It is one reservation, because only a small reservation may use the
+    /// administrators' reserve: a session that has filled the memory cannot take that too.
+    Total(Mutex<budget::Reservation>),
+    /// Everything that a step of a job holds.
+    Job(Mutex<budget::Reservation>),
+    Session(MemoryBudget),
+    Statement(MemoryBudget),
+}
+
+#[derive(Debug, Default)]
+struct TrackedValues {
+    values: LargeValues,
+    /// The amount that has been taken from the budget for `values`.
+    taken: usize,
+}
+
+impl Kind {
+    fn take(&self, bytes: usize) -> Result<()> {
         match self {
-            Self::Node => error!(OUT_OF_MEMORY, "the statements on this node need more than {limit} bytes of memory")
-                .with_hint("Retry when fewer large statements are running, or raise --sql-memory."),
-            Self::Session => {
-                error!(OUT_OF_MEMORY, "the session's syntax trees, plans and parameters need more than {limit} bytes")
+            Self::Total(reservation) => reservation.lock().try_grow(bytes).map_err(exhausted),
+            Self::Job(reservation) => grow_for_job(&mut reservation.lock(), bytes),
+            Self::Session(parent) | Self::Statement(parent) => parent.take(bytes),
+        }
+    }
+
+    fn give_back(&self, bytes: usize) {
+        match self {
+            Self::Total(reservation) | Self::Job(reservation) => reservation.lock().shrink(bytes),
+            Self::Session(parent) | Self::Statement(parent) => parent.give_back(bytes),
+        }
+    }
+
+    fn exceeded(&self, limit: usize) -> SqlError {
+        match self {
+            Self::Total(_) | Self::Job(_) => exhausted(Exhausted::Total),
+            Self::Session(_) => {
+                error!(OUT_OF_MEMORY, "the session's statements, settings and savepoints need more than {limit} bytes")
                     .with_hint("Split the query, load rows with COPY, or close prepared statements and cursors.")
             }
-            Self::Statement => error!(OUT_OF_MEMORY, "the statement needs more than its {limit} bytes of memory")
+            Self::Statement(_) => error!(OUT_OF_MEMORY, "the statement needs more than its {limit} bytes of memory")
                 .with_hint("Process fewer rows at a time, add an index, or raise the setting statement_memory."),
         }
     }
 }
 
-#[derive(Debug)]
-struct Account {
-    owner: Owner,
-    limit: usize,
-    used: AtomicUsize,
-    peak: AtomicUsize,
-    /// The node's budget, or `None` if this is the node's budget.
-    parent: Option<MemoryBudget>,
+impl Drop for Account {
+    fn drop(&mut self) {
+        let taken = self.values.get_mut().taken;
+        if taken > 0 {
+            self.kind.give_back(taken);
+        }
+    }
 }
 
 impl MemoryBudget {
-    /// Creates the budget that all statements of a node share.
-    pub(crate) fn for_node(limit: usize) -> Self {
-        Self::new(Owner::Node, limit, None)
+    /// Creates the budget for everything that one session holds. Only `share` limits it.
+    pub(crate) fn new(share: &Share) -> Self {
+        Self::of_kind(Kind::Total(Mutex::new(share.reservation())), usize::MAX)
     }
 
-    /// Creates a budget within this one for what a session keeps: syntax trees, plans and parameters.
+    /// Creates a budget within this one for what a session keeps, such as syntax trees, plans and settings.
     pub(crate) fn for_session(&self, limit: usize) -> Self {
-        Self::new(Owner::Session, limit, Some(self.clone()))
+        Self::of_kind(Kind::Session(self.clone()), limit)
     }
 
-    /// Creates a budget within this one for the rows of a statement.
+    /// Creates a budget within this one for the rows and values of a statement.
     pub(crate) fn for_statement(&self, limit: usize) -> Self {
-        Self::new(Owner::Statement, limit, Some(self.clone()))
+        Self::of_kind(Kind::Statement(self.clone()), limit)
     }
 
-    fn new(owner: Owner, limit: usize, parent: Option<Self>) -> Self {
-        Self(Arc::new(Account { owner, limit, used: AtomicUsize::new(0), peak: AtomicUsize::new(0), parent }))
+    /// Returns a budget that is never exceeded.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) fn unlimited() -> Self {
+        Self::new(&Budget::new(usize::MAX / 4).share(&Consumer::Node))
+    }
+
+    fn of_kind(kind: Kind, limit: usize) -> Self {
+        let (used, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        Self(Arc::new(Account { kind, limit, used, peak, values: Mutex::default() }))
+    }
+
+    /// Returns the party whose share this budget belongs to.
+    pub(crate) fn consumer(&self) -> Consumer {
+        match &self.0.kind {
+            Kind::Total(reservation) | Kind::Job(reservation) => reservation.lock().share().consumer().clone(),
+            Kind::Session(parent) | Kind::Statement(parent) => parent.consumer(),
+        }
     }
 
     /// Returns an empty reservation.
@@ -72,7 +253,7 @@ impl MemoryBudget {
     /// Returns a reservation of `bytes`. Fails like [`Reservation::grow`].
     pub(crate) fn reserve_bytes(&self, bytes: usize) -> Result<Reservation> {
         let mut memory = self.reserve();
-        memory.grow(bytes).map(|()| memory)
+        memory.grow_in_steps(bytes, INITIAL_GRANULE_BYTES).map(|()| memory)
     }
 
     pub(crate) fn used_bytes(&self) -> usize {
@@ -83,12 +264,51 @@ impl MemoryBudget {
         self.0.peak.load(Ordering::Relaxed)
     }
 
+    /// Charges the large parts of `value`, once, for as long as any clone of them exists. Fails with SQLSTATE 53200 if
+    /// they do not fit, after which the caller must drop the value.
+    pub(crate) fn track(&self, value: &Datum) -> Result<()> {
+        if may_be_large(value) { self.add_value(&mut self.0.values.lock(), value) } else { Ok(()) }
+    }
+
+    /// Frees the tracked values that are no longer in use. That otherwise happens only when more memory is needed.
+    pub(crate) fn release_unused(&self) {
+        self.sweep(&mut self.0.values.lock());
+    }
+
+    fn add_value(&self, tracked: &mut TrackedValues, value: &Datum) -> Result<()> {
+        if tracked.values.is_sweep_due() {
+            self.sweep(tracked);
+        }
+        tracked.values.insert(value);
+        self.take_for_values(tracked).or_else(|_| {
+            self.sweep(tracked);
+            self.take_for_values(tracked)
+        })
+    }
+
+    fn take_for_values(&self, tracked: &mut TrackedValues) -> Result<()> {
+        let needed = tracked.values.size_bytes().next_multiple_of(GRANULE_BYTES);
+        if needed > tracked.taken {
+            self.take(needed - tracked.taken)?;
+            tracked.taken = needed;
+        }
+        Ok(())
+    }
+
+    fn sweep(&self, tracked: &mut TrackedValues) {
+        tracked.values.sweep();
+        let needed = tracked.values.size_bytes().next_multiple_of(GRANULE_BYTES);
+        if needed < tracked.taken {
+            self.give_back(tracked.taken - needed);
+            tracked.taken = needed;
+        }
+    }
+
     fn take(&self, bytes: usize) -> Result<()> {
-        let Account { owner, limit, used, peak, parent } = &*self.0;
+        let Account { kind, limit, used, peak, .. } = &*self.0;
         let add = |used: usize| used.checked_add(bytes).filter(|sum| sum <= limit);
-        let before =
-            used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| owner.exceeded(*limit))?;
-        if let Some(Err(error)) = parent.as_ref().map(|parent| parent.take(bytes)) {
+        let before = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| kind.exceeded(*limit))?;
+        if let Err(error) = kind.take(bytes) {
             used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(error);
         }
@@ -98,9 +318,7 @@ impl MemoryBudget {
 
     fn give_back(&self, bytes: usize) {
         self.0.used.fetch_sub(bytes, Ordering::Relaxed);
-        if let Some(parent) = &self.0.parent {
-            parent.give_back(bytes);
-        }
+        self.0.kind.give_back(bytes);
     }
 }
 
@@ -116,19 +334,54 @@ pub(crate) struct Reservation {
 impl Reservation {
     /// Accounts for `bytes` more. Fails with SQLSTATE 53200, and changes nothing, if a budget would be exceeded.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
+        self.grow_in_steps(bytes, GRANULE_BYTES)
+    }
+
+    fn grow_in_steps(&mut self, bytes: usize, granule: usize) -> Result<()> {
         let used = self.used.saturating_add(bytes);
         if used > self.taken {
-            let more = (used - self.taken).checked_next_multiple_of(GRANULE_BYTES).unwrap_or(usize::MAX);
-            self.budget.take(more)?;
+            let more = (used - self.taken).checked_next_multiple_of(granule).unwrap_or(usize::MAX);
+            self.budget.take(more).or_else(|_| {
+                self.budget.release_unused();
+                self.budget.take(more)
+            })?;
             self.taken += more;
         }
         self.used = used;
         Ok(())
     }
 
+    /// Accounts for keeping `values` in a container. The first container that keeps a tracked value gets it for free.
+    /// Later ones pay in full although the value is shared, so that the budget also bounds the work of sorting.
+    pub(crate) fn hold(&mut self, values: &[Datum]) -> Result<()> {
+        let (mut bytes, mut tracked_bytes) = (0, 0);
+        for value in values {
+            let size = value.size_bytes();
+            bytes += size;
+            if size >= LARGE_BYTES {
+                let tracked = &mut *self.budget.0.values.lock();
+                self.budget.add_value(tracked, value)?;
+                tracked_bytes += tracked.values.claim(value).min(size - size_of::<Datum>());
+            }
+        }
+        self.grow(bytes - tracked_bytes)
+    }
+
+    /// Accounts for keeping a value that others may keep too. A large one is charged only once in the statement.
+    pub(crate) fn hold_shared(&mut self, value: &Datum) -> Result<()> {
+        self.budget.track(value)?;
+        self.grow(value.size_bytes().min(LARGE_BYTES))
+    }
+
     /// Accounts for `bytes` less. The memory stays reserved for later growth.
     pub(crate) const fn shrink(&mut self, bytes: usize) {
         self.used = self.used.saturating_sub(bytes);
+    }
+
+    /// Accounts for `bytes` in total. Fails like [`Self::grow`].
+    pub(crate) fn resize(&mut self, bytes: usize) -> Result<()> {
+        self.shrink(self.used.saturating_sub(bytes));
+        self.grow(bytes - self.used)
     }
 
     /// Returns all memory to the budget.
@@ -150,18 +403,63 @@ impl Drop for Reservation {
 mod tests {
     use super::*;
 
+    const MIB: usize = 1 << 20;
+
+    fn text(bytes: usize) -> Datum {
+        "x".repeat(bytes).into()
+    }
+
     #[test]
-    fn both_budgets_limit_a_reservation_and_get_its_memory_back() {
-        let node = MemoryBudget::for_node(3 * GRANULE_BYTES);
-        let (first, second) = (node.for_statement(2 * GRANULE_BYTES), node.for_statement(2 * GRANULE_BYTES));
+    fn the_statement_and_the_share_limit_a_reservation_and_get_its_memory_back() {
+        let node = NodeMemory::new(Budget::limit_for(3 * MIB));
+        let session = MemoryBudget::new(&node.budget.share(&Consumer::user("ann", false)));
+        let (first, second) = (session.for_statement(2 * MIB), session.for_statement(2 * MIB));
         let (mut a, mut b) = (first.reserve(), second.reserve());
-        a.grow(2 * GRANULE_BYTES).unwrap();
+        a.grow(2 * MIB).unwrap();
         assert!(a.grow(1).unwrap_err().message.contains("the statement"));
-        assert!(b.grow(2 * GRANULE_BYTES).unwrap_err().message.contains("this node"));
+        assert!(b.grow(2 * MIB).unwrap_err().message.contains("this node"));
         assert_eq!(second.used_bytes(), 0);
         drop(a);
-        b.grow(2 * GRANULE_BYTES).unwrap();
+        b.grow(2 * MIB).unwrap();
         drop(b);
-        assert_eq!((node.used_bytes(), first.peak_bytes()), (0, 2 * GRANULE_BYTES));
+        assert_eq!((node.budget.used(), first.peak_bytes()), (0, 2 * MIB));
+    }
+
+    #[test]
+    fn a_job_uses_the_share_of_its_owner_and_waits_unless_it_needs_much_itself() {
+        let node = NodeMemory::new(64 * MIB);
+        let session = MemoryBudget::new(&node.budget.share(&Consumer::user("ann", false)));
+        let _held = session.reserve_bytes(48 * MIB).unwrap();
+        let state = |owner, bytes| node.begin_job(owner).budget.reserve_bytes(bytes).err().map(|it| it.state.code());
+        let states = [state("ann", MIB), state("ann", 16 * MIB), state("bob", MIB)];
+        assert_eq!(states, [Some("53000"), Some("53200"), None]);
+    }
+
+    #[test]
+    fn a_large_value_is_charged_once_and_until_its_last_use() {
+        let session = MemoryBudget::unlimited();
+        let statement = session.for_statement(MIB);
+        let part = text(600_000);
+        statement.track(&part).unwrap();
+        let array = Datum::array(vec![part.clone(), part]);
+        statement.track(&array).unwrap();
+        assert!(statement.track(&text(600_000)).is_err(), "the array still refers to its element");
+        drop(array);
+        for _ in 0..10 {
+            statement.track(&text(600_000)).unwrap();
+        }
+        statement.reserve_bytes(MIB).unwrap();
+        statement.track(&text(600_000)).unwrap();
+        drop(statement);
+        assert_eq!(session.used_bytes(), 0);
+    }
+
+    #[test]
+    fn only_the_first_container_gets_a_tracked_value_for_free() {
+        let statement = MemoryBudget::unlimited().for_statement(MIB);
+        let (row, mut memory) = ([Datum::array(vec![text(600_000)])], statement.reserve());
+        statement.track(&row[0]).unwrap();
+        memory.hold(&row).unwrap();
+        assert!(memory.hold(&row).is_err());
     }
 }

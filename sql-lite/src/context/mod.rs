@@ -1,18 +1,22 @@
 //! What a statement runs in: its view of the catalog and the session, its KV transaction, and its memory budget.
 
 mod environment;
+mod large_values;
 mod memory;
+mod privileges;
 mod settings;
 mod transaction;
 mod work;
 
 use std::task::Poll;
 
-pub(crate) use self::environment::{Environment, SessionState, SessionTable, check_privilege, is_member};
-pub(crate) use self::memory::{MemoryBudget, Reservation};
+pub(crate) use self::environment::{Environment, SessionState, SessionTable};
+pub(crate) use self::memory::{JobMemory, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
+pub use self::privileges::Login;
+pub(crate) use self::privileges::{LaterCatalog, Subject};
 pub(crate) use self::settings::*;
 pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};
-pub(crate) use self::work::WorkMeter;
+pub(crate) use self::work::{Turns, WorkMeter};
 
 /// Lets other tasks run, and lets the session notice a cancellation or a timeout. A loop that may not wait for anything
 /// else calls this at least every few milliseconds.

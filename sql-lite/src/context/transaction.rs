@@ -4,18 +4,19 @@
 //! a check of the guards after every read.
 
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{
     GetManyRequest, KeyWrite, KvError, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions,
 };
-use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Strength, Timestamp, Wait};
+use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Strength, Timestamp, Wait};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
+use super::MemoryBudget;
 use crate::error::{Result, SqlError, error};
 
 /// Time after which a request to an unavailable range fails. A wait for a lock is repeated instead.
@@ -51,6 +52,8 @@ struct Shared {
     began: Timestamp,
     limits: Mutex<TimeLimits>,
     round_trips: AtomicU64,
+    /// The budget for large responses while they are received, if the transaction belongs to a session.
+    memory: OnceLock<MemoryBudget>,
     state: AsyncMutex<State>,
 }
 
@@ -75,6 +78,8 @@ enum Step {
 
 enum Response {
     Values(Vec<Option<Bytes>>),
+    /// The values exceed the limit of the request, which can be repeated with a higher one.
+    TooLarge,
     Chunk(ScanChunk),
     /// The key that had to be absent but exists, if any.
     Written(Option<Key>),
@@ -85,10 +90,13 @@ impl Step {
         let response = match self {
             Self::Get(request) => {
                 let rows = match (request.lock, wait) {
-                    (None, Wait::Skip) => txn.get_candidates(request, deadline).await?,
-                    _ => txn.get_many(request.clone(), wait, deadline).await?,
+                    (None, Wait::Skip) => txn.get_candidates(request, deadline).await,
+                    _ => txn.get_many(request.clone(), wait, deadline).await,
                 };
-                Response::Values(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+                match rows {
+                    Err(KvError::ResultTooLarge { .. }) if request.bytes_max < BATCH_RESULT_BYTES => Response::TooLarge,
+                    rows => Response::Values(rows?.into_iter().map(|row| row.map(|row| row.value)).collect()),
+                }
             }
             Self::Scan(request) if wait == Wait::Skip => {
                 Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?)
@@ -116,8 +124,21 @@ impl Transaction {
             began: router.clock().now().map_err(KvError::from)?,
             limits: Mutex::default(),
             round_trips: AtomicU64::new(0),
+            memory: OnceLock::new(),
             state: AsyncMutex::new(State { txn: Some(router.begin(options)?) }),
         })))
+    }
+
+    /// Charges the transaction's locks, buffered writes and large reads to the owner of `budget`. Call this before the
+    /// first write.
+    pub(crate) async fn charge_to(&self, budget: &MemoryBudget) -> Result<()> {
+        self.0.memory.get_or_init(|| budget.clone());
+        self.0.state.lock().await.txn().map(|txn| txn.charge_to(&budget.consumer()))
+    }
+
+    /// Returns whether the transaction belongs to an administrator or to the node itself.
+    pub(crate) fn is_privileged(&self) -> bool {
+        self.0.memory.get().is_none_or(|budget| budget.consumer().is_privileged())
     }
 
     pub(crate) fn router(&self) -> &Router {
@@ -189,6 +210,11 @@ impl Transaction {
         Ok(self.0.state.lock().await.txn()?.fence(fence)?)
     }
 
+    /// Sets the purpose of the following writes; see [`Txn::set_purpose`].
+    pub(crate) async fn set_purpose(&self, purpose: Purpose) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.set_purpose(purpose))
+    }
+
     /// Removes the guard on exactly `span`.
     pub(crate) async fn remove_guard(&self, span: &KeySpan) -> Result<()> {
         self.0.state.lock().await.txn().map(|txn| txn.remove_guard(span))
@@ -221,11 +247,24 @@ impl Transaction {
         lock: Option<Strength>,
         wait: Wait,
     ) -> Result<Vec<Option<Bytes>>> {
-        let mut values = Vec::with_capacity(keys.len());
+        let (mut values, mut received_bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut memory = self.0.memory.get().map(MemoryBudget::reserve);
         for keys in keys.chunks(BATCH_KEYS) {
             keys.iter().try_for_each(check_key_size)?;
-            let request = GetManyRequest { keys: keys.to_vec(), lock, bytes_max: BATCH_RESULT_BYTES };
-            let Response::Values(found) = self.run(Step::Get(request), wait).await? else { return Err(mismatch()) };
+            // The size of the rows is unknown. Up to a chunk or one row is read without a reservation, as in a scan.
+            let mut bytes_max = if keys.len() > 1 && memory.is_some() { CHUNK_BYTES } else { BATCH_RESULT_BYTES };
+            let found = loop {
+                match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }), wait).await? {
+                    Response::Values(found) => break found,
+                    Response::TooLarge => bytes_max *= 4,
+                    _ => return Err(mismatch()),
+                }
+                memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes + bytes_max as usize))?;
+            };
+            received_bytes += found.iter().flatten().map(Bytes::len).sum::<usize>();
+            if received_bytes as u64 > CHUNK_BYTES {
+                memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes))?;
+            }
             values.extend(found);
         }
         Ok(values)

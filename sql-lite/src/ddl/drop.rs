@@ -145,6 +145,7 @@ pub(super) async fn objects(editor: &mut Editor<'_>, roots: Vec<Object>, cascade
     let mut dependents = Vec::new();
     let (mut pending, mut automatic) = (roots.clone(), doomed.clone());
     while let Some(object) = pending.pop() {
+        editor.env().check_canceled()?;
         let found = Dependents::of(editor.snapshot(), object);
         automatic.extend(&found.automatic);
         pending.extend(found.automatic.into_iter().filter(|dependent| doomed.insert(*dependent)));

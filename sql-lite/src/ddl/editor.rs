@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_system::auth::ADMIN;
+use flotilla_system::auth::audit::Details;
 use pg_query::protobuf::{ObjectType, RangeVar};
 
 use super::jobs::{Allocations, garbage};
@@ -16,6 +17,9 @@ use crate::schema::{
     ColumnDefault, Descriptor, Header, Index, KeyPart, Oid, Privilege, Relation, Snapshot, StorageId, StoredExpr, Table,
 };
 
+/// Maximum memory of a table's descriptor, in bytes. It is checked after each edit, of which a statement can have many.
+const TABLE_BYTES_MAX: usize = 8 << 20;
+
 /// The state of one utility statement. Its snapshot always includes the changes made so far.
 pub(super) struct Editor<'a> {
     pub(super) context: ExecContext,
@@ -25,6 +29,10 @@ pub(super) struct Editor<'a> {
     /// The table that the statement is creating. It has no rows, so nothing needs to scan it.
     pub(super) new_table: Option<Oid>,
     pub(super) result: DdlResult,
+    /// Takes the descriptions of the changes that the statement makes outside its transaction.
+    pub(super) audit: Details,
+    /// The session's `Login::password_generation`.
+    pub(super) password_generation: Option<u64>,
 }
 
 impl<'a> Editor<'a> {
@@ -36,7 +44,8 @@ impl<'a> Editor<'a> {
     ) -> Self {
         let mut context = context.clone();
         context.env.snapshot = context.catalog.snapshot();
-        Self { context, services, allocations, position, new_table: None, result: DdlResult::default() }
+        let (result, audit) = (DdlResult::default(), Details::default());
+        Self { context, services, allocations, position, new_table: None, result, audit, password_generation: None }
     }
 
     pub(super) const fn env(&self) -> &Environment {
@@ -77,7 +86,7 @@ impl<'a> Editor<'a> {
     }
 
     pub(super) async fn allocate_oid(&self) -> Result<Oid> {
-        self.context.catalog.catalog().allocate_id(self.txn().deadline()).await.map(Oid)
+        self.context.catalog.catalog().allocate_id(self.txn().router(), self.txn().deadline()).await.map(Oid)
     }
 
     pub(super) async fn allocate_storage(&mut self, relation: Oid) -> Result<StorageId> {
@@ -128,20 +137,30 @@ impl<'a> Editor<'a> {
         }
     }
 
-    /// Returns a descriptor that is known to exist.
+    /// Returns a descriptor that is known to exist. Every loop over objects calls this or [`Self::table`], and may
+    /// never wait, so both also fail if the statement has been interrupted.
     pub(super) fn descriptor(&self, id: Oid) -> Result<Descriptor> {
+        self.env().check_canceled()?;
         self.snapshot().get(id).cloned().ok_or_else(|| SqlError::internal(format!("descriptor {id} does not exist")))
     }
 
     /// Returns a table that is known to exist.
     pub(super) fn table(&self, id: Oid) -> Result<Arc<Table>> {
+        self.env().check_canceled()?;
         self.snapshot().table(id).cloned().ok_or_else(|| SqlError::internal(format!("table {id} does not exist")))
     }
 
     pub(super) fn edit_table(&mut self, id: Oid, edit: impl FnOnce(&mut Table)) -> Result<Arc<Table>> {
         let mut table = Arc::unwrap_or_clone(self.table(id)?);
         edit(&mut table);
-        Ok(self.put_table(table))
+        let table = Arc::new(table);
+        let descriptor = Descriptor::Table(Arc::clone(&table));
+        if descriptor.size_bytes() > TABLE_BYTES_MAX {
+            let name = &table.header.name;
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the definition of \"{name}\" exceeds {TABLE_BYTES_MAX} bytes"));
+        }
+        self.put(descriptor);
+        Ok(table)
     }
 
     pub(super) fn edit_index(&mut self, table: Oid, id: Oid, edit: impl FnOnce(&mut Index)) -> Result<()> {
@@ -173,11 +192,11 @@ impl<'a> Editor<'a> {
 
     /// Checks that the user owns a database, a schema or a relation.
     pub(super) fn check_owner(&self, id: Oid) -> Result<()> {
-        let (kind, name, owner) = match self.snapshot().relation(id) {
-            Some(Relation::Index(table, index)) => ("index", index.name.clone(), table.header.owner.clone()),
-            _ => self.descriptor(id).map(|it| (it.kind(), it.header().name.clone(), it.header().owner.clone()))?,
+        let (kind, name, object) = match self.snapshot().relation(id) {
+            Some(Relation::Index(table, index)) => ("index", index.name.clone(), Descriptor::Table(Arc::clone(table))),
+            _ => self.descriptor(id).map(|it| (it.kind(), it.header().name.clone(), it))?,
         };
-        if self.is_member(&owner) {
+        if self.env().owns(&self.env().user, object.header()) {
             Ok(())
         } else {
             Err(error!(INSUFFICIENT_PRIVILEGE, "must be owner of {kind} {name}"))

@@ -8,6 +8,7 @@
 //! A statement that scans a table first locks it against writers. The exception is a `CREATE INDEX` that is a
 //! transaction by itself, which leaves the scan to a job.
 
+mod audit;
 mod comment;
 mod database;
 mod drop;
@@ -32,11 +33,14 @@ use flotilla_system::jobs::Jobs;
 use flotilla_types::{Locality, StoreId};
 use pg_query::NodeEnum;
 
+pub(crate) use self::audit::audit_commit;
 use self::editor::Editor;
 pub(crate) use self::editor::index_expressions;
 pub(crate) use self::extensions::result_columns;
-pub(crate) use self::jobs::register_jobs;
 use self::jobs::{Allocations, garbage, index_build};
+pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};
+pub(crate) use self::scan::decode_rows;
+use crate::context::Login;
 use crate::error::{Notice, Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::parse::{Ast, Extension};
@@ -97,14 +101,18 @@ pub(crate) const fn is_read_only(ast: &Ast) -> bool {
     )
 }
 
-/// Returns whether the statement takes effect even if its transaction does not commit.
-const fn is_nontransactional(ast: &Ast) -> bool {
-    use NodeEnum::{AlterRoleStmt, CreateRoleStmt, DropRoleStmt, GrantRoleStmt};
-    matches!(
-        ast,
-        Ast::Postgres(CreateRoleStmt(_) | AlterRoleStmt(_) | DropRoleStmt(_) | GrantRoleStmt(_))
-            | Ast::Extension(Extension::Split { .. } | Extension::SetPolicy { .. })
-    )
+/// Returns the statement's action in the audit log, if it takes effect even when its transaction does not commit.
+fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
+    Some(match ast {
+        Ast::Postgres(NodeEnum::CreateRoleStmt(_)) => "CREATE ROLE",
+        Ast::Postgres(NodeEnum::AlterRoleStmt(_)) => "ALTER ROLE",
+        Ast::Postgres(NodeEnum::DropRoleStmt(_)) => "DROP ROLE",
+        Ast::Postgres(NodeEnum::GrantRoleStmt(grant)) if grant.is_grant => "GRANT ROLE",
+        Ast::Postgres(NodeEnum::GrantRoleStmt(_)) => "REVOKE ROLE",
+        Ast::Extension(Extension::Split { .. }) => "SPLIT",
+        Ast::Extension(Extension::SetPolicy { .. }) => "SET POLICY",
+        _ => return None,
+    })
 }
 
 impl SchemaChanges {
@@ -112,23 +120,40 @@ impl SchemaChanges {
         Self { services, allocations: Allocations::new(), builds: Vec::new(), events: Vec::new() }
     }
 
-    /// Runs a statement, or fails with 0A000. `context.env.snapshot` is outdated afterwards.
+    /// Runs a statement, or fails with 0A000. `context.env.snapshot` is outdated afterwards. `text` is the statement
+    /// without its constants, for the audit log.
     pub(crate) async fn execute(
         &mut self,
         ast: &Ast,
+        text: &Arc<str>,
+        login: &Login,
         position: TxnPosition,
         context: &ExecContext,
     ) -> Result<DdlResult> {
-        if context.env.settings.fence.is_some() && is_nontransactional(ast) {
+        let action = nontransactional_action(ast);
+        if context.env.settings.fence.is_some() && action.is_some() {
             return Err(SqlError::unsupported("a fence on a statement that is not transactional")
                 .with_hint("Run RESET flotilla.fence first."));
         }
         let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
+        let action = action.map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
+        editor.audit = action.as_ref().map(|action| action.details().clone()).unwrap_or_default();
+        editor.password_generation = login.password_generation;
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {
-            Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await?,
-            Ast::Extension(statement) => Box::pin(extensions::execute(&mut editor, statement)).await?.to_owned(),
+            Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await,
+            Ast::Extension(statement) => Box::pin(extensions::execute(&mut editor, statement)).await.map(str::to_owned),
         };
+        match action {
+            // The session audits a denial. Any user can cause other early errors, and could flood the log with them.
+            Some(action) if editor.audit.is_empty() && !context.env.roles.is_admin(&context.env.user) => {
+                action.discard();
+            }
+            Some(action) => action.finish(tag.as_ref().map(drop).map_err(|error| error.state.code())),
+            None => {}
+        }
+        let tag = tag?;
+        context.catalog.charge_changes(&context.env.memory)?;
         Ok(DdlResult { tag, ..editor.result })
     }
 
@@ -156,6 +181,7 @@ impl SchemaChanges {
         if changes.is_empty() && self.allocations.is_empty() {
             return Ok(());
         }
+        context.catalog.set_purpose_of_changes().await?;
         Box::pin(garbage::delete_on_commit(&self.services, context, &changes, &self.allocations)).await?;
         for (before, after) in &changes {
             if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
@@ -230,6 +256,10 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::VacuumStmt(vacuum) => table::vacuum(editor, vacuum),
         NodeEnum::CommentStmt(comment) => comment::set(editor, comment).map(tagged("COMMENT")),
         NodeEnum::GrantStmt(grant) => privileges::grant(editor, grant).await,
+        NodeEnum::DropOwnedStmt(drop) => privileges::drop_owned(editor, drop).await.map(tagged("DROP OWNED")),
+        NodeEnum::ReassignOwnedStmt(reassign) => {
+            privileges::reassign_owned(editor, reassign).await.map(tagged("REASSIGN OWNED"))
+        }
         NodeEnum::CreateRoleStmt(create) => roles::create(editor, create).await.map(tagged("CREATE ROLE")),
         NodeEnum::AlterRoleStmt(alter) => roles::alter(editor, alter).await.map(tagged("ALTER ROLE")),
         NodeEnum::DropRoleStmt(drop) => roles::drop(editor, drop).await.map(tagged("DROP ROLE")),

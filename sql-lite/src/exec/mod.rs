@@ -28,14 +28,18 @@ use crate::plan::{Expr, Inputs, Interrupt, Results, Statement, Var, Work};
 use crate::schema::Privilege;
 use crate::value::{Datum, row_bytes};
 
-/// A batch ends when its rows have this size, so that it needs no memory reservation.
+/// A batch ends when its rows have this size, so that it needs no memory reservation while it is filled.
 const BATCH_BYTES: usize = 256 << 10;
+/// The memory of any execution, and that for each variable: its slot and its part of the operators, in bytes.
+const EXECUTION_BYTES: usize = 4 << 10;
+const VARIABLE_BYTES: usize = 128;
 
 /// What the execution of a statement uses. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct ExecContext {
     pub(crate) env: Environment,
     pub(crate) catalog: TxnCatalog,
+    /// The same as `env.statement_memory`.
     pub(crate) memory: MemoryBudget,
     pub(crate) deferred: write::DeferredChecks,
     pub(crate) effects: Arc<dyn Effects>,
@@ -65,18 +69,21 @@ impl ExecContext {
 
     /// Checks the privileges of a statement, and declares the relations that it uses.
     async fn authorize(&self, statement: &Statement) -> Result<()> {
+        // The session does not read the current privileges for an administrator, but a view reads as its owner.
+        let is_admin = |role: &str| self.env.roles.is_admin(role);
+        let mut current = None;
+        if !statement.accesses.iter().all(|access| access.role.as_deref().is_none_or(is_admin))
+            && is_admin(&self.env.user)
+        {
+            let later = Box::pin(self.catalog.later(self.txn().deadline())).await?;
+            current = Some(Box::new(Environment { later, ..self.env.clone() }));
+        }
+        let env = current.as_deref().unwrap_or(&self.env);
         for access in &statement.accesses {
             // Virtual tables have no descriptor, and everyone may read them.
             let Some(descriptor) = self.env.snapshot.get(access.relation) else { continue };
             let role = access.role.as_deref().unwrap_or(&self.env.user);
-            self.env.check_privilege(role, descriptor, access.privilege)?;
-            if self.catalog.is_historical() {
-                // A read of the past must not get around a later `REVOKE`. A dropped relation has only its owner left.
-                let current = self.catalog.catalog().current(self.txn().deadline()).await?;
-                let mut dropped = descriptor.clone();
-                dropped.header_mut().grants.clear();
-                self.env.check_privilege(role, current.get(access.relation).unwrap_or(&dropped), access.privilege)?;
-            }
+            env.check_privilege(role, descriptor, access.privilege)?;
             self.catalog.use_relation(access.relation, access.privilege != Privilege::Select).await?;
         }
         Ok(())
@@ -93,6 +100,7 @@ pub(crate) struct Execution {
     /// `None` once the statement has ended.
     task: Option<BoxFuture<'static, Result<()>>>,
     batch: Arc<Mutex<Batch>>,
+    memory: MemoryBudget,
 }
 
 /// The rows that the task hands to its `Execution`.
@@ -115,8 +123,8 @@ impl Execution {
     /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
     pub(crate) async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
         context.authorize(&statement).await?;
-        let batch = Arc::new(Mutex::new(Batch::default()));
-        Ok(Self { task: Some(Box::pin(run(statement, parameters, context, Arc::clone(&batch)))), batch })
+        let (batch, memory) = (Arc::new(Mutex::new(Batch::default())), context.memory.clone());
+        Ok(Self { task: Some(Box::pin(run(statement, parameters, context, Arc::clone(&batch)))), batch, memory })
     }
 
     /// Returns between 1 and `rows_max` more rows, with the values of the output columns, or `None` at the end. A
@@ -132,6 +140,7 @@ impl Execution {
         });
         if let Some(result) = outcome.await {
             self.task = None;
+            self.memory.release_unused();
             result?;
         }
         let mut batch = batch.lock();
@@ -151,6 +160,7 @@ async fn run(
     context: ExecContext,
     batch: Arc<Mutex<Batch>>,
 ) -> Result<()> {
+    let _memory = context.memory.reserve_bytes(EXECUTION_BYTES + statement.vars.count() * VARIABLE_BYTES)?;
     let columns: Vec<Var> = statement.output.iter().flatten().map(|column| column.var).collect();
     let mut runtime = Runtime::new(&statement, &parameters, &context);
     let mut root = Node::new(&statement.plan, &runtime)?;

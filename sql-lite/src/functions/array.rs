@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::declared::*;
-use super::limit::{append, collect_values};
+use super::limit::{WorkLimit, append, collect_values};
 use super::{Args, Declared, Function, RowSet};
 use crate::error::{Result, SqlError, error};
 use crate::value::{Array, Datum, Field, Numeric, Type, to_text};
@@ -85,6 +85,13 @@ fn require_equality(args: Args<'_>) -> Result<()> {
     }
 }
 
+/// Checks that the second argument can be compared with each element of the first, and accounts for that work.
+fn prepare_search(args: Args<'_>) -> Result<()> {
+    require_equality(args)?;
+    let steps = args[1].comparison_steps().saturating_mul(elements(&args[0])?.len());
+    WorkLimit::new("the search in an array", args.env).add(steps)
+}
+
 fn concatenate(args: Args<'_>) -> Result<Datum> {
     match (elements(&args[0])?, elements(&args[1])?) {
         (_, []) if !args[0].is_null() => Ok(args[0].clone()),
@@ -139,14 +146,14 @@ fn replace(args: Args<'_>) -> Result<Datum> {
     if args[0].is_null() {
         return Ok(Datum::Null);
     }
-    require_equality(args)?;
+    prepare_search(args)?;
     let replaced = |element| if element == &args[1] { args.values.get(2) } else { Some(element) };
     rebuild(&args[0], elements(&args[0])?.iter().filter_map(replaced))
 }
 
 /// Returns the subscripts at which the second argument occurs in the first. Here NULL equals NULL.
 fn occurrences(args: Args<'_>) -> Result<impl Iterator<Item = i64>> {
-    require_equality(args)?;
+    prepare_search(args)?;
     let numbered = (i64::from(lower_bound(&args[0]))..).zip(elements(&args.values[0])?);
     Ok(numbered.filter(move |(_, element)| **element == args[1]).map(|(subscript, _)| subscript))
 }

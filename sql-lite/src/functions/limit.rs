@@ -1,6 +1,6 @@
-//! Limits on a single call of a function, which can neither yield nor be cancelled.
+//! Limits on a single call of a function, which cannot yield.
 
-use crate::context::WorkMeter;
+use crate::context::{Environment, WorkMeter};
 use crate::error::{Result, error};
 use crate::value::{Datum, check_value_size};
 
@@ -8,30 +8,38 @@ use crate::value::{Datum, check_value_size};
 pub(super) struct WorkLimit<'a> {
     operation: &'static str,
     steps: usize,
-    meter: &'a WorkMeter,
+    /// The value of `steps` at which the limit and interruptions are checked next.
+    next_check: usize,
+    env: &'a Environment,
 }
 
 impl<'a> WorkLimit<'a> {
     /// Enough for a few passes over the largest value, and less than a second of CPU time.
     const STEPS_MAX: usize = 64 << 20;
 
-    pub(super) const fn new(operation: &'static str, meter: &'a WorkMeter) -> Self {
-        Self { operation, steps: 0, meter }
+    pub(super) const fn new(operation: &'static str, env: &'a Environment) -> Self {
+        Self { operation, steps: 0, next_check: WorkMeter::STEPS_PER_CHECK, env }
     }
 
-    /// Accounts for more steps. Fails with SQLSTATE 54000 if there have been too many.
+    /// Accounts for more steps. Fails with SQLSTATE 54000 if there have been too many, and if the statement has been
+    /// interrupted.
     pub(super) fn add(&mut self, steps: usize) -> Result<()> {
         self.steps = self.steps.saturating_add(steps);
+        if self.steps < self.next_check { Ok(()) } else { self.check() }
+    }
+
+    fn check(&mut self) -> Result<()> {
         if self.steps > Self::STEPS_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "{} needs more than {} steps", self.operation, Self::STEPS_MAX));
         }
-        Ok(())
+        self.next_check = self.steps + WorkMeter::STEPS_PER_CHECK;
+        self.env.check_canceled()
     }
 }
 
 impl Drop for WorkLimit<'_> {
     fn drop(&mut self) {
-        self.meter.add(self.steps);
+        self.env.work.add(self.steps);
     }
 }
 

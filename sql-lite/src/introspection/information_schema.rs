@@ -65,7 +65,7 @@ pub(super) fn tables(env: &Environment) -> Result<Vec<Row>> {
 }
 
 pub(super) fn columns(env: &Environment) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
+    let (mut rows, mut memory) = (Vec::new(), env.statement_memory.reserve());
     for class in tables_and_views(env) {
         for attribute in class.attributes(env)? {
             let mut row = table_name(class.schema(), class.name(), env);
@@ -77,7 +77,7 @@ pub(super) fn columns(env: &Environment) -> Result<Vec<Row>> {
             });
             row.extend(type_properties(attribute.ty, env));
             row.extend(default_properties(&attribute, env)?);
-            rows.push(row);
+            super::push_charged(&mut rows, row, &mut memory, env)?;
         }
     }
     Ok(rows)

@@ -26,13 +26,21 @@ mod tests;
 pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
 pub(crate) use self::oid_aliases::{object_name, object_oid};
 pub(crate) use self::sizes::{database_size, relation_size};
-use crate::context::{Environment, Transaction};
+use crate::context::{Environment, Reservation, Transaction};
 use crate::error::{Result, SqlError};
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
 
 /// The values of some columns, by name. The others get [`VirtualTable::default_value`].
 type Row = Vec<(&'static str, Datum)>;
+
+/// Adds a row of a table that has one for each column of each relation, and is thus many times larger than the catalog.
+fn push_charged(rows: &mut Vec<Row>, row: Row, memory: &mut Reservation, env: &Environment) -> Result<()> {
+    let bytes = row.iter().map(|(_, value)| size_of::<&str>() + value.size_bytes()).sum();
+    memory.grow(bytes)?;
+    rows.push(row);
+    env.add_work(bytes)
+}
 
 /// A table of `pg_catalog` or `information_schema`.
 pub(crate) struct VirtualTable {

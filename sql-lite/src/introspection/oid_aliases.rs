@@ -89,6 +89,10 @@ fn type_oid(text: &str) -> Result<u32> {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a type name can have at most {NAME_BYTES_MAX} bytes"));
     }
     let invalid = || error!(SYNTAX_ERROR, "invalid type name \"{text}\"");
+    // No type name has this character. An assignment to several columns can make the tree exponentially large.
+    if text.contains('=') {
+        return Err(invalid());
+    }
     let Ok(NodeEnum::TypeCast(cast)) = parse_expr(&format!("NULL::{text}")) else { return Err(invalid()) };
     let is_single_cast = matches!(cast.arg.and_then(|arg| arg.node), Some(NodeEnum::AConst(_)));
     let mut name = cast.type_name.filter(|_| is_single_cast).ok_or_else(invalid)?;

@@ -13,12 +13,19 @@ use crate::error::Result;
 use crate::functions::definitions::{self, Constraint, PG_CLASS, PG_NAMESPACE};
 use crate::schema::{
     ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, Privilege, ReferentialAction, Relation, Sequence,
-    Table, role_oid,
+    Table, ViewOptions, role_oid,
 };
 use crate::value::Datum;
 
 pub(super) fn pg_class(env: &Environment) -> Result<Vec<Row>> {
     classes(env).map(|class| class_row(class, env)).collect()
+}
+
+/// Returns `pg_class.reloptions`, which is NULL if no option is set.
+fn view_options(mut options: ViewOptions) -> Datum {
+    let texts = options.by_name().into_iter().filter_map(|(name, value)| Some(format!("{name}={}", (*value)?)));
+    let elements: Vec<_> = texts.map(Datum::from).collect();
+    if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
 }
 
 fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
@@ -35,7 +42,9 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
             relhasindex: table.visible_indexes().next().is_some(), relhastriggers: has_triggers(table, env),
             relacl: access_list(&table.header, "arwdDxt"),
         },
-        Relation::View(view) => row! { relhasrules: true, relacl: access_list(&view.header, "arwdDxt") },
+        Relation::View(view) => row! {
+            relhasrules: true, relacl: access_list(&view.header, "arwdDxt"), reloptions: view_options(view.options),
+        },
         Relation::Sequence(sequence) => {
             row! { relfilenode: sequence.storage.0, relacl: access_list(&sequence.header, "rwU") }
         }
@@ -50,9 +59,11 @@ fn has_triggers(table: &Table, env: &Environment) -> bool {
 }
 
 pub(super) fn pg_attribute(env: &Environment) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
+    let (mut rows, mut memory) = (Vec::new(), env.statement_memory.reserve());
     for class in classes(env) {
-        rows.extend(class.attributes(env)?.iter().map(|attribute| attribute_row(class, attribute)));
+        for attribute in class.attributes(env)? {
+            super::push_charged(&mut rows, attribute_row(class, &attribute), &mut memory, env)?;
+        }
     }
     Ok(rows)
 }

@@ -14,7 +14,7 @@ use crate::bind::bind_table;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::plan::{
-    BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, QuantifiedOp, Scan, SortKey, Var, conjuncts,
+    BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, SortKey, Var, conjuncts,
 };
 use crate::schema::{Index, IndexState, KeyPart, Table};
 use crate::value::{BaseType, Datum, Type, is_noop_cast};
@@ -99,6 +99,19 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
     Ok(best)
 }
 
+/// Estimates the memory of a range, in bytes.
+fn range_bytes(range: &KeyRange) -> usize {
+    let prefix = range.prefix.iter().filter_map(|values| match values {
+        KeyValues::Equal(expr) | KeyValues::AnyOf(expr) => Some(expr),
+        KeyValues::Null => None,
+    });
+    let bounds = [&range.lower, &range.upper].into_iter().filter_map(|bound| match bound {
+        Bound::Included(expr) | Bound::Excluded(expr) => Some(expr),
+        Bound::Unbounded => None,
+    });
+    prefix.chain(bounds).map(|expr| Node::Expr(expr).size_bytes()).sum()
+}
+
 /// Returns the keys and predicate of each index as expressions. Calls the binder only if the table has an expression
 /// index or a partial index.
 fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex>> {
@@ -159,8 +172,13 @@ impl Matcher<'_> {
                     ExprKind::And(parts) => self.range(&parts.iter().chain(shared.iter().copied()).collect::<Vec<_>>()),
                     _ => self.range(&[&[branch], &shared[..]].concat()),
                 };
-                let ranges = branches.iter().map(|branch| env.check_canceled().map(|()| range(branch)));
-                let ranges = ranges.collect::<Result<Vec<_>>>()?;
+                let (mut ranges, mut memory) = (Vec::new(), env.memory.reserve());
+                for branch in branches {
+                    env.check_canceled()?;
+                    let range = range(branch);
+                    memory.grow(range_bytes(&range))?;
+                    ranges.push(range);
+                }
                 if self.estimate(&ranges) < self.estimate(&best) {
                     best = ranges;
                 }

@@ -2,10 +2,14 @@
 //!
 //! A node has the size of the largest kind of node, about 600 bytes, and a list has capacity for at least four. A tree
 //! can be two thousand times as large as its text.
+//!
+//! One construct is not linear. In `SET (a, b, c) = source`, the tree has a copy of the source for each column, and the
+//! source can contain another such assignment. 600 bytes of them need gigabytes.
 
 use pg_query::Node;
-use pg_query::protobuf::Token;
+use pg_query::protobuf::{ScanToken, Token};
 
+use super::rescans;
 use super::tokens::scan_with_comments;
 use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, error};
@@ -25,18 +29,21 @@ const WORD_NODES: usize = 7;
 /// The number of copies of the text that parsing makes.
 const TEXT_COPIES: usize = 3;
 
-/// Reserves the memory for parsing `sql`. Fails with SQLSTATE 54000 if it is too long, and like [`Reservation::grow`].
+/// Reserves the memory for parsing `sql`. Fails with SQLSTATE 54000 if it is too long, with 54001 if scanning it would
+/// take too long, and like [`Reservation::grow`].
 pub(crate) fn reserve_memory(sql: &str, budget: &MemoryBudget) -> Result<Reservation> {
     if sql.len() > QUERY_BYTES_MAX {
         let bytes = sql.len();
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
     }
-    budget.reserve_bytes(tree_bytes(sql, budget)? + TEXT_COPIES * sql.len())
+    rescans::check(sql)?;
+    budget.reserve_bytes(tree_bytes(sql, budget)?.saturating_add(TEXT_COPIES * sql.len()))
 }
 
 fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
     let tokens_max = tokens_max(sql);
-    if tokens_max <= UNSCANNED_TOKENS_MAX {
+    let may_assign = || sql.as_bytes().windows(3).any(|word| word.eq_ignore_ascii_case(b"set"));
+    if tokens_max <= UNSCANNED_TOKENS_MAX && !may_assign() {
         return Ok(tokens_max * WORD_NODES * size_of::<Node>());
     }
     let _scanner_memory = budget.reserve_bytes(tokens_max * SCANNER_BYTES)?;
@@ -45,7 +52,74 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
             .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));
     }
-    Ok(tokens.iter().map(|token| nodes(token.token())).sum::<usize>() * size_of::<Node>())
+    let mut copies = Copies::default();
+    let bytes = |token: &ScanToken| {
+        let (count, text_bytes) = (copies.of_next(token.token()), token.end.abs_diff(token.start) as usize);
+        let node_bytes = count.saturating_mul(nodes(token.token()) * size_of::<Node>());
+        node_bytes.saturating_add((count - 1).saturating_mul(TEXT_COPIES * text_bytes))
+    };
+    Ok(tokens.iter().map(bytes).fold(0, usize::saturating_add))
+}
+
+/// Follows the brackets and `SET` lists of a query string, to find how often the tree repeats each token.
+#[derive(Default)]
+struct Copies {
+    current: Level,
+    enclosing: Vec<Level>,
+    previous: Option<Token>,
+    /// The number of columns of the list that the previous token has closed, if it may be the target of an assignment.
+    columns: Option<usize>,
+}
+
+/// The state within one pair of brackets, or outside of all.
+#[derive(Clone, Copy)]
+struct Level {
+    /// The number of copies of the brackets.
+    outer_copies: usize,
+    /// The number of copies of the current token.
+    copies: usize,
+    is_in_set_list: bool,
+    /// The number of items so far, if the brackets begin an item of a `SET` list.
+    columns: Option<usize>,
+}
+
+impl Default for Level {
+    fn default() -> Self {
+        Self { outer_copies: 1, copies: 1, is_in_set_list: false, columns: None }
+    }
+}
+
+impl Copies {
+    /// Returns the number of copies of the next token, or more.
+    fn of_next(&mut self, token: Token) -> usize {
+        use Token::{Ascii40 as Open, Ascii41 as Close, Ascii44 as Comma, Ascii46 as Dot, Ascii59 as Semicolon};
+        use Token::{Ascii61 as Equals, Ascii91 as OpenSquare, Ascii93 as CloseSquare};
+        if matches!(token, Token::SqlComment | Token::CComment) {
+            return 1;
+        }
+        let (previous, closed, level) = (self.previous.replace(token), self.columns.take(), &mut self.current);
+        match token {
+            Open | OpenSquare => {
+                let begins_item = level.is_in_set_list && matches!(previous, Some(Token::Set | Comma));
+                let (copies, columns) = (level.copies, begins_item.then_some(1));
+                let inner = Level { outer_copies: copies, copies, is_in_set_list: false, columns };
+                self.enclosing.push(std::mem::replace(level, inner));
+            }
+            Close | CloseSquare => {
+                self.columns = std::mem::replace(level, self.enclosing.pop().unwrap_or_default()).columns;
+            }
+            Equals => level.copies = level.copies.saturating_mul(closed.unwrap_or(1)),
+            Comma => (level.copies, level.columns) = (level.outer_copies, level.columns.map(|count| count + 1)),
+            Token::Set => level.is_in_set_list = true,
+            // A keyword after a dot is a name, and `IS DISTINCT FROM` continues the source.
+            _ if previous == Some(Dot) || (previous == Some(Token::Distinct) && token == Token::From) => {}
+            Token::From | Token::Where | Token::Returning | Semicolon => {
+                (level.copies, level.is_in_set_list) = (level.outer_copies, false);
+            }
+            _ => {}
+        }
+        self.current.copies
+    }
 }
 
 /// Returns the number of words and symbols, including those within strings.

@@ -5,6 +5,7 @@
 
 mod extension;
 mod memory;
+mod rescans;
 mod script;
 #[cfg(test)]
 mod tests;
@@ -91,6 +92,7 @@ pub(crate) fn parse_one(sql: &str) -> Result<NodeEnum> {
 fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
     #[cfg(test)]
     tests::PARSED_BYTES.set(tests::PARSED_BYTES.get() + sql.len());
+    rescans::check(sql)?;
     let result = pg_query::parse(sql, 0).map_err(|error| convert_error(error, sql))?;
     let convert = |raw: RawStmt| {
         let start = usize::try_from(raw.stmt_location).unwrap_or(0);

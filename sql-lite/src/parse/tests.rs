@@ -78,3 +78,25 @@ proptest! {
         let _ = (parse(&sql), normalize(&sql));
     }
 }
+
+#[test]
+fn a_run_of_comment_openers_or_signs_never_reaches_the_scanner() {
+    for run in ["/*", "/**/", "+-"] {
+        assert_eq!(failure(&format!("SELECT 1{}", run.repeat(10_000))).0, "54001", "{run}");
+    }
+}
+
+#[test]
+fn the_copies_of_the_source_of_a_multiple_column_assignment_are_charged() {
+    let budget = crate::context::MemoryBudget::unlimited().for_session(16 << 20);
+    let fits = |sql: &str| reserve_memory(sql, &budget).is_ok();
+    let nested = |open: &str, close: &str| format!("{}SELECT 1{}", open.repeat(70), close.repeat(70));
+    assert!(fits(&nested("WITH w AS (UPDATE t SET a = (", ")) SELECT 1")));
+    for source in ["", "t.where + ", "1 IS DISTINCT FROM ", "x[1, 2] + "] {
+        let open = format!("WITH w AS (UPDATE t SET c = 1, /* */ (a, b[1]) /* */ = {source}(");
+        assert!(!fits(&nested(&open, ")) SELECT 1")), "{source}");
+    }
+    let (columns, text) = ("a, ".repeat(20), "x".repeat(1 << 20));
+    assert!(!fits(&format!("UPDATE t SET ({columns}a) = (SELECT '{text}')")));
+    assert!(fits(&format!("UPDATE t SET ({columns}a) = (SELECT 1), b = '{text}' WHERE c = '{text}'")));
+}

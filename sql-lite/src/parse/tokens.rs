@@ -2,6 +2,8 @@
 
 use pg_query::protobuf::{ScanToken, Token as Kind};
 
+use super::rescans::is_too_slow;
+
 /// Size after which a normalized text is truncated, in bytes.
 const NORMALIZED_BYTES_MAX: usize = 2048;
 /// The characters that the scanner skips.
@@ -52,6 +54,9 @@ pub(super) fn scan_with_comments(sql: &str) -> pg_query::Result<Vec<ScanToken>> 
     // If there are no tokens, pg_query 18.1 builds a slice from a null pointer, which is undefined behaviour.
     if sql.bytes().all(|byte| WHITESPACE.contains(&byte)) {
         return Ok(Vec::new());
+    }
+    if is_too_slow(sql) {
+        return Err(pg_query::Error::Scan("too many consecutive operator characters".to_owned()));
     }
     pg_query::scan_tokens(sql)
 }

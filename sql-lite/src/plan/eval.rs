@@ -17,7 +17,7 @@ use crate::context::{Environment, WorkMeter};
 use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, Effect, Volatility};
 use crate::parse::DEPTH_MAX;
-use crate::value::{self, Datum, Field, ROW_BYTES_MAX, check_value_size};
+use crate::value::{self, Datum, Field, check_value_size};
 
 /// The reason why an evaluation produced no value.
 pub(crate) enum Interrupt<'p> {
@@ -74,7 +74,7 @@ impl Expr {
     /// Evaluates the expression, or continues an interrupted evaluation with more `results`.
     pub(crate) fn evaluate<'p>(&'p self, inputs: Inputs<'_>, results: &mut Results) -> Result<Datum, Interrupt<'p>> {
         let steps_max = inputs.env.work.steps().saturating_add(WorkMeter::STEPS_MAX);
-        Evaluator { inputs, results, locals: Vec::new(), live_bytes: 0, steps_max }.eval(self)
+        Evaluator { inputs, results, locals: Vec::new(), steps_max }.eval(self)
     }
 
     /// Evaluates an expression that has no parameters, subqueries or effects. `Var(i)` is `row[i]`.
@@ -91,22 +91,19 @@ struct Evaluator<'a> {
     inputs: Inputs<'a>,
     results: &'a mut Results,
     locals: Vec<(Var, Datum)>,
-    /// The size of the operands that wait for the rest of their node.
-    live_bytes: usize,
-    /// The reading of the work meter at which the evaluation fails, because it cannot be cancelled.
+    /// The reading of the work meter at which the evaluation fails, because it cannot yield.
     steps_max: usize,
 }
 
 type Evaluated<'p, T = Datum> = Result<T, Interrupt<'p>>;
 
 impl Evaluator<'_> {
-    /// Evaluates a node. Its value counts as live until the parent node has been evaluated.
+    /// Evaluates a node. Every value that an expression builds passes through here, and is charged to the statement for
+    /// as long as anything keeps it.
     fn eval<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
-        let before = self.live_bytes;
         let value = self.eval_node(expr)?;
-        self.live_bytes = before + if is_shared(expr) { 0 } else { value.size_bytes() };
-        if self.live_bytes > ROW_BYTES_MAX {
-            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression holds more than {ROW_BYTES_MAX} bytes").into());
+        if !is_shared(expr) {
+            self.inputs.env.statement_memory.track(&value)?;
         }
         self.add_work(value.work_steps())?;
         Ok(value)
@@ -118,9 +115,8 @@ impl Evaluator<'_> {
     }
 
     fn add_work(&self, steps: usize) -> Result<()> {
-        let work = &self.inputs.env.work;
-        work.add(steps);
-        if work.steps() > self.steps_max {
+        self.inputs.env.add_work(steps)?;
+        if self.inputs.env.work.steps() > self.steps_max {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "an expression needs more than {} steps", WorkMeter::STEPS_MAX)
                 .with_hint("Compute its parts as separate columns, or process smaller values."));
         }
@@ -173,7 +169,9 @@ impl Evaluator<'_> {
                 result
             }
             ExprKind::Extreme { greatest, args } => {
-                let values = self.eval_all(args)?.into_iter().filter(|value| !value.is_null());
+                let values = self.eval_all(args)?;
+                self.add_work(values.iter().map(Datum::comparison_steps).max().unwrap_or(0) * values.len())?;
+                let values = values.into_iter().filter(|value| !value.is_null());
                 let better = if *greatest { Ordering::Greater } else { Ordering::Less };
                 values.reduce(|best, value| if value.cmp(&best) == better { value } else { best }).unwrap_or_default()
             }
@@ -233,6 +231,7 @@ impl Evaluator<'_> {
         if elements.is_null() {
             return Ok(Datum::Null);
         }
+        self.add_work(value.comparison_steps().saturating_mul(elements.as_array()?.elements.len()))?;
         let test = |element: &Datum| match op {
             QuantifiedOp::Compare(op) => Ok(compare(&value, element).map(|order| op.holds(order)).into()),
             QuantifiedOp::Call(_) if value.is_null() || element.is_null() => Ok(Datum::Null),

@@ -24,11 +24,12 @@ pub(crate) use self::in_list::InLists;
 pub(crate) use self::modify::*;
 pub(crate) use self::node::*;
 pub(crate) use self::visit::Node;
+use crate::context::Reservation;
 use crate::schema::{Oid, Privilege};
 use crate::value::Type;
 
 /// A bound `SELECT`, `INSERT`, `UPDATE` or `DELETE`.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Statement {
     pub(crate) command: Command,
     pub(crate) plan: Plan,
@@ -42,7 +43,18 @@ pub(crate) struct Statement {
     pub(crate) accesses: Vec<Access>,
     /// Whether the plan modifies or locks rows, possibly in a CTE.
     pub(crate) writes: bool,
+    pub(crate) memory: Reservation,
 }
+
+impl Statement {
+    /// Estimates the memory of the plan, in bytes. Views and constants can make it much larger than the text.
+    pub(crate) fn size_bytes(&self) -> usize {
+        Node::Plan(&self.plan).size_bytes() + self.vars.count() * VARIABLE_BYTES
+    }
+}
+
+/// The memory of a variable, which has a name and a type, and is listed by the nodes that produce it, in bytes.
+pub(crate) const VARIABLE_BYTES: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Command {

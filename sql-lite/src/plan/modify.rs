@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Expr, Plan, Var};
+use crate::context::Reservation;
 use crate::schema::Table;
 
 /// Changes one table row for each input row. The changes are written when the whole statement has been evaluated, so no
@@ -55,7 +56,7 @@ pub(crate) struct ConflictUpdate {
 
 /// A table with its stored expressions bound. They are evaluated with a row in place of the slots: `Var(i)` is the
 /// column at position `i`. They contain no subqueries, and only defaults may contain functions with an `Effect`.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub(crate) struct BoundTable {
     pub(crate) table: Arc<Table>,
     /// For each column, its default or identity value, cast to its type. NULL if it has none.
@@ -66,6 +67,15 @@ pub(crate) struct BoundTable {
     pub(crate) checks: Vec<Expr>,
     /// One entry for each of `Table::indexes`.
     pub(crate) indexes: Vec<BoundIndex>,
+    /// The memory of the expressions.
+    pub(crate) _memory: Reservation,
+}
+
+/// The expressions follow from the descriptor.
+impl PartialEq for BoundTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.table == other.table
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -61,6 +61,7 @@ macro_rules! children {
                     | Self::Distinct { input, .. }
                     | Self::Sort { input, .. }
                     | Self::Limit { input, .. }
+                    | Self::Barrier { input, .. }
                     | Self::Lock { input, .. } => vec![input],
                     Self::Join(join) => vec![&$($mut)? join.left, &$($mut)? join.right],
                     Self::Window(window) => vec![&$($mut)? window.input],
@@ -138,6 +139,7 @@ macro_rules! children {
                     | Self::With { .. }
                     | Self::CteScan { .. }
                     | Self::Recursive(_)
+                    | Self::Barrier { .. }
                     | Self::Lock { .. } => {}
                 }
                 exprs
@@ -176,6 +178,16 @@ impl<'a> Node<'a> {
             }
             Some(node)
         })
+    }
+
+    /// Estimates the memory of this node and all below it, in bytes.
+    pub(crate) fn size_bytes(self) -> usize {
+        let bytes = |node| match node {
+            Self::Plan(_) => size_of::<Plan>(),
+            Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
+            Self::Expr(_) => size_of::<Expr>(),
+        };
+        self.descendants().map(bytes).sum()
     }
 
     /// Returns the variables that are used at or below this node, but produced outside it.
@@ -293,6 +305,7 @@ impl Plan {
             | Self::Sort { .. }
             | Self::Limit { .. }
             | Self::With { .. }
+            | Self::Barrier { .. }
             | Self::Lock { .. } => Vec::new(),
         }
     }
@@ -325,6 +338,7 @@ impl Plan {
             | Self::Compute { .. }
             | Self::ProjectSet { .. }
             | Self::Join(_)
+            | Self::Barrier { .. }
             | Self::CteScan { .. } => Vec::new(),
         }
     }

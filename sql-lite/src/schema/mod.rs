@@ -6,6 +6,7 @@
 mod expression;
 mod names;
 mod objects;
+mod size;
 mod snapshot;
 mod table;
 
@@ -13,9 +14,9 @@ pub(crate) use self::expression::{Fragment, StoredExpr};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
     Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId, View,
-    ViewColumn, ViewLiterals, ViewSource,
+    ViewColumn, ViewLiterals, ViewOptions, ViewSource,
 };
-pub(crate) use self::snapshot::{DEFAULT_DATABASE, Relation, Snapshot};
+pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
 pub(crate) use self::table::{
     Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart,
     ReferentialAction, Table,

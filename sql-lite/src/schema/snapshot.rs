@@ -1,5 +1,6 @@
 //! All descriptors of the cluster at one point in time, indexed by id and by name.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use flotilla_system::auth::ADMIN;
@@ -7,7 +8,7 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::{
     ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence,
-    Table, View,
+    Table, View, quote_identifier,
 };
 
 /// The database that a new cluster has.
@@ -23,6 +24,24 @@ pub(crate) struct Snapshot {
     index_tables: RedBlackTreeMapSync<Oid, Oid>,
     /// Pairs of a table and a table that has a foreign key to it.
     references: RedBlackTreeSetSync<(Oid, Oid)>,
+    /// The reservations for the descriptors. Each is released with the last snapshot that has that version of its
+    /// descriptor, so the old versions that transactions and cursors keep stay charged.
+    memory: RedBlackTreeMapSync<Oid, DescriptorCharge>,
+    bytes: usize,
+    identity: SnapshotIdentity,
+}
+
+/// Keeps one version of a descriptor charged to a memory budget.
+pub(crate) type DescriptorCharge = Arc<dyn Any + Send + Sync>;
+
+/// Equal for the unchanged clones of one snapshot. Unlike a clone, it keeps no descriptor in memory.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SnapshotIdentity(Arc<()>);
+
+impl PartialEq for SnapshotIdentity {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
 /// An object that `pg_class` lists, other than a virtual table.
@@ -83,7 +102,31 @@ impl Snapshot {
                 self.references.insert_mut((key.referenced_table, id));
             }
         }
+        self.bytes += descriptor.size_bytes();
+        self.identity = SnapshotIdentity::default();
         self.descriptors.insert_mut(id, descriptor);
+    }
+
+    /// Calls `reserve` for a descriptor that has no reservation yet, and keeps the result with it.
+    pub(crate) fn charge<R: Any + Send + Sync, E>(
+        &mut self,
+        id: Oid,
+        reserve: impl FnOnce(&Descriptor) -> Result<R, E>,
+    ) -> Result<(), E> {
+        if let Some(descriptor) = self.descriptors.get(&id).filter(|_| !self.memory.contains_key(&id)) {
+            self.memory.insert_mut(id, Arc::new(reserve(descriptor)?));
+        }
+        Ok(())
+    }
+
+    /// Returns the reservation of a descriptor, for a caller that keeps the descriptor without the snapshot.
+    pub(crate) fn charge_of(&self, id: Oid) -> Option<DescriptorCharge> {
+        self.memory.get(&id).cloned()
+    }
+
+    /// Estimates the memory of all descriptors, in bytes.
+    pub(crate) const fn size_bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Removes a descriptor, if it exists.
@@ -91,6 +134,9 @@ impl Snapshot {
         let Some(descriptor) = self.descriptors.get(&id).cloned() else { return };
         let Header { parent, ref name, .. } = *descriptor.header();
         self.descriptors.remove_mut(&id);
+        self.memory.remove_mut(&id);
+        self.bytes -= descriptor.size_bytes();
+        self.identity = SnapshotIdentity::default();
         self.remove_name(parent, name, id);
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
@@ -112,9 +158,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether both are unchanged clones of one snapshot. This takes constant time.
-    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
-        self.descriptors.ptr_eq(&other.descriptors)
+    pub(crate) const fn identity(&self) -> &SnapshotIdentity {
+        &self.identity
     }
 
     pub(crate) fn get(&self, id: Oid) -> Option<&Descriptor> {
@@ -135,6 +180,14 @@ impl Snapshot {
     pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
         let from = self.names.range((parent, String::new())..);
         from.take_while(move |((other, _), _)| *other == parent).map(|(_, id)| *id)
+    }
+
+    /// Returns the qualified and quoted name of a descriptor, or its OID if there is no such descriptor.
+    pub(crate) fn qualified_name(&self, id: Oid) -> String {
+        let path = std::iter::successors(self.get(id), |child| self.get(child.header().parent));
+        let mut parts: Vec<_> = path.take(3).map(|descriptor| quote_identifier(&descriptor.header().name)).collect();
+        parts.reverse();
+        if parts.is_empty() { id.to_string() } else { parts.join(".") }
     }
 
     pub(crate) fn table(&self, id: Oid) -> Option<&Arc<Table>> {

@@ -74,6 +74,7 @@ impl Executor<'_, '_> {
         self.session.check_interrupts().await?;
         let mut rows = if let Some(mut rows) = unsent.take() {
             self.session.note_side_effect();
+            rows.authorize_again(self.session).await?;
             rows.resume(self.request.limits(), self.session.current_settings());
             rows
         } else {
@@ -147,6 +148,7 @@ impl Executor<'_, '_> {
     /// Checks that the transaction may write, and shields the open portals from the writes.
     pub(super) async fn begin_writing(&mut self, command: &str, context: &ExecContext) -> Result<()> {
         check_writable(&context.env, command)?;
+        self.work()?.writer_roles.add(&context.env);
         self.portals.materialize(self.session, self.request.limits()).await
     }
 
@@ -213,7 +215,8 @@ impl Executor<'_, '_> {
     /// Returns a result whose rows are known.
     pub(super) fn result(&self, columns: Columns, tag: Tag, values: Vec<Vec<Datum>>) -> Result<Outcome> {
         let snapshot = self.txn.work.as_ref().map_or_else(Snapshot::default, |work| work.catalog.snapshot());
-        let mut rows = Rows::empty(columns, tag, self.session.environment(snapshot), &self.session.statement_budget());
+        let env = self.session.environment(snapshot);
+        let mut rows = Rows::empty(columns, tag, env.clone(), &env.statement_memory);
         rows.extend(values)?;
         Ok(Outcome::Rows(Box::new(rows)))
     }
@@ -310,8 +313,9 @@ impl Executor<'_, '_> {
         if !ddl::is_read_only(&query.parsed.ast) {
             self.begin_writing(&command_name(query), &context).await?;
         }
+        let (session, text) = (self.session, &query.summary().normalized);
         let work = self.work()?;
-        let result = work.schema_changes.execute(&query.parsed.ast, position, &context).await?;
+        let result = work.schema_changes.execute(&query.parsed.ast, text, &session.login, position, &context).await?;
         work.changed_roles |= result.changed_roles;
         self.txn.commits_at_once = result.commits_at_once;
         result.notices.into_iter().for_each(|notice| self.request.notify(notice));

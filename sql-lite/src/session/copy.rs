@@ -161,12 +161,13 @@ async fn copy_in(
     let outbox = &mut executor.request.outbox;
     outbox.push(Output::CopyIn(format_of(&options), column_count(columns.len())?));
     let mut decoder = CopyDecoder::new(options, columns);
-    let (mut at_end, mut count) = (false, 0_u64);
+    let (mut at_end, mut count, mut memory) = (false, 0_u64, env.memory.reserve());
     while !at_end {
         match outbox.receive_copy_data().await? {
             Some(data) => decoder.feed(&data).map_err(|error| in_line(error, name, decoder.line()))?,
             None => at_end = true,
         }
+        memory.resize(decoder.buffer_bytes())?;
         while let Some(row) = decoder.next_row(at_end, env).map_err(|error| in_line(error, name, decoder.line()))? {
             env.work.add_values(&row);
             // Rows are written in batches, so an error here may concern an earlier line.

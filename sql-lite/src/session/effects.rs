@@ -13,7 +13,7 @@ use crate::error::{Result, SqlError, error};
 use crate::exec::{Effects, ExecContext};
 use crate::functions::Effect;
 use crate::introspection::{VirtualTable, database_size, relation_size};
-use crate::schema::{ColumnDefault, Oid, Privilege, Relation, Sequence};
+use crate::schema::{Oid, Privilege, Relation, Sequence};
 use crate::value::Datum;
 
 /// Maximum duration of `pg_sleep`, which keeps the arithmetic on deadlines from overflowing.
@@ -26,12 +26,23 @@ impl Effects for Shared {
 }
 
 async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecContext) -> Result<Datum> {
-    let (env, void) = (&context.env, || Datum::text(""));
+    // A portal evaluates its expressions as rows are fetched, which can be long after its statement. The statement of
+    // an administrator has not read the current privileges, which a referential action of another role needs.
+    let is_resumed = context.env.statement_time != session.activity.lock().statement_time;
+    let is_outdated =
+        (is_resumed || context.env.user != context.env.session_user) && !session.node.is_admin(&context.env.user);
+    let current = if is_outdated { Some(Box::pin(session.with_current_privileges(&context.env)).await?) } else { None };
+    let (env, void) = (current.as_ref().unwrap_or(&context.env), || Datum::text(""));
     match (effect, args) {
+        _ if env.user != env.session_user && changes_session(effect) => {
+            Err(error!(INSUFFICIENT_PRIVILEGE, "a referential action cannot change the session of another user"))
+        }
         (Effect::SetConfig, [name, value, is_local]) => set_config(session, name, value, is_local.is_true()),
         _ if args.iter().any(Datum::is_null) => Ok(Datum::Null),
-        (Effect::NextVal, [id]) => {
-            let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Update], env)?;
+        (Effect::NextVal | Effect::NextIdentity, [id]) => {
+            let needed: &[Privilege] =
+                if effect == Effect::NextVal { &[Privilege::Usage, Privilege::Update] } else { &[] };
+            let sequence = find_sequence(id, needed, env)?;
             check_writable(env, "nextval()")?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             Ok(session.sequences.lock().await.next_value(sequence, context.txn().deadline()).await?.into())
@@ -40,7 +51,13 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?;
             Ok(session.sequences.lock().await.current_value(sequence)?.into())
         }
-        (Effect::LastVal, []) => Ok(session.sequences.lock().await.last_value()?.into()),
+        (Effect::LastVal, []) => {
+            let sequences = session.sequences.lock().await;
+            if let Some(id) = sequences.last_sequence().filter(|id| env.relation(*id).is_some()) {
+                find_sequence(&Datum::from(id), &[Privilege::Usage, Privilege::Select], env)?;
+            }
+            Ok(sequences.last_value()?.into())
+        }
         (Effect::SetVal, [id, value, rest @ ..]) => {
             let sequence = find_sequence(id, &[Privilege::Update], env)?;
             check_writable(env, "setval()")?;
@@ -72,7 +89,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             Ok(void())
         }
         (Effect::CancelBackend | Effect::TerminateBackend, [process_id]) => {
-            signal(session, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
+            signal(session, env, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
         }
         (Effect::RelationSize { data, indexes }, [id]) => relation_size(id, data, indexes, env, context.txn()).await,
         (Effect::DatabaseSize, [database]) => database_size(database, env, context.txn()).await,
@@ -80,7 +97,18 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
     }
 }
 
-/// Returns the sequence whose OID is `id`, if the user has one of `privileges` on it.
+/// Returns whether `effect` changes the settings or the locks of the session.
+const fn changes_session(effect: Effect) -> bool {
+    matches!(
+        effect,
+        Effect::SetConfig
+            | Effect::AdvisoryLock { transactional: false, .. }
+            | Effect::AdvisoryUnlock { .. }
+            | Effect::AdvisoryUnlockAll
+    )
+}
+
+/// Returns the sequence whose OID is `id`, if the user has one of `privileges` on it or none is given.
 fn find_sequence<'a>(id: &Datum, privileges: &[Privilege], env: &'a Environment) -> Result<&'a Sequence> {
     let id = Oid(u32::try_from(id.as_int()?).unwrap_or(0));
     let not_a_sequence = |name: &str| error!(WRONG_OBJECT_TYPE, "\"{name}\" is not a sequence");
@@ -90,21 +118,11 @@ fn find_sequence<'a>(id: &Datum, privileges: &[Privilege], env: &'a Environment)
         (None, Some(table)) => return Err(not_a_sequence(table.name)),
         (None, None) => return Err(error!(UNDEFINED_TABLE, "could not open relation with OID {id}")),
     };
-    if privileges.iter().any(|privilege| env.has_privilege(&env.user, &sequence.header, *privilege))
-        || (privileges.contains(&Privilege::Usage) && may_write_identity(sequence, env))
-    {
+    let is_held = |privilege: &Privilege| env.has_privilege(&env.user, &sequence.header, *privilege);
+    if privileges.is_empty() || privileges.iter().any(is_held) {
         return Ok(sequence);
     }
     Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for sequence {}", sequence.header.name))
-}
-
-/// Returns whether `sequence` belongs to an identity column that the user may write, which needs no other privilege.
-fn may_write_identity(sequence: &Sequence, env: &Environment) -> bool {
-    let Some(owner) = sequence.owned_by else { return false };
-    let Some(table) = env.snapshot.table(owner.table) else { return false };
-    let may = |privilege| env.has_privilege(&env.user, &table.header, privilege);
-    table.column(owner.column).is_ok_and(|column| matches!(column.default, Some(ColumnDefault::Identity { .. })))
-        && (may(Privilege::Insert) || may(Privilege::Update))
 }
 
 fn advisory_key(args: &[Datum]) -> Result<AdvisoryKey> {
@@ -122,15 +140,22 @@ fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> 
     }
     let (name, value) = (name.as_str()?, if value.is_null() { None } else { Some(value.as_str()?) });
     let mut settings = session.settings.lock();
-    settings.set(name, value, is_local, true)?;
+    settings.set(name, value, is_local, true, &session.memory)?;
     Ok(settings.current().get(name).into())
 }
 
 /// Cancels or terminates a session anywhere in the cluster. Returns whether it exists.
-async fn signal(session: &Shared, process_id: i64, terminate: bool) -> Result<bool> {
+async fn signal(session: &Shared, env: &Environment, process_id: i64, terminate: bool) -> Result<bool> {
     let Ok(process_id) = i32::try_from(process_id) else { return Ok(false) };
-    let (user, is_admin) = (session.user.to_string(), session.node.is_admin(&session.user));
-    match session.node.signal(process_id, Signal::Function { terminate, user, is_admin }).await? {
+    let (user, is_admin) = (env.user.to_string(), session.node.is_admin(&env.user));
+    // Only an administrator can reach the session of another user.
+    let action = is_admin.then(|| session.login.auditor.begin("SIGNAL", None));
+    action.iter().for_each(|action| action.details().add(format!("pid={process_id} terminate={terminate}")));
+    let outcome = session.node.signal(process_id, Signal::Function { terminate, user, is_admin }).await;
+    if let Some(action) = action {
+        action.finish(outcome.as_ref().map(drop).map_err(|error| error.state.code()));
+    }
+    match outcome? {
         SignalOutcome::NotFound => Ok(false),
         SignalOutcome::Denied => {
             Err(error!(INSUFFICIENT_PRIVILEGE, "must be an administrator to signal a session of another user"))

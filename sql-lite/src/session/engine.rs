@@ -16,16 +16,18 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
 use super::Session;
+use super::consumers::{self, SqlConsumer};
 use super::report::{self, BusySession};
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::{StatementTotals, Statistics};
 use crate::catalog::Catalog;
-use crate::context::MemoryBudget;
+use crate::context::Login;
+use crate::context::{NodeMemory, Turns};
 use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
-use crate::restore::RestoreCatalog;
+use crate::restore::{RepairJob, RestoreCatalog};
 use crate::schema::{Oid, Privilege};
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
@@ -34,10 +36,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limits of an [`Engine`].
 #[derive(Debug, Clone, Copy)]
 pub struct EngineConfig {
-    /// The memory that all statements, portals and prepared statements of the node may hold, in bytes.
+    /// The memory that the sessions, the schema jobs and the catalog cache of the node may hold, in bytes.
     pub memory_bytes: usize,
     /// Seeds `random()` and `gen_random_uuid()`. It must be unpredictable outside tests.
     pub seed: [u8; 32],
+    /// Moves the other tasks of the calling thread to another thread. A statement calls this after each
+    /// [`TIME_SLICE`](crate::TIME_SLICE) in which it could not yield, and before it parses a long text. It may block.
+    pub release_thread: fn(),
 }
 
 /// The node's cache of users and roles.
@@ -70,6 +75,8 @@ pub struct EngineServices {
 pub struct ConnectOptions {
     /// The user.
     pub user: String,
+    /// How the user logged in, and where the session's audit records go.
+    pub login: Login,
     /// The database.
     pub database: String,
     /// The other parameters of the startup message, such as `application_name` and `options`.
@@ -92,13 +99,16 @@ pub(super) struct NodeState {
     pub(super) roles: Arc<dyn Roles>,
     pub(super) catalog: Catalog,
     pub(super) ddl: DdlServices,
-    pub(super) memory: MemoryBudget,
+    pub(super) memory: NodeMemory,
+    pub(super) release_thread: fn(),
     pub(super) statistics: Statistics,
     pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
     /// Seeds the generator of each session.
     rng: Mutex<ChaCha12Rng>,
     /// The open sessions by process id.
     sessions: Mutex<BTreeMap<i32, Weak<Shared>>>,
+    /// The queue of each user that has a session.
+    turns: Mutex<BTreeMap<String, Weak<Turns>>>,
 }
 
 impl Engine {
@@ -106,16 +116,19 @@ impl Engine {
     #[must_use]
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
         let EngineServices { router, roles, jobs, events, range_ids, stores } = services;
+        let memory = NodeMemory::new(config.memory_bytes);
         Self(Arc::new(NodeState {
-            catalog: Catalog::new(router.clone()),
+            catalog: Catalog::new(router.clone(), memory.clone()),
             router,
             roles,
             ddl: DdlServices { jobs, events, range_ids, stores },
-            memory: MemoryBudget::for_node(config.memory_bytes),
+            memory,
+            release_thread: config.release_thread,
             statistics: Statistics::default(),
             remote_sessions: OnceLock::new(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
             sessions: Mutex::default(),
+            turns: Mutex::default(),
         }))
     }
 
@@ -127,9 +140,10 @@ impl Engine {
         &self.0.roles
     }
 
-    /// Registers the kinds of job that schema changes create.
+    /// Registers the kinds of job that schema changes and recoveries create.
     pub fn register_jobs(&self, runner: &mut JobRunner) {
         ddl::register_jobs(runner, self.0.catalog.clone(), self.0.ddl.clone());
+        runner.register(flotilla_system::repair::REPAIR_SQL, RepairJob(self.0.catalog.clone()));
     }
 
     /// Returns the interface through which a restore job creates SQL objects.
@@ -172,9 +186,15 @@ impl Engine {
         self.0.statistics.top(limit)
     }
 
+    /// Returns all sessions, and then the running schema jobs, with their memory. This may be called on any thread.
+    #[must_use]
+    pub fn memory_consumers(&self) -> Vec<SqlConsumer> {
+        consumers::list(&self.0)
+    }
+
     /// Sets the gauges that change too often to be kept current. Call this before the metrics are read.
     pub fn update_gauges(&self) {
-        metrics::gauge!("flotilla_sql_memory_bytes").set(self.0.memory.used_bytes() as f64);
+        metrics::gauge!("flotilla_sql_memory_bytes").set(self.0.memory.budget.used() as f64);
     }
 
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.
@@ -189,8 +209,9 @@ impl Engine {
         let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *node.rng.lock()));
         let shared = Arc::new(Shared::new(Arc::clone(node), options, database.header().id, settings, rng));
         if !shared.environment(snapshot.clone()).has_privilege(&shared.user, database.header(), Privilege::Connect) {
-            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"")
-                .with_detail("User does not have CONNECT privilege."));
+            let error = error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"");
+            shared.audit_denial(&error);
+            return Err(error.with_detail("User does not have CONNECT privilege."));
         }
         node.sessions.lock().insert(shared.process_id, Arc::downgrade(&shared));
         metrics::gauge!("flotilla_sql_sessions").increment(1);
@@ -215,7 +236,18 @@ impl NodeState {
     }
 
     pub(super) fn is_admin(&self, user: &str) -> bool {
-        user == auth::ADMIN || self.roles.current().inherited_roles(user).iter().any(|role| role == auth::ADMIN)
+        self.roles.current().is_admin(user)
+    }
+
+    /// Returns the queue that the sessions of `user` share.
+    pub(super) fn turns(&self, user: &str) -> Arc<Turns> {
+        let mut by_user = self.turns.lock();
+        by_user.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let turns = Arc::default();
+            by_user.retain(|_, turns| turns.strong_count() > 0);
+            by_user.insert(user.to_owned(), Arc::downgrade(&turns));
+            turns
+        })
     }
 
     pub(super) fn session(&self, process_id: i32) -> Option<Arc<Shared>> {

@@ -17,8 +17,11 @@ use futures::future::Shared;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::context::statement_timeout;
+use crate::context::{evicted, statement_timeout};
 use crate::error::{Result, SqlError, error};
+
+/// Time for which a statement may keep its thread before it calls [`release_thread`](super::EngineConfig).
+pub const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// Interrupts a session from another task.
 #[derive(Clone)]
@@ -26,23 +29,38 @@ pub struct CancelHandle(Arc<Signals>);
 
 struct Signals {
     is_canceled: AtomicBool,
+    /// Whether the running statement was canceled to free memory.
+    is_evicted: AtomicBool,
+    /// Whether that has ever happened in this session.
+    was_evicted: AtomicBool,
     /// Wakes the running statement.
     statement: AtomicWaker,
-    /// The deadline of the latest call of `race`.
-    deadline: Mutex<Option<Duration>>,
+    latest_poll: Mutex<PollTimes>,
+    release_thread: fn(),
     reason: Mutex<Option<SqlError>>,
     /// Dropped on termination, which completes `terminated`.
     alive: Mutex<Option<oneshot::Sender<()>>>,
     terminated: Shared<oneshot::Receiver<()>>,
 }
 
+/// The state of `race` when it last polled its work. The times are on the monotonic clock.
+#[derive(Clone, Copy, Default)]
+struct PollTimes {
+    deadline: Option<Duration>,
+    /// When the poll began, or last released its thread.
+    slice_start: Duration,
+}
+
 impl CancelHandle {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(release_thread: fn()) -> Self {
         let (alive, terminated) = oneshot::channel();
         Self(Arc::new(Signals {
             is_canceled: AtomicBool::new(false),
+            is_evicted: AtomicBool::new(false),
+            was_evicted: AtomicBool::new(false),
             statement: AtomicWaker::new(),
-            deadline: Mutex::new(None),
+            latest_poll: Mutex::default(),
+            release_thread,
             reason: Mutex::new(None),
             alive: Mutex::new(Some(alive)),
             terminated: terminated.shared(),
@@ -62,6 +80,22 @@ impl CancelHandle {
         self.0.statement.wake();
     }
 
+    /// Frees memory with SQLSTATE 53200. The first time, that only fails the running statement, if there is one.
+    /// Otherwise it ends the session, whose cursors and prepared statements may be what holds the memory.
+    pub(super) fn evict(&self, is_running: bool) {
+        if is_running && !self.0.was_evicted.swap(true, Ordering::SeqCst) {
+            self.0.is_evicted.store(true, Ordering::SeqCst);
+            self.0.statement.wake();
+        } else {
+            self.terminate(evicted("terminating connection"));
+        }
+    }
+
+    /// Lets the other sessions of this thread go on elsewhere, before work that can neither yield nor check.
+    pub(super) fn release_thread(&self) {
+        (self.0.release_thread)();
+    }
+
     /// Waits until the session must end, because of `terminate`, `pg_terminate_backend` or a lost advisory lock.
     pub async fn terminated(&self) -> SqlError {
         let _ = self.0.terminated.clone().await;
@@ -77,14 +111,19 @@ impl CancelHandle {
     /// Forgets a cancel request that arrived while no statement was running.
     pub(super) fn reset(&self) {
         self.0.is_canceled.store(false, Ordering::SeqCst);
+        self.0.is_evicted.store(false, Ordering::SeqCst);
     }
 
-    /// Fails if the session was terminated or the statement was canceled.
+    /// Fails if the session was terminated or the statement was canceled. It keeps failing until [`Self::reset`], so
+    /// a caller that discards the error does not lose the request.
     pub(super) fn check(&self) -> Result<()> {
         if let Some(reason) = self.termination() {
             return Err(reason);
         }
-        if self.0.is_canceled.swap(false, Ordering::SeqCst) {
+        if self.0.is_evicted.load(Ordering::SeqCst) {
+            return Err(evicted("canceling statement"));
+        }
+        if self.0.is_canceled.load(Ordering::SeqCst) {
             return Err(error!(QUERY_CANCELED, "canceling statement due to user request"));
         }
         Ok(())
@@ -92,9 +131,17 @@ impl CancelHandle {
 
     /// Fails if [`Self::race`] would drop its work now. This is for the parts of that work that cannot yield.
     pub(super) fn check_running(&self, clock: &dyn Clock) -> Result<()> {
+        let PollTimes { deadline, slice_start } = *self.0.latest_poll.lock();
+        let now = clock.mono();
         self.check()?;
-        let deadline = *self.0.deadline.lock();
-        if deadline.is_some_and(|deadline| clock.mono() >= deadline) { Err(statement_timeout()) } else { Ok(()) }
+        if deadline.is_some_and(|deadline| now >= deadline) {
+            return Err(statement_timeout());
+        }
+        if now >= slice_start + TIME_SLICE {
+            self.release_thread();
+            self.0.latest_poll.lock().slice_start = clock.mono();
+        }
+        Ok(())
     }
 
     /// Runs `work`, but drops it if it is waiting or yielding when it is interrupted or `deadline` passes.
@@ -104,9 +151,9 @@ impl CancelHandle {
         deadline: Option<Duration>,
         mut work: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
-        *self.0.deadline.lock() = deadline;
         let mut timer = None;
         poll_fn(|context| {
+            *self.0.latest_poll.lock() = PollTimes { deadline, slice_start: clock.mono() };
             if let Poll::Ready(result) = work.poll_unpin(context) {
                 return Poll::Ready(result);
             }
@@ -140,7 +187,7 @@ mod tests {
 
     #[test]
     fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {
-        let (handle, clock) = (CancelHandle::new(), Environment::for_test().clock);
+        let (handle, clock) = (CancelHandle::new(|| {}), Environment::for_test().clock);
         let run = |deadline: Option<Duration>| {
             handle.race(&*clock, deadline, Box::pin(async { handle.check_running(&*clock) })).now_or_never().unwrap()
         };
@@ -148,6 +195,8 @@ mod tests {
         assert_eq!(run(Some(Duration::from_secs(1))), Ok(()));
         handle.cancel();
         assert!(run(None).unwrap_err().message.contains("user request"));
+        assert!(run(None).is_err(), "a caller may have discarded the first error");
+        handle.reset();
         assert_eq!(run(None), Ok(()));
     }
 }

@@ -11,11 +11,13 @@
 //! # Guarantees
 //!
 //! - Any error, including a panic, fails the transaction and leaves the session usable.
-//! - A statement can be canceled or time out wherever it waits or yields, and while it is planned. A commit cannot.
+//! - A statement can be canceled or time out at any point after it has been parsed. A commit cannot.
 //! - An implicit transaction commits before its last `CommandComplete`, if the session knows that it is the last.
 //! - A retry is invisible to the client, except for gaps in sequences.
 
+mod authorization;
 mod command;
+mod consumers;
 mod copy;
 mod cursor;
 mod describe;
@@ -46,9 +48,10 @@ use bytes::Bytes;
 use futures::future::{Either, select};
 
 use self::command::Call;
+pub use self::consumers::SqlConsumer;
 pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Roles};
-pub use self::interrupt::CancelHandle;
 use self::interrupt::catch_panic;
+pub use self::interrupt::{CancelHandle, TIME_SLICE};
 pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
 use self::portal::Portal;
 use self::prepared::{Prepared, Registration};
@@ -63,6 +66,9 @@ use crate::context::Settings;
 use crate::error::{Result, SqlError, error};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
+
+/// The length from which parsing a query string can take longer than a [`TIME_SLICE`], in bytes.
+const LONG_QUERY_BYTES: usize = 64 << 10;
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
@@ -204,7 +210,7 @@ impl Session {
     /// Returns the memory that all sessions of the node have taken from [`EngineConfig::memory_bytes`], in bytes.
     #[must_use]
     pub fn node_memory_bytes(&self) -> usize {
-        self.shared.node.memory.used_bytes()
+        self.shared.node.memory.session_bytes()
     }
 
     /// Returns the handle that interrupts this session.
@@ -216,6 +222,7 @@ impl Session {
     async fn run_query_string(&mut self, sql: &str, request: &mut Request<'_>) -> Result<()> {
         self.close_statement("");
         self.close_portal("");
+        self.before_parsing(sql);
         let queries = self.cache.parse(sql, &self.shared.memory)?;
         if queries.is_empty() {
             self.runner.commit_implicit(request).await?;
@@ -235,6 +242,7 @@ impl Session {
     }
 
     async fn prepare(&mut self, name: &str, sql: &str, type_oids: &[u32]) -> Result<()> {
+        self.before_parsing(sql);
         // A named statement keeps a plan of its own, which other parameter types for the same text do not replace.
         let mut queries = if name.is_empty() {
             self.close_statement(name);
@@ -281,7 +289,8 @@ impl Session {
             let message = format!("bind message has {given} result formats but query has {needed} columns");
             return Err(error!(PROTOCOL_VIOLATION, "{message}"));
         }
-        let memory = self.shared.memory.reserve_bytes(parameters.iter().map(Datum::size_bytes).sum())?;
+        let bytes = parameters.iter().map(Datum::size_bytes).sum::<usize>() + size_of_val(formats);
+        let memory = self.shared.memory.reserve_bytes(bytes)?;
         Ok(Portal {
             statement,
             parameters,
@@ -327,6 +336,13 @@ impl Session {
         if self.runner.txn.is_some() { self.runner.portals.insert(name, portal) } else { Ok(()) }
     }
 
+    /// The parser can neither yield nor check how long it has run.
+    fn before_parsing(&self, sql: &str) {
+        if sql.len() >= LONG_QUERY_BYTES {
+            self.shared.cancel.release_thread();
+        }
+    }
+
     fn check_accepts(&self, prepared: &Prepared) -> Result<()> {
         prepared.query.as_ref().map_or(Ok(()), |query| self.runner.check_accepts(query))
     }
@@ -343,6 +359,7 @@ impl Session {
     async fn end_message<T>(&mut self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
             statistics::count_error(error);
+            self.shared.audit_denial(error);
             self.runner.fail().await;
         }
         self.show_idle();

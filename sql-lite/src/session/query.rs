@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
-use crate::context::{Environment, MemoryBudget, Reservation, Settings};
+use crate::context::{Environment, LaterCatalog, MemoryBudget, Reservation, Settings};
 use crate::error::{Result, SqlError};
 use crate::parse::{self, Ast, Parsed};
-use crate::plan::{Expr, ExprKind, Node, Plan, Statement};
-use crate::schema::Snapshot;
+use crate::plan::Statement;
+use crate::schema::{DescriptorCharge, SnapshotIdentity};
 use crate::value::Type;
 use crate::{bind, optimize};
 
@@ -70,11 +70,14 @@ pub(super) struct Scope {
 struct CachedPlan {
     statement: Arc<Statement>,
     declared: Option<Vec<Type>>,
-    snapshot: Snapshot,
+    snapshot: SnapshotIdentity,
     version: Option<u64>,
+    later: Option<(SnapshotIdentity, bool)>,
+    /// The memory of the descriptors that the plan refers to, which may have been replaced since.
+    _descriptors: Vec<DescriptorCharge>,
     roles_version: u64,
     settings: Arc<Settings>,
-    /// The memory of the plan and of the text.
+    /// The memory of the text. The plan has its own, because a portal can keep it after it has been replaced here.
     _memory: Reservation,
 }
 
@@ -82,8 +85,9 @@ impl CachedPlan {
     fn is_valid(&self, types: Option<&[Type]>, scope: &Scope) -> bool {
         let (old, new) = (&self.settings, &scope.env.settings);
         (self.declared.as_deref() == types || types == Some(&self.statement.parameters))
-            && (self.snapshot.is_clone_of(&scope.env.snapshot)
+            && (self.snapshot == *scope.env.snapshot.identity()
                 || self.version.is_some_and(|v| scope.version == Some(v)))
+            && self.later == scope.env.later.as_ref().map(LaterCatalog::identity)
             && self.roles_version == scope.env.roles.version()
             && old.search_path == new.search_path
             && old.time_zone.name() == new.time_zone.name()
@@ -171,12 +175,18 @@ impl Query {
     /// Plans `node`, which is the statement or its query, and caches the plan.
     pub(super) fn plan_tree(&self, node: &NodeEnum, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
         let statement = plan(node, types, &scope.env)?;
-        let memory = scope.env.memory.reserve_bytes(self.parsed.text.len() + plan_bytes(&statement))?;
+        let memory = scope.env.memory.reserve_bytes(self.parsed.text.len())?;
         *self.plan.lock() = Some(CachedPlan {
             statement: Arc::clone(&statement),
             declared: types.map(<[Type]>::to_vec),
-            snapshot: scope.env.snapshot.clone(),
+            snapshot: scope.env.snapshot.identity().clone(),
             version: scope.version,
+            later: scope.env.later.as_ref().map(LaterCatalog::identity),
+            _descriptors: statement
+                .accesses
+                .iter()
+                .filter_map(|it| scope.env.snapshot.charge_of(it.relation))
+                .collect(),
             roles_version: scope.env.roles.version(),
             settings: Arc::clone(&scope.env.settings),
             _memory: memory,
@@ -229,17 +239,6 @@ fn empty_like(node: &NodeEnum) -> NodeEnum {
     }
 }
 
-/// Estimates the memory of a plan, in bytes. Views and constants can make it much larger than the text.
-fn plan_bytes(statement: &Statement) -> usize {
-    let bytes = |node| match node {
-        Node::Plan(_) => size_of::<Plan>(),
-        Node::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
-        Node::Expr(_) => size_of::<Expr>(),
-    };
-    // A variable has a name and a type, and is listed by the nodes that produce it.
-    Node::Plan(&statement.plan).descendants().map(bytes).sum::<usize>() + statement.vars.count() * size_of::<Expr>()
-}
-
 /// Parses a string that [`parse::reserve_memory`] has rejected, if it is short and only releases memory. Otherwise a
 /// session could not end its transaction or drop its prepared statements when they have used up the budget.
 fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
@@ -254,10 +253,16 @@ fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
     statements.iter().all(releases).then_some(statements)
 }
 
-/// Binds and optimizes a statement.
+/// Binds and optimizes a statement, and charges the plan to the session.
 pub(super) fn plan(node: &NodeEnum, types: Option<&[Type]>, env: &Environment) -> Result<Arc<Statement>> {
-    let statement = bind::bind_statement(node, types, env)?;
-    Ok(Arc::new(if env.settings.enable_optimizer { optimize::optimize(statement, env)? } else { statement }))
+    let mut statement = bind::bind_statement(node, types, env)?;
+    if env.settings.enable_optimizer {
+        statement = optimize::optimize(statement, env)?;
+    }
+    // The binder has reserved more than the finished plan needs.
+    statement.memory.clear();
+    statement.memory = env.memory.reserve_bytes(statement.size_bytes())?;
+    Ok(Arc::new(statement))
 }
 
 /// The short query strings that a session has used recently, with the most recent one last.

@@ -13,8 +13,8 @@ use flotilla_kv::Backoff;
 use super::shared::Shared;
 use super::statistics::Usage;
 use super::{Client, Output};
-use crate::context::TimeLimits;
-use crate::error::{Notice, Result, Severity, SqlError};
+use crate::context::{MemoryBudget, TimeLimits};
+use crate::error::{ErrorFields, Notice, Result, Severity, SqlError};
 
 /// Maximum size of the output that is held back, in bytes.
 const HELD_BYTES_MAX: usize = 64 << 10;
@@ -31,6 +31,7 @@ pub(super) struct Outbox<'a> {
     held_bytes: usize,
     /// The number of messages that have been passed to the client.
     sent: usize,
+    memory: MemoryBudget,
 }
 
 impl Outbox<'_> {
@@ -42,6 +43,9 @@ impl Outbox<'_> {
 
     /// Adds a message, and passes all on if too many are held.
     pub(super) async fn send(&mut self, message: Output) -> Result<()> {
+        // A client that does not read makes the messages wait for as long as it likes.
+        let bytes = self.held_bytes + message_bytes(&message);
+        let _memory = (bytes > 2 * HELD_BYTES_MAX).then(|| self.memory.reserve_bytes(bytes)).transpose()?;
         self.push(message);
         self.flush_if_full().await
     }
@@ -69,6 +73,9 @@ fn message_bytes(message: &Output) -> usize {
         Output::DataRow { data, .. } => HEADER_BYTES + data.len(),
         Output::CopyData(data) => HEADER_BYTES + data.len(),
         Output::RowDescription(columns) => 2 * HEADER_BYTES * (1 + columns.len()),
+        Output::Notice(Notice { content, .. }) => {
+            size_of::<ErrorFields>() + content.message.len() + content.detail.as_ref().map_or(0, String::len)
+        }
         _ => HEADER_BYTES,
     }
 }
@@ -103,7 +110,7 @@ impl<'a> Request<'a> {
     pub(super) fn new(session: &Arc<Shared>, client: Option<&'a mut dyn Client>) -> Self {
         session.cancel.reset();
         let mut request = Self {
-            outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0 },
+            outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
             usage: Usage::default(),
             session: Arc::clone(session),
             started: session.node.now(),

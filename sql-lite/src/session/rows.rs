@@ -6,13 +6,14 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 
 use super::request::Request;
+use super::shared::Shared;
 use super::{Column, Format, Output};
 use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimits, Transaction, yield_now};
 use crate::error::{Result, error};
 use crate::exec::{ExecContext, Execution};
 use crate::plan::{Command, Statement};
 use crate::schema::Oid;
-use crate::value::{Datum, Type, row_bytes, write_binary, write_text};
+use crate::value::{Datum, Type, write_binary, write_text};
 
 /// Maximum number of rows that are computed before they are encoded.
 const BATCH_ROWS: usize = 256;
@@ -98,6 +99,8 @@ pub(super) struct Rows {
     pub(super) columns: Columns,
     pub(super) tag: Tag,
     env: Environment,
+    /// The plan that the rows come from, if there is one.
+    statement: Option<Arc<Statement>>,
     /// Computes the rows after those in `buffer`.
     source: Option<(Execution, Transaction)>,
     buffer: VecDeque<Vec<Datum>>,
@@ -113,23 +116,37 @@ impl Rows {
     pub(super) async fn lazy(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
         let (columns, tag) = (output_columns(&statement).unwrap_or_default(), Tag::of(statement.command));
         let (empty, txn) = (Self::empty(columns, tag, context.env.clone(), &context.memory), context.txn().clone());
-        let execution = Execution::start(statement, parameters, context).await?;
-        Ok(Self { source: Some((execution, txn)), ..empty })
+        let execution = Execution::start(Arc::clone(&statement), parameters, context).await?;
+        Ok(Self { statement: Some(statement), source: Some((execution, txn)), ..empty })
     }
 
     /// Returns a result to which [`Self::extend`] adds the rows.
     pub(super) fn empty(columns: Columns, tag: Tag, env: Environment, budget: &MemoryBudget) -> Self {
         let memory = budget.reserve();
-        Self { columns, tag, env, source: None, buffer: VecDeque::new(), memory, position: 0, is_broken: false }
+        Self {
+            columns,
+            tag,
+            env,
+            statement: None,
+            source: None,
+            buffer: VecDeque::new(),
+            memory,
+            position: 0,
+            is_broken: false,
+        }
     }
 
     /// Returns an empty result with the same columns.
     pub(super) fn empty_like(&self, tag: Tag, budget: &MemoryBudget) -> Self {
-        Self::empty(Arc::clone(&self.columns), tag, self.env.clone(), budget)
+        let empty = Self::empty(Arc::clone(&self.columns), tag, self.env.clone(), budget);
+        Self { statement: self.statement.clone(), ..empty }
     }
 
     pub(super) fn extend(&mut self, rows: Vec<Vec<Datum>>) -> Result<()> {
-        self.memory.grow(rows.iter().map(|row| row_bytes(row)).sum())?;
+        for row in &rows {
+            self.memory.hold(row)?;
+            self.memory.grow(size_of_val(row))?;
+        }
         self.buffer.extend(rows);
         Ok(())
     }
@@ -141,6 +158,25 @@ impl Rows {
     /// Returns whether rows are still to be read from the transaction.
     pub(super) const fn is_lazy(&self) -> bool {
         self.source.is_some() && !self.is_broken
+    }
+
+    /// Checks that the user may still read the rows, before a later message or statement continues with them.
+    pub(super) async fn authorize_again(&mut self, session: &Shared) -> Result<()> {
+        let Some(statement) = self.statement.clone() else { return Ok(()) };
+        if statement
+            .accesses
+            .iter()
+            .all(|access| session.node.is_admin(access.role.as_deref().unwrap_or(&session.user)))
+        {
+            return Ok(());
+        }
+        let env = session.with_current_privileges(&self.env).await?;
+        for access in &statement.accesses {
+            if let Some(relation) = env.snapshot.get(access.relation) {
+                env.check_privilege_again(access.role.as_deref().unwrap_or(&env.user), relation, access.privilege)?;
+            }
+        }
+        Ok(())
     }
 
     /// Adopts the time limits and output settings of the statement that continues to read.
@@ -170,12 +206,15 @@ impl Rows {
             None
         } else if self.buffer.is_empty() {
             self.memory.clear();
-            self.compute(rows_max).await?
+            let batch = self.compute(rows_max).await?;
+            // The caller keeps the batch for as long as its client does not read.
+            batch.iter().flatten().flatten().try_for_each(|value| self.memory.hold_shared(value))?;
+            batch
         } else {
             Some(self.buffer.drain(..rows_max.min(self.buffer.len())).collect())
         };
         let count = batch.as_ref().map_or(0, Vec::len);
-        // This stands for the encoding of the rows.
+        // Writing a number or an array as text costs more than the length of the result.
         batch.iter().flatten().for_each(|row| self.env.work.add_values(row));
         self.env.work.yield_if_due().await;
         if count == BATCH_ROWS {
@@ -195,9 +234,14 @@ impl Rows {
 
     async fn compute(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
         // An interruption must drop the execution. It may hold the transaction's mutex, which the rollback needs.
-        let Some(mut source) = self.source.take() else { return Ok(None) };
-        let batch = source.0.next_batch(rows_max).await?;
-        self.source = batch.is_some().then_some(source);
+        let mut batch = None;
+        if let Some(mut source) = self.source.take() {
+            batch = source.0.next_batch(rows_max).await?;
+            self.source = batch.is_some().then_some(source);
+        }
+        if batch.is_none() {
+            self.env.statement_memory.release_unused();
+        }
         Ok(batch)
     }
 
@@ -238,6 +282,7 @@ impl Rows {
             let too_large = || error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes");
             data.put_i32(length.ok_or_else(too_large)?);
             data.put_slice(bytes);
+            self.env.add_work(bytes.len())?;
         }
         Ok(Output::DataRow { count: column_count(self.columns.len())?, data })
     }

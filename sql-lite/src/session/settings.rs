@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pg_query::protobuf::a_const::Val;
 use pg_query::{Node, NodeEnum};
 
-use crate::context::{Settings, TransactionModes};
+use crate::context::{MemoryBudget, Settings, TransactionModes};
 use crate::error::{Result, SqlError, error};
 use crate::schema::quote_identifier;
 use crate::value::Datum;
@@ -42,8 +42,16 @@ impl SessionSettings {
     }
 
     /// Sets a value, or resets it for `None`. `is_started` says that the transaction has run a query or has a
-    /// savepoint, after which it can only become read-only.
-    pub(super) fn set(&mut self, name: &str, value: Option<&str>, is_local: bool, is_started: bool) -> Result<()> {
+    /// savepoint, after which it can only become read-only. The value is charged to `budget` for as long as it is in
+    /// effect, or a savepoint, cursor or plan keeps it.
+    pub(super) fn set(
+        &mut self,
+        name: &str,
+        value: Option<&str>,
+        is_local: bool,
+        is_started: bool,
+        budget: &MemoryBudget,
+    ) -> Result<()> {
         let value = value.map_or_else(|| self.initial.get(name).unwrap_or_default(), str::to_owned);
         let (mut current, before) = (Settings::clone(&self.current), self.current.modes());
         current.set_modes(before);
@@ -55,11 +63,16 @@ impl SessionSettings {
         if is_started && before.is_read_only && !current.modes().is_read_only {
             return Err(error!(ACTIVE_SQL_TRANSACTION, "transaction read-write mode must be set before any query"));
         }
-        if !is_local && !is_transaction_mode(name) {
-            Arc::make_mut(&mut self.lasting).set(name, &value)?;
-        } else if self.lasting.get(name).is_none() {
+        // The modes have a fixed size, and `BEGIN` must work when no memory is left.
+        if !is_transaction_mode(name) {
+            current.charge(name, budget)?;
             // As in PostgreSQL, a custom setting remains defined after the transaction that introduced it commits.
-            Arc::make_mut(&mut self.lasting).set(name, "")?;
+            if !is_local || self.lasting.get(name).is_none() {
+                let mut lasting = Settings::clone(&self.lasting);
+                lasting.set(name, if is_local { "" } else { &value })?;
+                lasting.charge(name, budget)?;
+                self.lasting = Arc::new(lasting);
+            }
         }
         self.current = Arc::new(current);
         Ok(())
@@ -165,8 +178,8 @@ mod tests {
     fn startup_options_become_the_values_that_reset_restores() {
         let options = r"-c default_transaction_isolation=read\ committed  --lock-timeout=1s -ca.b=c";
         let mut settings = SessionSettings::new("u", false, &[("options".into(), options.into())]).unwrap();
-        settings.set("lock_timeout", Some("2s"), false, false).unwrap();
-        settings.set("lock_timeout", None, false, false).unwrap();
+        settings.set("lock_timeout", Some("2s"), false, false, &MemoryBudget::unlimited()).unwrap();
+        settings.set("lock_timeout", None, false, false, &MemoryBudget::unlimited()).unwrap();
         let values = ["transaction_isolation", "lock_timeout", "a.b"].map(|name| settings.current.get(name).unwrap());
         assert_eq!(values, ["read committed", "1s", "c"]);
         assert!(parse_options("-c").is_err());
@@ -175,7 +188,7 @@ mod tests {
     #[test]
     fn a_new_default_applies_from_the_next_transaction() {
         let mut settings = SessionSettings::new("u", false, &[]).unwrap();
-        settings.set("default_transaction_read_only", Some("on"), false, true).unwrap();
+        settings.set("default_transaction_read_only", Some("on"), false, true, &MemoryBudget::unlimited()).unwrap();
         assert!(!settings.current.modes().is_read_only);
         settings.commit();
         assert!(settings.current.modes().is_read_only);

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_types::Timestamp;
+use flotilla_types::budget::Consumer;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
@@ -15,13 +17,13 @@ use super::query::Summary;
 use super::settings::SessionSettings;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences};
-use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter};
+use crate::context::{Environment, Login, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter};
 use crate::error::Result;
 use crate::introspection;
 use crate::schema::{Oid, Snapshot};
-use crate::value::{BaseType, Datum};
+use crate::value::{BaseType, Datum, NAME_BYTES_MAX, truncate};
 
-/// Maximum memory of a session's syntax trees, plans and bound parameters, in bytes.
+/// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
 
 /// Nothing in here may hold an [`Environment`], which would form a reference cycle.
@@ -30,8 +32,13 @@ pub(super) struct Shared {
     pub(super) process_id: i32,
     pub(super) cancel_secret: i32,
     pub(super) user: Arc<str>,
+    /// When the user was created, which tells it from an earlier user of the same name.
+    pub(super) user_created: Timestamp,
+    pub(super) login: Login,
     pub(super) database: Oid,
     pub(super) cancel: CancelHandle,
+    /// Everything that the session holds: `memory`, and the budgets of its statements.
+    pub(super) total_memory: MemoryBudget,
     pub(super) memory: MemoryBudget,
     pub(super) settings: Mutex<SessionSettings>,
     pub(super) activity: Mutex<Activity>,
@@ -65,24 +72,33 @@ impl Shared {
         rng: ChaCha12Rng,
     ) -> Self {
         let now = node.wall_time();
+        let user_created = node.roles.current().roles().get(&options.user).map(|role| role.created).unwrap_or_default();
+        let consumer = Consumer::user(&options.user, node.is_admin(&options.user));
+        let (total_memory, turns) =
+            (MemoryBudget::new(&node.memory.budget.share(&consumer)), node.turns(&options.user));
+        let memory = total_memory.for_session(SESSION_BYTES_MAX);
+        let router = node.router.for_user(&options.user);
         Self {
             process_id: options.process_id,
             cancel_secret: options.cancel_secret,
             user: options.user.into(),
+            user_created,
+            login: options.login,
             database,
-            cancel: CancelHandle::new(),
-            memory: node.memory.for_session(SESSION_BYTES_MAX),
+            cancel: CancelHandle::new(node.release_thread),
+            memory: memory.clone(),
+            total_memory,
             settings: Mutex::new(settings),
             activity: Mutex::new(Activity { state: "idle", transaction_time: None, statement_time: now, query: None }),
             prepared: PreparedStatements::default(),
             cursors: CursorList::default(),
             sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
-            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(node.router.clone(), database)),
+            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(router, database, memory)),
             client_address: options.client_address,
             start_time: now,
             rng: Arc::new(Mutex::new(rng)),
             side_effects: AtomicU64::new(0),
-            work: WorkMeter::default(),
+            work: WorkMeter::new(turns),
             node,
         }
     }
@@ -98,7 +114,9 @@ impl Shared {
         Environment {
             snapshot,
             database: self.database,
+            later: None,
             user: Arc::clone(&self.user),
+            session_user: Arc::clone(&self.user),
             roles: self.node.roles.current(),
             settings: self.current_settings(),
             transaction_time: transaction_time.unwrap_or(statement_time),
@@ -107,13 +125,19 @@ impl Shared {
             rng: Arc::clone(&self.rng),
             session: Arc::<Self>::clone(self),
             memory: self.memory.clone(),
+            statement_memory: self.statement_budget(),
             work: self.work.clone(),
         }
     }
 
     /// Returns a new memory budget for a statement.
     pub(super) fn statement_budget(&self) -> MemoryBudget {
-        self.node.memory.for_statement(self.current_settings().statement_memory)
+        self.total_memory.for_statement(self.current_settings().statement_memory)
+    }
+
+    /// Returns whether a statement is running.
+    pub(super) fn is_active(&self) -> bool {
+        self.activity.lock().state == "active"
     }
 
     /// Runs `work` until it ends, the session is interrupted, or `deadline` passes.
@@ -144,7 +168,9 @@ impl Shared {
     }
 
     fn activity_row(&self, snapshot: &Snapshot) -> Vec<Datum> {
+        // As in PostgreSQL, the name is truncated. Otherwise other sessions could make this table too large to read.
         let application = self.current_settings().get("application_name");
+        let application = application.as_deref().map(|name| truncate(name, NAME_BYTES_MAX));
         let activity = self.activity.lock();
         vec![
             self.database.into(),
@@ -177,7 +203,9 @@ impl SessionState for Shared {
             SessionTable::Settings => self.settings.lock().catalog_rows(),
             SessionTable::PreparedStatements => self.prepared.rows(),
             SessionTable::Cursors => self.cursors.rows(),
-            SessionTable::StatementStatistics => self.node.statistics.rows(only_user),
+            SessionTable::StatementStatistics => {
+                self.node.statistics.rows(only_user.map(|user| (user, self.user_created)))
+            }
             SessionTable::Activity => {
                 let sessions = self.node.sessions();
                 let visible = sessions.iter().filter(|session| only_user.is_none_or(|user| *session.user == *user));

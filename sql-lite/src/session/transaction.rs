@@ -8,11 +8,12 @@ use std::sync::Arc;
 use flotilla_kv::{AsOf, Savepoint, TxnOptions};
 use flotilla_types::{Isolation, Timestamp};
 
+use super::authorization::WriterRoles;
 use super::fences::Fences;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use crate::catalog::{CatalogSavepoint, TxnCatalog};
-use crate::context::{Environment, TimeLimits, Transaction, TransactionModes};
+use crate::context::{Environment, LaterCatalog, Reservation, TimeLimits, Transaction, TransactionModes};
 use crate::ddl::SchemaChanges;
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
@@ -39,6 +40,9 @@ pub(super) struct Work {
     pub(super) deferred: DeferredChecks,
     pub(super) schema_changes: SchemaChanges,
     pub(super) changed_roles: bool,
+    pub(super) writer_roles: WriterRoles,
+    /// The `Environment::later` of the current statement.
+    later: Option<LaterCatalog>,
     fences: Fences,
     is_historical: bool,
     counted_round_trips: u64,
@@ -56,20 +60,31 @@ impl Work {
     pub(super) async fn begin(session: &Shared, as_of: Option<Timestamp>, limits: TimeLimits) -> Result<Self> {
         let isolation = session.current_settings().modes().isolation;
         let options = TxnOptions { isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
-        let txn = Transaction::begin(&session.node.router, options)?;
+        let txn = Transaction::begin(&session.node.router.for_user(&session.user), options)?;
         txn.set_limits(limits);
+        txn.charge_to(&session.memory).await?;
         let mut work = Self {
             catalog: session.node.catalog.attach(txn, as_of),
             deferred: DeferredChecks::default(),
             schema_changes: SchemaChanges::new(session.node.ddl.clone()),
             changed_roles: false,
+            writer_roles: WriterRoles::default(),
+            later: None,
             fences: Fences::default(),
             is_historical: as_of.is_some(),
             counted_round_trips: 0,
         };
         work.apply_fence(session).await?;
         work.catalog.begin_statement().await?;
+        if as_of.is_some() {
+            work.later = session.later_catalog(&work.catalog).await?;
+        }
         Ok(work)
+    }
+
+    /// Returns whether the next statement works on the same descriptors as the last one, although there may be newer.
+    pub(super) fn keeps_descriptors(&self) -> bool {
+        !self.is_read_committed() || self.catalog.version().is_none()
     }
 
     /// Applies the setting `flotilla.fence`. Call this before a statement takes its snapshot, and before the commit.
@@ -85,14 +100,15 @@ impl Work {
     /// Returns the context of the current statement, with the latest descriptors of the transaction.
     pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
         let mut env = session.environment(self.catalog.snapshot());
+        env.later.clone_from(&self.later);
         if self.is_historical {
             let modes = TransactionModes { is_read_only: true, ..env.settings.modes() };
             Arc::make_mut(&mut env.settings).set_modes(modes);
         }
         ExecContext {
+            memory: env.statement_memory.clone(),
             env,
             catalog: self.catalog.clone(),
-            memory: session.statement_budget(),
             deferred: self.deferred.clone(),
             effects: Arc::<Shared>::clone(session),
         }
@@ -127,6 +143,8 @@ struct NamedSavepoint {
     mark: Option<Mark>,
     settings: SessionSettings,
     portal_number: u64,
+    /// The memory of the savepoint itself. The settings and descriptors that it keeps have their own reservations.
+    _memory: Reservation,
 }
 
 pub(super) struct SqlTransaction {
@@ -175,6 +193,7 @@ impl SqlTransaction {
                 work.catalog.txn().set_limits(limits);
                 work.apply_fence(session).await?;
                 work.catalog.begin_statement().await?;
+                work.later = if work.keeps_descriptors() { session.later_catalog(&work.catalog).await? } else { None };
                 work
             }
             slot => {
@@ -230,12 +249,14 @@ impl SqlTransaction {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a transaction can have at most {SAVEPOINTS_MAX} savepoints")
                 .with_hint("Release the savepoints that are no longer needed."));
         }
+        let catalog_bytes = self.work.as_ref().map_or(0, |work| work.catalog.savepoint_bytes());
+        let _memory = session.memory.reserve_bytes(size_of::<NamedSavepoint>() + name.len() + catalog_bytes)?;
         let mark = match &mut self.work {
             Some(work) => Some(work.mark().await?),
             None => None,
         };
         let settings = session.settings.lock().clone();
-        self.savepoints.push(NamedSavepoint { name: name.to_owned(), mark, settings, portal_number });
+        self.savepoints.push(NamedSavepoint { name: name.to_owned(), mark, settings, portal_number, _memory });
         Ok(())
     }
 

@@ -31,8 +31,9 @@ pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) 
         executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
     }
     let is_started = executor.txn.is_started();
-    let assign =
-        |name: &str, value: Option<&str>| session.settings.lock().set(name, value, statement.is_local, is_started);
+    let assign = |name: &str, value: Option<&str>| {
+        session.settings.lock().set(name, value, statement.is_local, is_started, &session.memory)
+    };
     match kind {
         VariableSetKind::VarSetValue => assign(name, Some(&value_text(name, &statement.args)?))?,
         VariableSetKind::VarSetDefault | VariableSetKind::VarReset => assign(name, None)?,
@@ -60,7 +61,8 @@ pub(super) fn set_modes(
     as_of: Option<&str>,
 ) -> Result<()> {
     for mode in definitions(modes) {
-        session.settings.lock().set(&mode.defname, mode_value(mode)?.as_deref(), true, txn.is_started())?;
+        let value = mode_value(mode)?;
+        session.settings.lock().set(&mode.defname, value.as_deref(), true, txn.is_started(), &session.memory)?;
     }
     if let Some(time) = as_of {
         if txn.is_started() {

@@ -71,7 +71,7 @@ pub(crate) fn check_value_size(bytes: usize) -> Result<()> {
     Err(SqlError::new(crate::error::SqlState::PROGRAM_LIMIT_EXCEEDED, message))
 }
 
-/// Maximum size of the values that are held together outside a memory budget, such as arguments, in bytes.
+/// Maximum size of the values of one call, one `Bind` message, one row of `COPY` or one parsed array, in bytes.
 pub(crate) const ROW_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// Fails with SQLSTATE 54000 if values of `bytes` in total exceed [`ROW_BYTES_MAX`].
@@ -180,6 +180,17 @@ impl Datum {
             }
     }
 
+    /// Estimates the work of comparing the value with another, however small that one is.
+    pub(crate) fn comparison_steps(&self) -> usize {
+        match self {
+            Self::Bpchar(value) => value.len() / 16,
+            Self::Numeric(value) => value.work_steps(),
+            Self::Array(array) => array.elements.iter().map(Self::comparison_steps).sum(),
+            Self::Record(fields) => fields.iter().map(|field| field.value.comparison_steps()).sum(),
+            _ => 0,
+        }
+    }
+
     /// Returns the number of records and arrays around the innermost part of the value.
     pub(crate) fn depth(&self) -> usize {
         match self {
@@ -212,6 +223,15 @@ impl Datum {
     }
 }
 
+/// Removes the padding of a `char(n)`. It can be megabytes long, and one value can be compared with many others.
+fn unpadded(text: &str) -> &[u8] {
+    let mut bytes = text.as_bytes();
+    while let Some(rest) = bytes.strip_suffix(&[b' '; 256]) {
+        bytes = rest;
+    }
+    &bytes[..bytes.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1)]
+}
+
 /// Maps all NaNs to one that sorts after infinity, and -0 to 0.
 pub(crate) fn canonical_float(value: f64) -> f64 {
     if value.is_nan() { f64::NAN.abs() } else { value + 0.0 }
@@ -225,7 +245,7 @@ impl Ord for Datum {
             (Self::Float(a), Self::Float(b)) => canonical_float(*a).total_cmp(&canonical_float(*b)),
             (Self::Numeric(a), Self::Numeric(b)) => a.cmp(b),
             (Self::Text(a), Self::Text(b)) => a.cmp(b),
-            (Self::Bpchar(a), Self::Bpchar(b)) => a.trim_end_matches(' ').cmp(b.trim_end_matches(' ')),
+            (Self::Bpchar(a), Self::Bpchar(b)) => unpadded(a).cmp(unpadded(b)),
             (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
             (Self::Date(a), Self::Date(b)) => a.cmp(b),
             (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
@@ -262,7 +282,7 @@ impl Hash for Datum {
             Self::Float(value) => canonical_float(*value).to_bits().hash(state),
             Self::Numeric(value) => value.hash(state),
             Self::Text(value) => value.hash(state),
-            Self::Bpchar(value) => value.trim_end_matches(' ').hash(state),
+            Self::Bpchar(value) => unpadded(value).hash(state),
             Self::Bytes(value) => value.hash(state),
             Self::Date(value) => value.hash(state),
             Self::Interval(value) => value.total_micros().hash(state),

@@ -40,7 +40,8 @@ pub(crate) fn new_engine(
     let cached = Mutex::new(Arc::new(auth::Catalog::builtin()));
     let roles = Arc::new(StoredRoles { router: router.clone(), cached });
     let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) };
-    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed: ChaCha8Rng::seed_from_u64(seed).random() };
+    let seed = ChaCha8Rng::seed_from_u64(seed).random();
+    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed, release_thread: || {} };
     let engine = Engine::new(services, config);
     engine.register_jobs(runner);
     engine

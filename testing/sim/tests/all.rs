@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
+mod allocator;
 mod anomalies;
 mod backup;
 mod checker;
@@ -11,6 +12,7 @@ mod finalization;
 mod follower_reads;
 mod guards;
 mod historical_reads;
+mod job_owners;
 mod latency;
 mod lock_waits;
 mod offline_ranges;

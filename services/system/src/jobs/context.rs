@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::job::{Job, Progress, to_json};
 use super::store::Jobs;
 use crate::SystemError;
-use crate::events::EventLog;
+use crate::events::{Event, EventLog};
 use crate::records::{self, Transaction};
 
 /// Time limit for a transaction that updates a job's record.
@@ -123,6 +123,21 @@ impl JobContext {
         self.transact(|_| std::future::ready(Ok(update.clone()))).await
     }
 
+    /// Stores an update, and records `events` about this job in the same transaction.
+    ///
+    /// # Errors
+    /// See [`JobContext::transact`].
+    pub async fn update_with_events(&self, update: JobUpdate, events: &[Event]) -> Result<(), SystemError> {
+        let update = &update;
+        let record = |txn: Transaction| async move {
+            for event in events {
+                self.events().append(&txn, Event { job: Some(self.job.id.0), ..event.clone() }).await?;
+            }
+            Ok(update.clone())
+        };
+        self.transact(record).await
+    }
+
     /// Runs `body` in a transaction that commits only if this node still owns the job and the job has not been paused
     /// or cancelled. The update that `body` returns is stored in the same transaction. As in [`records::transact`],
     /// `body` may run more than once.
@@ -143,6 +158,9 @@ impl JobContext {
             let JobUpdate { checkpoint, progress, forbids_cancel, finished } = body(txn.share()).await?;
             let mut job = before.clone();
             job.checkpoint = checkpoint.or(job.checkpoint);
+            if job.checkpoint != before.checkpoint {
+                job.failed_owners.clear();
+            }
             job.progress = progress.unwrap_or(job.progress);
             job.cancel_forbidden |= forbids_cancel;
             if finished {

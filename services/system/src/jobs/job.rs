@@ -160,6 +160,13 @@ pub struct Job {
     pub epoch: u64,
     /// Whether the job has begun work that it cannot undo.
     pub cancel_forbidden: bool,
+    /// The epochs of the consecutive owners that have failed: their leases expired before they had stored a checkpoint
+    /// or run the job for a long time. A node removes its own epoch if it was only cut off, or shut down in order.
+    #[serde(default)]
+    pub failed_owners: Vec<u64>,
+    /// If the job was paused because too many owners had failed, the state in which it continues.
+    #[serde(default)]
+    pub paused_from: Option<JobState>,
 }
 
 impl Job {
@@ -179,6 +186,8 @@ impl Job {
             lease: None,
             epoch: 0,
             cancel_forbidden: false,
+            failed_owners: Vec::new(),
+            paused_from: None,
         }
     }
 
@@ -218,6 +227,25 @@ impl Job {
         self.epoch == epoch && self.lease.is_some()
     }
 
+    /// Returns whether the job is paused because too many of its owners have failed.
+    #[must_use]
+    pub const fn is_paused_after_failures(&self) -> bool {
+        self.paused_from.is_some()
+    }
+
+    /// Records that the owner of the expired lease has failed. Pauses the job if that makes `failures_max` failures.
+    pub(super) fn record_owner_failure(&mut self, failures_max: u32) {
+        let Some(Lease { node, .. }) = self.lease else { return };
+        self.failed_owners.push(self.epoch);
+        let failures = self.failed_owners.len() as u64;
+        if failures >= u64::from(failures_max) {
+            let count = counted(failures, "owner");
+            self.progress.status =
+                format!("{count} in a row failed while running the job, last node {}; resume or cancel it", node.0);
+            (self.paused_from, self.state, self.lease) = (Some(self.state), JobState::Paused, None);
+        }
+    }
+
     pub(super) fn adopt(&mut self, lease: Lease, now: u64) {
         assert!(self.is_adoptable(now), "adopting {self:?} at {now}");
         self.epoch += 1;
@@ -234,6 +262,7 @@ impl Job {
         use JobState::{Cancelled, Cancelling, Paused, Pending, Running};
         self.state = match (control, self.state) {
             (Control::Pause, Pending | Running | Paused) => Paused,
+            (Control::Resume, Paused) if self.paused_from == Some(Cancelling) => Cancelling,
             (Control::Resume, Paused) if self.lease.is_some() => Running,
             (Control::Resume, Paused) => Pending,
             (Control::Cancel, Pending | Running | Paused) if self.cancel_forbidden => {
@@ -253,6 +282,9 @@ impl Job {
                 return Err(SystemError::Rejected(message));
             }
         };
+        if self.state != Paused && self.paused_from.take().is_some() {
+            (self.failed_owners, self.progress.status) = (Vec::new(), String::new());
+        }
         Ok(())
     }
 
@@ -322,6 +354,21 @@ mod tests {
             job.control(Control::Resume).unwrap_err().to_string(),
             "cannot resume job 7: its state is cancelling"
         );
+    }
+
+    #[test]
+    fn a_clean_up_whose_owners_fail_is_paused_and_continues_as_a_clean_up() {
+        let mut job = running();
+        job.control(Control::Cancel).unwrap();
+        job.record_owner_failure(2);
+        job.adopt(LEASE, 10);
+        job.record_owner_failure(2);
+        assert!(job.is_paused_after_failures() && !job.is_adoptable(u64::MAX) && !job.is_owned_at(2));
+        job.control(Control::Resume).unwrap();
+        assert_eq!((job.state, job.failed_owners.len(), job.paused_from), (JobState::Cancelling, 0, None));
+        // The job has no lease now, as after an orderly shutdown of its owner.
+        job.record_owner_failure(1);
+        assert!(job.is_adoptable(0));
     }
 
     #[test]

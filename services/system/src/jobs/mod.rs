@@ -12,7 +12,8 @@
 //!                      cancelling ──clean-up──► cancelled, or failed
 //! ```
 //!
-//! Pending and paused jobs can be cancelled too.
+//! Pending and paused jobs can be cancelled too. A running or cancelling job is paused if its owners keep failing,
+//! because it may be what makes them fail (see [`RunnerConfig::owner_failures_max`]).
 //!
 //! # Guarantees
 //!

@@ -19,6 +19,8 @@ use crate::{SystemError, records};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The time for which an owner must run a job to show that the job did not cause the failures of earlier owners.
+const PROBATION: Duration = Duration::from_secs(600);
 
 /// The limits and intervals of a [`JobRunner`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,11 +32,19 @@ pub struct RunnerConfig {
     /// The maximum number of jobs of each kind that the node runs at a time. Must not be zero. With a limit for all
     /// kinds together, long index builds could keep a drain from starting.
     pub running_max: usize,
+    /// The number of [`Job::failed_owners`] at which this node pauses a job instead of adopting it. A job that crashes
+    /// its node would otherwise crash every node in turn, for ever.
+    pub owner_failures_max: u32,
 }
 
 impl Default for RunnerConfig {
     fn default() -> Self {
-        Self { lease_duration: Duration::from_secs(15), poll_interval: Duration::from_secs(2), running_max: 16 }
+        Self {
+            lease_duration: Duration::from_secs(15),
+            poll_interval: Duration::from_secs(2),
+            running_max: 16,
+            owner_failures_max: 3,
+        }
     }
 }
 
@@ -103,32 +113,68 @@ impl JobRunner {
     /// Adopts the oldest job that needs an owner and whose kind is below its limit. Starts no transaction if there is
     /// none.
     async fn adopt_any(&self) -> Result<Option<Job>, SystemError> {
+        let paused = metrics::gauge!("flotilla_jobs_paused_after_failures");
         if !self.jobs.runner.is_adopting() {
+            paused.set(0.0);
             return Ok(None);
         }
-        for job in self.jobs.unfinished(self.deadline()).await? {
+        let jobs = self.jobs.unfinished(self.deadline()).await?;
+        paused.set(jobs.iter().filter(|job| job.is_paused_after_failures()).count() as f64);
+        self.correct_failed_owners(&jobs).await?;
+        for job in jobs {
             if let Some(kind) = self.kinds.get(job.kind.as_str())
                 && kind.running.load(Ordering::Relaxed) < self.config.running_max
                 && job.is_adoptable(self.now())
                 && let Some(job) = self.adopt(job.id).await?
             {
                 kind.running.fetch_add(1, Ordering::Relaxed);
+                self.jobs.runner.adoptions.lock().insert((job.id, job.epoch));
                 return Ok(Some(job));
             }
         }
         Ok(None)
     }
 
-    /// Takes the lease of a job, unless another node was faster. After an ambiguous commit, nobody runs the job until
-    /// that lease expires.
+    fn has_owned(&self, id: JobId, epoch: u64) -> bool {
+        self.jobs.runner.adoptions.lock().contains(&(id, epoch))
+    }
+
+    /// Removes this node from the failed owners of the unfinished `jobs`, and forgets the adoptions that no longer
+    /// matter.
+    async fn correct_failed_owners(&self, jobs: &[Job]) -> Result<(), SystemError> {
+        for job in jobs.iter().filter(|job| job.failed_owners.iter().any(|epoch| self.has_owned(job.id, *epoch))) {
+            let id = job.id;
+            records::transact(&self.jobs.router, self.deadline(), |txn| async move {
+                let Some(before) = txn.get_for_update::<Job>(&id.key(UNFINISHED)).await? else { return Ok(()) };
+                let mut job = before.clone();
+                job.failed_owners.retain(|epoch| !self.has_owned(id, *epoch));
+                self.jobs.save(&txn, Some(&before), &job).await
+            })
+            .await?;
+        }
+        let is_latest = |(id, epoch): &(JobId, u64)| jobs.iter().any(|job| job.id == *id && job.epoch <= *epoch);
+        self.jobs.runner.adoptions.lock().retain(is_latest);
+        Ok(())
+    }
+
+    /// Takes the lease of a job, unless another node was faster or the job must be paused. After an ambiguous commit,
+    /// nobody runs the job until that lease expires.
     async fn adopt(&self, id: JobId) -> Result<Option<Job>, SystemError> {
         records::transact(&self.jobs.router, self.deadline(), |txn| async move {
             let (before, now) = (txn.get_for_update::<Job>(&id.key(UNFINISHED)).await?, self.now());
             let Some(before) = before.filter(|job| job.is_adoptable(now)) else { return Ok(None) };
             let mut job = before.clone();
-            job.adopt(self.new_lease(), now);
+            if !self.has_owned(id, job.epoch) {
+                job.record_owner_failure(self.config.owner_failures_max);
+            }
+            if job.is_paused_after_failures() {
+                let reason = job.progress.status.clone();
+                txn.on_commit(move || tracing::error!(job = id.0, %reason, "paused a job")).await;
+            } else {
+                job.adopt(self.new_lease(), now);
+            }
             self.jobs.save(&txn, Some(&before), &job).await?;
-            Ok(Some(job))
+            Ok(job.lease.is_some().then_some(job))
         })
         .await
     }
@@ -219,7 +265,13 @@ impl JobRunner {
     /// declines jobs, or the lease has expired because the system range is unreachable.
     async fn keep_lease(&self, job: &Job) {
         let clock = self.jobs.router.clock();
-        let mut lease = job.lease;
+        let (mut lease, started) = (job.lease, clock.mono());
+        let renew = |job: &mut Job| {
+            job.lease = Some(self.new_lease());
+            if clock.mono() >= started + PROBATION {
+                job.failed_owners.clear();
+            }
+        };
         // HAZARD: with clock skew, this node may keep running the job after another has adopted it. The epoch check
         // then rejects its writes.
         let remaining = |lease: Lease| Duration::from_nanos(lease.expires.saturating_sub(self.now()));
@@ -227,7 +279,7 @@ impl JobRunner {
             clock.sleep(self.config.poll_interval.min(remaining(held))).await;
             let deadline = clock.mono() + remaining(held);
             let stored = if remaining(held) < self.config.lease_duration * 2 / 3 {
-                self.jobs.update_owned(job.id, job.epoch, deadline, |job| job.lease = Some(self.new_lease())).await
+                self.jobs.update_owned(job.id, job.epoch, deadline, renew).await
             } else {
                 self.jobs.get(job.id, deadline).await
             };

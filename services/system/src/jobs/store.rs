@@ -1,6 +1,6 @@
 //! Creating, reading, controlling and deleting job records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +10,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_types::{BatchOp, Row, Write, keys, nanoseconds};
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 
 use super::job::{Control, FINISHED, Job, JobId, JobState, NewJob, UNFINISHED};
 use crate::SystemError;
@@ -18,6 +19,10 @@ use crate::records::{self, Order, Transaction};
 
 /// Maximum number of records that one write of [`Jobs::trim`] deletes.
 const TRIM_BATCH: usize = 256;
+/// The assumed maximum number of jobs that the last surviving copy of the system range has missed.
+const LOST_JOBS_MAX: u64 = 100_000;
+/// The name of the record that holds the highest job id so far.
+const LAST_ID: &str = "jobs/last_id";
 
 /// One node's handle to the cluster's jobs. Cloning is cheap.
 ///
@@ -35,6 +40,8 @@ pub(super) struct RunnerSignals {
     declines: AtomicBool,
     notified: AtomicBool,
     waker: AtomicWaker,
+    /// See [`Jobs::adoptions`].
+    pub(super) adoptions: Mutex<BTreeSet<(JobId, u64)>>,
 }
 
 impl RunnerSignals {
@@ -78,6 +85,18 @@ impl Jobs {
         }
     }
 
+    /// Returns the jobs and epochs that this node has owned without failing, as far as the cluster may not know that.
+    /// A node that shuts down keeps them for [`Jobs::add_adoptions`], because it may be unable to release its leases.
+    #[must_use]
+    pub fn adoptions(&self) -> Vec<(JobId, u64)> {
+        self.runner.adoptions.lock().iter().copied().collect()
+    }
+
+    /// Adds the [adoptions](Jobs::adoptions) of this node's previous process, which has shut down in order.
+    pub fn add_adoptions(&self, adoptions: Vec<(JobId, u64)>) {
+        self.runner.adoptions.lock().extend(adoptions);
+    }
+
     /// Creates a job as part of `txn`. This node looks for work as soon as the transaction commits.
     ///
     /// For a request that can be repeated after an ambiguous error, first look for the job with
@@ -86,12 +105,20 @@ impl Jobs {
     /// # Errors
     /// Fails if a transaction step fails.
     pub async fn create_in(&self, txn: &Transaction, new: NewJob) -> Result<Job, SystemError> {
-        let counter = keys::system("jobs/last_id");
+        let counter = keys::system(LAST_ID);
         let id = txn.get_for_update::<u64>(&counter).await?.unwrap_or(0) + 1;
         txn.put(&counter, &id).await?;
         let job = Job::new(JobId(id), new, records::now(&self.router));
         self.save(txn, None, &job).await?;
         Ok(job)
+    }
+
+    /// Skips the ids of the jobs that a recovery from a lost quorum may have lost. Ranges remember the last restore job
+    /// that used them, and reject lower ids. `base` is higher in each recovery, and at least a million.
+    pub(crate) async fn skip_lost_ids(&self, txn: &Transaction, base: u64) -> Result<(), SystemError> {
+        let counter = keys::system(LAST_ID);
+        let last = txn.get_for_update::<u64>(&counter).await?.unwrap_or(0);
+        txn.put(&counter, &base.max(last + LOST_JOBS_MAX)).await
     }
 
     /// Pauses, resumes or cancels a job, and returns its new record. Once this returns, a paused or cancelled job
@@ -251,8 +278,9 @@ impl Jobs {
             Some(before) if before.epoch != job.epoch => "adopted",
             Some(_) => return Ok(()),
         };
-        let error = job.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        let event = Event::new(format!("job.{verb}"), format!("job {} ({}) {verb}{error}", job.id, job.description));
+        let reason = if job.is_paused_after_failures() { Some(&job.progress.status) } else { job.error.as_ref() };
+        let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let event = Event::new(format!("job.{verb}"), format!("job {} ({}) {verb}{reason}", job.id, job.description));
         self.events.append(txn, Event { job: Some(job.id.0), ..event }).await
     }
 }

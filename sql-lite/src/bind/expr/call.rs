@@ -43,6 +43,13 @@ impl Binder<'_> {
         Ok(Expr::new(ExprKind::Call(call), ty))
     }
 
+    /// Calls `unnest` for one argument of `FROM unnest(a, b)`.
+    pub(crate) fn unnest_call(&mut self, argument: &Node) -> Result<Expr> {
+        let args = vec![self.expr(ast::content(argument)?)?];
+        let (call, ty) = self.resolve_call("unnest", args, CallKind::Function)?;
+        self.set_call(call, ty)
+    }
+
     pub(super) fn function_call(&mut self, node: &FuncCall) -> Result<Expr> {
         let name = self.builtin_name(&node.funcname)?;
         let mut args = self.arguments(name, node)?;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_query::NodeEnum;
 use pg_query::protobuf::{FuncCall, RangeFunction};
+use pg_query::{Node, NodeEnum};
 
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
@@ -23,15 +23,23 @@ struct Functions {
     columns: Vec<Column>,
 }
 
+/// One call of a `FROM` item. It borrows the syntax tree, of which nested items would otherwise each hold a copy.
+#[derive(Clone, Copy)]
+struct FromCall<'n> {
+    node: &'n NodeEnum,
+    /// The one argument that this call takes, if `node` is `unnest` with several.
+    unnested: Option<&'n Node>,
+}
+
 impl Binder<'_> {
     pub(super) fn function_item(&mut self, node: &RangeFunction) -> Result<(Plan, Item)> {
         let calls = function_nodes(node)?;
-        let first = calls.first().ok_or_else(ast::malformed)?;
+        let first = calls.first().ok_or_else(ast::malformed)?.node;
         let alias = node.alias.as_ref().map(|alias| alias.aliasname.as_str());
         let mut functions = Functions::default();
         for call in &calls {
-            let name = alias.filter(|_| calls.len() == 1).unwrap_or_else(|| ast::column_name(call));
-            self.add_function(call, name, &mut functions).map_err(|error| error.at(ast::location(call)))?;
+            let name = alias.filter(|_| calls.len() == 1).unwrap_or_else(|| ast::column_name(call.node));
+            self.add_function(*call, name, &mut functions).map_err(|error| error.at(ast::location(call.node)))?;
         }
         let Functions { sets, mut scalars, fields, mut columns } = functions;
         let is_scalar = fields.is_empty() && columns.len() == 1 && !node.ordinality;
@@ -49,8 +57,13 @@ impl Binder<'_> {
     }
 
     /// `name` is the name of the function's column, unless the function names its columns itself.
-    fn add_function(&mut self, node: &NodeEnum, mut name: &str, functions: &mut Functions) -> Result<()> {
-        let expr = self.expr_in(Clause::FromFunction, node)?;
+    fn add_function(&mut self, call: FromCall<'_>, mut name: &str, functions: &mut Functions) -> Result<()> {
+        let outer = std::mem::replace(&mut self.scope.current().clause, Clause::FromFunction);
+        let expr = match call.unnested {
+            Some(argument) => self.unnest_call(argument)?,
+            None => self.expr(call.node)?,
+        };
+        self.scope.current().clause = outer;
         let mut sets = std::mem::take(&mut self.scope.current().deferred.sets);
         let var = match sets.pop() {
             None => {
@@ -89,23 +102,28 @@ impl Binder<'_> {
 }
 
 /// Returns the calls of a `FROM` item. `unnest(a, b)` stands for `ROWS FROM (unnest(a), unnest(b))`.
-fn function_nodes(node: &RangeFunction) -> Result<Vec<NodeEnum>> {
+fn function_nodes(node: &RangeFunction) -> Result<Vec<FromCall<'_>>> {
     let mut calls = Vec::new();
     for entry in &node.functions {
         let [call, definitions] = &expect_node!(entry, List)?.items[..] else { return Err(ast::malformed()) };
         if definitions.node.is_some() || !node.coldeflist.is_empty() {
             return Err(SqlError::unsupported("a column definition list"));
         }
-        match ast::content(call)? {
-            NodeEnum::FuncCall(call) if call.args.len() > 1 && ast::strings(&call.funcname) == ["unnest"] => {
-                let template = FuncCall { args: Vec::new(), ..(**call).clone() };
-                let unnest = |arg| NodeEnum::FuncCall(Box::new(FuncCall { args: vec![arg], ..template.clone() }));
-                calls.extend(call.args.iter().cloned().map(unnest));
+        let call = ast::content(call)?;
+        match call {
+            NodeEnum::FuncCall(unnest) if is_multiple_unnest(unnest) => {
+                calls.extend(unnest.args.iter().map(|argument| FromCall { node: call, unnested: Some(argument) }));
             }
-            call => calls.push(call.clone()),
+            _ => calls.push(FromCall { node: call, unnested: None }),
         }
     }
     Ok(calls)
+}
+
+/// As in PostgreSQL, a call with any further syntax is an ordinary one.
+fn is_multiple_unnest(call: &FuncCall) -> bool {
+    let is_plain = call.agg_order.is_empty() && !call.agg_distinct && !call.func_variadic;
+    call.args.len() > 1 && is_plain && ast::strings(&call.funcname) == ["unnest"]
 }
 
 /// Adds one `ProjectSet` for each level of nesting among `calls`.

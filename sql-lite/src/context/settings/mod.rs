@@ -6,6 +6,7 @@
 mod kind;
 mod table;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{Isolation, Timestamp};
@@ -13,6 +14,7 @@ use rpds::RedBlackTreeMapSync;
 
 use self::kind::Kind;
 use self::table::{DEFINITIONS, Definition, isolation_name};
+use super::{MemoryBudget, Reservation};
 use crate::error::{BuiltIn, Result, Severity, SqlError, error};
 use crate::value::{Datum, TimeZone};
 
@@ -20,15 +22,17 @@ use crate::value::{Datum, TimeZone};
 const CHANGED_MAX: usize = 1024;
 /// Maximum size of a setting's name and value, in bytes.
 const SETTING_BYTES_MAX: usize = 64 << 10;
+/// The memory of a change apart from its value: a copy of the fields, and of a path in each map, in bytes.
+const CHANGE_BYTES: usize = 2 << 10;
 
-/// The settings of a session, which `SET` changes.
+/// The settings of a session, which `SET` changes. A clone shares all values of variable size.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) time_zone: TimeZone,
     pub(crate) extra_float_digits: i32,
     pub(crate) has_iso_intervals: bool,
     /// Schema names, unquoted. `$user` stands for the user's name.
-    pub(crate) search_path: Vec<String>,
+    pub(crate) search_path: Arc<[String]>,
     pub(crate) statement_timeout: Option<Duration>,
     pub(crate) lock_timeout: Option<Duration>,
     pub(crate) idle_in_transaction_timeout: Option<Duration>,
@@ -37,7 +41,7 @@ pub(crate) struct Settings {
     pub(crate) statement_memory: usize,
     pub(crate) enable_optimizer: bool,
     /// The name of a lock and the fencing token with which it must be held when a transaction commits.
-    pub(crate) fence: Option<(String, Timestamp)>,
+    pub(crate) fence: Option<(Arc<str>, Timestamp)>,
     /// The least important notice that the client receives, or `None` if it receives none.
     pub(crate) notice_level: Option<Severity>,
     default_modes: TransactionModes,
@@ -45,6 +49,8 @@ pub(crate) struct Settings {
     modes: Option<TransactionModes>,
     /// The values that have been set, by the names in lower case.
     changed: RedBlackTreeMapSync<String, String>,
+    /// The memory of the entries of `changed`. It is released with the last clone that has the entry.
+    memory: RedBlackTreeMapSync<String, Reservation>,
 }
 
 /// The characteristics that `SET TRANSACTION` chooses.
@@ -60,7 +66,7 @@ impl Default for Settings {
             time_zone: TimeZone::utc().clone(),
             extra_float_digits: 1,
             has_iso_intervals: false,
-            search_path: vec!["$user".into(), "public".into()],
+            search_path: Arc::new(["$user".to_owned(), "public".to_owned()]),
             statement_timeout: None,
             lock_timeout: None,
             idle_in_transaction_timeout: None,
@@ -72,6 +78,7 @@ impl Default for Settings {
             default_modes: TransactionModes::default(),
             modes: None,
             changed: RedBlackTreeMapSync::default(),
+            memory: RedBlackTreeMapSync::default(),
         }
     }
 }
@@ -118,6 +125,16 @@ impl Settings {
             None => value.to_owned(),
         };
         self.changed.insert_mut(key, shown);
+        Ok(())
+    }
+
+    /// Charges the current value of a setting to `budget`, for as long as these settings or a clone have that value.
+    pub(crate) fn charge(&mut self, name: &str, budget: &MemoryBudget) -> Result<()> {
+        let key = name.to_ascii_lowercase();
+        let names = if key == "search_path" { self.search_path.len() } else { 0 };
+        // Both maps have the name, and a typed field may have a copy of the value.
+        let bytes = 2 * (key.len() + self.changed.get(&key).map_or(0, String::len) + names * size_of::<String>());
+        self.memory.insert_mut(key, budget.reserve_bytes(CHANGE_BYTES + bytes)?);
         Ok(())
     }
 
@@ -216,6 +233,6 @@ mod tests {
         }
         let mut settings = Settings::default();
         settings.set("search_path", " Ab ,\"C,\"\"d\"").unwrap();
-        assert_eq!(settings.search_path, ["ab", "C,\"d"]);
+        assert_eq!(*settings.search_path, ["ab", "C,\"d"]);
     }
 }

@@ -220,7 +220,7 @@ fn fence(settings: &mut Settings, text: &str) -> Result<String> {
     let hint = "Use NAME@TOKEN, such as deploy@1790000000.000000000,0.";
     let parsed = (!text.is_empty()).then(|| Fence::parse(text)).transpose();
     let parsed = parsed.map_err(|_| invalid_value("flotilla.fence", text).with_hint(hint))?;
-    settings.fence = parsed.map(|(name, token)| (name.to_owned(), token));
+    settings.fence = parsed.map(|(name, token)| (name.into(), token));
     Ok(text.to_owned())
 }
 
@@ -238,7 +238,7 @@ fn search_path(settings: &mut Settings, text: &str) -> Result<String> {
         names.push(name);
         rest = after.trim_ascii_start();
     }
-    settings.search_path = names;
+    settings.search_path = names.into();
     Ok(text.to_owned())
 }
 

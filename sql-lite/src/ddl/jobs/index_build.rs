@@ -18,28 +18,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
-use flotilla_system::jobs::{Control, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
-use flotilla_system::{SystemError, auth};
+use flotilla_system::SystemError;
+use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
 use flotilla_types::{Key, Strength, Wait};
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use rand::SeedableRng;
-use rand_chacha::ChaCha12Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Checkpoint, begin, create, deadline, garbage};
+use super::{Checkpoint, Payload, begin, create, deadline, garbage, job_environment};
 use crate::bind::bind_table;
 use crate::catalog::{Catalog, TxnCatalog};
 use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, MemoryBudget, SessionState, SessionTable, Transaction, WorkMeter};
+use crate::context::{Environment, Transaction};
 use crate::ddl::{DdlServices, scan};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
 use crate::exec::write::{index_entry, unique_violation};
-use crate::introspection;
 use crate::plan::BoundTable;
 use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
-use crate::value::{BaseType, Datum};
 
 pub(super) const KIND: &str = "sql_build_index";
 /// Maximum number of rows that one transaction locks.
@@ -61,6 +56,11 @@ struct Work {
     index: Oid,
     /// The index's storage id when the job was created. The clean-up needs it after the descriptor has lost the index.
     storage: StorageId,
+}
+
+/// Returns the storage that `job` fills, if it builds an index.
+pub(super) fn storage_of(job: &Job) -> Option<StorageId> {
+    (job.kind == KIND).then(|| job.payload::<Payload<Work>>().ok()).flatten().map(|payload| payload.work.storage)
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -144,6 +144,11 @@ async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
         interval = (interval * 3 / 2).min(POLL_INTERVAL_MAX);
         match jobs.get(id, deadline(router)).await {
             Ok(job) if job.state.is_finished() => break job,
+            Ok(job) if job.is_paused_after_failures() => {
+                return Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "job {id}, which builds the index, was paused")
+                    .with_detail("Several nodes have failed while they were running it.")
+                    .with_hint("An administrator can resume or cancel it with flotilla jobs."));
+            }
             Err(error) if !error.is_transient() => return Err(error.into()),
             _ => {}
         }
@@ -188,7 +193,10 @@ impl JobKind for BuildIndex {
             }
             let build = Build { catalog: &self.catalog, router: context.router(), work };
             let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
-            let (job_error, error) = (job_error(&error), as_build_error(error));
+            // A build that needs too much memory would need it again in each attempt, on every node.
+            let is_too_large = error.state == SqlState::OUT_OF_MEMORY;
+            let job_error = if is_too_large { SystemError::Rejected(error.to_string()) } else { job_error(&error) };
+            let error = as_build_error(error);
             if !job_error.is_transient() {
                 let (message, detail, constraint) =
                     (error.message.clone(), error.detail.clone(), error.constraint.clone());
@@ -219,8 +227,10 @@ impl JobKind for BuildIndex {
 
 /// Converts an error for the job runner, which resumes the job after a transient error and fails it after any other.
 /// `TxnAborted` stands for all transient errors, only because the runner treats it as one.
+///
+/// The text goes to the log, the event log and the job's record, which `monitor` can read, so it has no row values.
 fn job_error(error: &SqlError) -> SystemError {
-    let message = error.to_string();
+    let message = error.clone().without_values().to_string();
     if error.is_transient() {
         KvError::TxnAborted { message, other: None }.into()
     } else {
@@ -336,23 +346,7 @@ impl Build<'_> {
             table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
         let Some(position) = position else { return Ok(None) };
         catalog.use_relation(self.work.table, writes).await?;
-        // Index expressions are immutable, so they depend on no user, setting, time or random number. Those fields have
-        // placeholder values.
-        let env = Environment {
-            database: snapshot.get(table.header.parent).map_or(Oid::NONE, |schema| schema.header().parent),
-            snapshot,
-            user: auth::ROOT.into(),
-            roles: Arc::new(auth::Catalog::builtin()),
-            settings: Arc::default(),
-            transaction_time: 0,
-            statement_time: 0,
-            clock: Arc::clone(self.router.clock()),
-            rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
-            session: Arc::new(NoSession),
-            // Only cached plans and the expansion of views reserve from this budget, and a build needs neither.
-            memory: MemoryBudget::for_node(0),
-            work: WorkMeter::default(),
-        };
+        let env = job_environment(&catalog, &table.header);
         Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
     }
 
@@ -362,7 +356,8 @@ impl Build<'_> {
         let Some(step) = self.begin_step(false).await? else { return Ok((Vec::new(), None)) };
         let mut span = storage_span(self.work.table, step.target.table.primary_index().storage);
         span.start = resume.unwrap_or(span.start);
-        let chunk = step.catalog.txn().scan(span, false, BATCH_ROWS, Wait::Block).await?;
+        let rows_max = BATCH_ROWS.min(scan::rows_max(&step.target.table));
+        let chunk = step.catalog.txn().scan(span, false, rows_max, Wait::Block).await?;
         Ok((chunk.rows.into_iter().map(|row| row.key).collect(), chunk.resume))
     }
 
@@ -392,13 +387,14 @@ impl Build<'_> {
         let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), wait).await?;
         let found: Vec<_> =
             keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
-        let rows = scan::decode_rows(table, found.iter().copied())?;
+        let mut memory = env.statement_memory.reserve();
+        let rows = scan::decode_rows(table, found.iter().copied(), &mut memory)?;
         let mut entries = BTreeMap::new();
         for (row, (row_key, _)) in rows.iter().zip(&found) {
             env.work.yield_if_due().await;
-            if let Some((key, value)) = index_entry(&target, position, row, &env)?
-                && entries.insert(key, (value, row, *row_key)).is_some()
-            {
+            let Some((key, value)) = index_entry(&target, position, row, &env)? else { continue };
+            memory.grow(key.as_bytes().len() + value.len())?;
+            if entries.insert(key, (value, row, *row_key)).is_some() {
                 return Err(unique_violation(&target, position, row, &env));
             }
         }
@@ -451,26 +447,5 @@ impl Build<'_> {
         }
         catalog.put(Descriptor::Table(Arc::new(table)));
         catalog.commit().await.map(|_| true)
-    }
-}
-
-/// The session of a job, which has no state.
-struct NoSession;
-
-impl SessionState for NoSession {
-    fn process_id(&self) -> i32 {
-        0
-    }
-
-    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
-        Vec::new()
-    }
-
-    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
-        introspection::object_oid(kind, name, env)
-    }
-
-    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
-        introspection::object_name(kind, oid, env)
     }
 }

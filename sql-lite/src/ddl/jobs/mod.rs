@@ -10,6 +10,7 @@
 //!
 //! The marker exists exactly if the statement that wrote it committed, also with savepoints and after a crash.
 
+mod environment;
 pub(super) mod garbage;
 pub(super) mod index_build;
 
@@ -18,12 +19,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
-use flotilla_system::jobs::{JobContext, JobId, JobRunner, JobUpdate, NewJob};
+use flotilla_system::jobs::{Job, JobContext, JobId, JobRunner, JobUpdate, NewJob};
 use flotilla_system::{SystemError, records};
 use flotilla_types::{Key, Strength, Wait, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::environment::job_environment;
 use super::DdlServices;
 use crate::catalog::Catalog;
 use crate::codec::relation_span;
@@ -39,9 +41,14 @@ pub(super) type Allocations = BTreeSet<(Oid, StorageId)>;
 
 /// Registers the kinds of job that schema changes create.
 pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, _: DdlServices) {
-    runner.register(garbage::KIND, garbage::DeleteStorage);
-    runner.register(garbage::LOAD_KIND, garbage::DeleteStorage);
+    runner.register(garbage::KIND, garbage::DeleteStorage(catalog.clone()));
+    runner.register(garbage::LOAD_KIND, garbage::DeleteStorage(catalog.clone()));
     runner.register(index_build::KIND, index_build::BuildIndex { catalog });
+}
+
+/// Returns the storage that any of `jobs` fills or deletes.
+pub(crate) fn storage_of_jobs(jobs: &[Job]) -> BTreeSet<StorageId> {
+    jobs.iter().flat_map(|job| garbage::storage_of(job).into_iter().chain(index_build::storage_of(job))).collect()
 }
 
 #[derive(Serialize, Deserialize)]
@@ -82,7 +89,7 @@ async fn create(
     work: impl Serialize,
 ) -> Result<JobId> {
     let txn = context.txn();
-    let marker = context.catalog.catalog().allocate_id(txn.deadline()).await?;
+    let marker = context.catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?;
     let job = NewJob::new(kind, description, &Payload { marker, work })?;
     let value = Some(Bytes::from_static(b"committed"));
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;

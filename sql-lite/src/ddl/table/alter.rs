@@ -8,12 +8,12 @@ use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDe
 use pg_query::{Node, NodeEnum};
 
 use super::{column, constraint, index, rewrite};
-use crate::bind::{bind_standalone, bind_table};
+use crate::bind::{bind_standalone, bind_table, parse_stored};
 use crate::context::yield_now;
 use crate::ddl::drop::{self, Object};
 use crate::ddl::editor::{Editor, index_expressions};
 use crate::ddl::tree::{self, nodes, required};
-use crate::ddl::{names, privileges, sequence};
+use crate::ddl::{names, privileges, sequence, view};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
 use crate::introspection::{check_collation, resolve_type};
@@ -35,7 +35,12 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
             AlterTableType::AtChangeOwner => privileges::set_owner(editor, id, required(&command.newowner)?).await?,
             AlterTableType::AtSetRelOptions | AlterTableType::AtResetRelOptions => {
                 let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
-                tree::check_storage_parameters(&list.items)?;
+                if let Some(Descriptor::View(old)) = editor.snapshot().get(id).cloned() {
+                    let resets = command.subtype() == AlterTableType::AtResetRelOptions;
+                    view::alter_options(editor, &old, &list.items, resets)?;
+                } else {
+                    tree::check_storage_parameters(&list.items)?;
+                }
             }
             _ => apply(editor, &editor.named_table(name)?, command).await?,
         }
@@ -325,29 +330,29 @@ fn check_type_is_free(editor: &Editor<'_>, table: &Table, column: &Column) -> Re
 /// Returns `typed` with its expressions bound again, after the columns in `changed` have got new types.
 fn rebind_expressions(editor: &Editor<'_>, typed: &Table, changed: &BTreeSet<ColumnId>) -> Result<Table> {
     let (mut new, env) = (typed.clone(), editor.env());
-    let parse = |expr: &StoredExpr| parse_expr(&expr.to_sql(typed, |relation| relation.to_string())?);
+    let parse = |expr: &StoredExpr| parse_stored(expr, typed, env);
     let depends = |expr: &StoredExpr| expr.columns().any(|used| changed.contains(&used));
     for Column { name, ty, default, .. } in new.columns.iter_mut().filter(|column| changed.contains(&column.id)) {
         let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = default else { continue };
-        let bound = column::bind_assignment(editor, typed, &parse(expr)?, *ty, "DEFAULT expressions", |_| {
+        let bound = column::bind_assignment(editor, typed, &parse(expr)?.0, *ty, "DEFAULT expressions", |_| {
             let ty = ty.without_modifier();
             error!(DATATYPE_MISMATCH, "default for column \"{name}\" cannot be cast automatically to type {ty}")
         })?;
         *expr = to_stored(&bound, typed)?;
     }
     for check in new.checks.iter_mut().filter(|check| depends(&check.expr)) {
-        let bound = bind_standalone(&parse(&check.expr)?, Some(typed), Some(Type::BOOL), "check constraints", env)?;
+        let bound = bind_standalone(&parse(&check.expr)?.0, Some(typed), Some(Type::BOOL), "check constraints", env)?;
         check.expr = to_stored(&bound, typed)?;
     }
     for index in &mut new.indexes {
         for key in &mut index.keys {
             if let KeyPart::Expression(expr, _) = &key.part {
-                let bound = index::bind_immutable(&parse(expr)?, typed, false, env)?;
+                let bound = index::bind_immutable(&parse(expr)?.0, typed, false, env)?;
                 key.part = KeyPart::Expression(to_stored(&bound, typed)?, bound.ty);
             }
         }
         if let Some(predicate) = &mut index.predicate {
-            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?, typed, true, env)?, typed)?;
+            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?.0, typed, true, env)?, typed)?;
         }
         index::check_keys(typed, index)?;
     }

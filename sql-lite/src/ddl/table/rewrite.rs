@@ -25,7 +25,7 @@ async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option
         return Ok(None);
     }
     editor.context.catalog.lock_table(table.header.id).await?;
-    Ok(Some(Scan::new(editor.txn(), table)))
+    Ok(Some(Scan::new(editor.txn(), table, &editor.context.memory)))
 }
 
 /// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.

@@ -77,6 +77,11 @@ impl CopyDecoder {
         Ok(())
     }
 
+    /// Returns the memory of the input that is buffered, in bytes.
+    pub(crate) const fn buffer_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Returns the next complete row, with the type modifiers applied. `at_end` says that no more data follows.
     pub(crate) fn next_row(&mut self, at_end: bool, env: &Environment) -> Result<Option<Vec<Datum>>> {
         if self.options.is_binary() {

@@ -6,7 +6,7 @@ use super::options::{CopyOptions, Format, Header};
 use super::{END_MARKER, ESCAPES, SIGNATURE};
 use crate::context::Environment;
 use crate::error::{Result, error};
-use crate::value::{Datum, Type, write_binary, write_text};
+use crate::value::{Datum, Type, check_row_size, write_binary, write_text};
 
 pub(crate) struct CopyEncoder {
     options: CopyOptions,
@@ -45,7 +45,10 @@ impl CopyEncoder {
                 write_text(value, *ty, env, &mut text)?;
             }
             self.write_field(position, (!value.is_null()).then_some(&text), self.force_quote[position], &mut line);
+            // One large value, or a long string for NULL, can be repeated in every column.
+            check_row_size(line.len())?;
         }
+        env.add_work(line.len())?;
         line.push(b'\n');
         Ok(line.into())
     }
@@ -63,6 +66,7 @@ impl CopyEncoder {
             if !value.is_null() {
                 let start = out.len();
                 write_binary(value, *ty, &mut out)?;
+                check_row_size(out.len())?;
                 let length = i32::try_from(out.len() - start).map_err(too_large)?;
                 out[start - 4..start].copy_from_slice(&length.to_be_bytes());
             }

@@ -1,5 +1,6 @@
 //! Describes each plan node by a title and properties, independently of the output format.
 
+use std::cell::Cell;
 use std::ops::Bound;
 
 use flotilla_types::{Strength, Wait};
@@ -13,7 +14,10 @@ use crate::plan::{
     Action, AggregateCall, Call, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Modify, Plan, Scan,
     SetOperator, SortKey, Var, Vars, display_expr,
 };
-use crate::schema::{Index, KeyPart, Table, quote_identifier};
+use crate::schema::{Index, KeyPart, Oid, Table, quote_identifier};
+
+/// The total length after which expressions are left out, in bytes. Each can be much longer than its source.
+const EXPRESSION_BYTES_MAX: usize = 4 << 20;
 
 /// A node of the output.
 #[derive(Default)]
@@ -58,6 +62,8 @@ pub(super) struct Describer<'a> {
     pub(super) env: &'a Environment,
     pub(super) profile: &'a Profile,
     pub(super) options: ExplainOptions,
+    /// The length of the expressions so far, in bytes.
+    pub(super) expression_bytes: Cell<usize>,
 }
 
 impl<'a> Describer<'a> {
@@ -75,6 +81,8 @@ impl<'a> Describer<'a> {
                 item.children.splice(..0, bodies);
                 item
             }
+            // The numbers of rows below the barrier would tell which of the hidden ones satisfy a condition.
+            Plan::Barrier { view, .. } if self.options.analyze && !self.owns(*view) => self.node(plan),
             _ => {
                 Item { children: plan.inputs().into_iter().map(|input| self.item(input)).collect(), ..self.node(plan) }
             }
@@ -89,6 +97,10 @@ impl<'a> Describer<'a> {
             }
         }
         item
+    }
+
+    fn owns(&self, view: Oid) -> bool {
+        self.env.snapshot.get(view).is_some_and(|view| self.env.owns(&self.env.user, view.header()))
     }
 
     fn labelled(&self, label: String, plan: &Plan) -> Item<'a> {
@@ -144,6 +156,10 @@ impl<'a> Describer<'a> {
                 (SetOperator::Except, true) => "HashSetOp Except All",
                 (SetOperator::Except, false) => "HashSetOp Except",
             }),
+            Plan::Barrier { view, .. } => {
+                let name = self.env.snapshot.get(*view).map_or("", |view| view.header().name.as_str());
+                Item::new("Subquery Scan").on(name, name)
+            }
             Plan::CteScan { .. } => Item::new("CTE Scan"),
             Plan::Recursive(_) => Item::new("Recursive Union"),
             Plan::Lock { targets, .. } => {
@@ -270,7 +286,12 @@ impl<'a> Describer<'a> {
     }
 
     fn expr(&self, expr: &Expr) -> String {
-        display_expr(expr, self.vars, self.env)
+        if self.expression_bytes.get() > EXPRESSION_BYTES_MAX {
+            return "...".to_owned();
+        }
+        let text = display_expr(expr, self.vars, self.env);
+        self.expression_bytes.set(self.expression_bytes.get() + text.len());
+        text
     }
 }
 

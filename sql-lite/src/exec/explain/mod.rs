@@ -5,6 +5,7 @@
 
 mod describe;
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +49,10 @@ pub(crate) async fn explain(
         predict_spans(&statement.plan, &mut runtime).await;
     }
     let profile = runtime.profile.take().unwrap_or_default();
-    let root = Describer { vars: &statement.vars, env: &context.env, profile: &profile, options }.item(&statement.plan);
+    let (vars, env) = (&statement.vars, &context.env);
+    let root =
+        Describer { vars, env, profile: &profile, options, expression_bytes: Cell::new(0) }.item(&statement.plan);
+    env.check_canceled()?;
     if options.json { json_document(&root, totals, options) } else { Ok(text_lines(&root, totals, options)) }
 }
 

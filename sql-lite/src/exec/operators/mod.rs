@@ -133,6 +133,7 @@ impl<'p> Node<'p> {
             Plan::With { ctes, input } => Box::new(cte::With { ctes, input: node(input)? }),
             Plan::CteScan { cte, vars } => Box::new(cte::CteScan::new(*cte, vars)),
             Plan::Recursive(union) => Box::new(cte::RecursiveUnion::new(union, runtime)?),
+            Plan::Barrier { input, .. } => Box::new(simple::Barrier(node(input)?)),
             Plan::Lock { input, targets } => Box::new(lock::Lock::new(plan, input, targets, runtime)?),
             Plan::Modify(modify) => Box::new(modify::ModifyTable::new(modify, runtime)?),
         };
@@ -154,6 +155,7 @@ impl<'p> Node<'p> {
         runtime.tick().await;
         let start = runtime.start_timer();
         let has_row = self.operator.next_dyn(runtime).await?;
+        runtime.check_memory()?;
         runtime.record_call(self.plan, start, has_row);
         self.is_exhausted = !has_row;
         Ok(has_row)

@@ -33,9 +33,9 @@ impl Rows {
         self.values.extend(row);
         self.len += 1;
         assert_eq!(self.values.len(), self.len * self.width, "a row has the wrong number of columns");
-        let bytes: usize = self.get(self.len - 1).iter().map(Datum::size_bytes).sum();
+        self.memory.hold(&self.values[(self.len - 1) * self.width..])?;
         // The extra bytes pay for what operators keep for each row, such as its place in a sort order.
-        self.memory.grow(bytes + if self.width > 0 { 2 * size_of::<usize>() } else { 0 })
+        self.memory.grow(if self.width > 0 { 2 * size_of::<usize>() } else { 0 })
     }
 
     pub(super) fn clear(&mut self) {
@@ -71,7 +71,8 @@ impl KeyTable {
         if let Some(number) = self.get(key) {
             return Ok((number, false));
         }
-        self.memory.grow(Self::ENTRY_BYTES + key.iter().map(Datum::size_bytes).sum::<usize>())?;
+        self.memory.hold(key)?;
+        self.memory.grow(Self::ENTRY_BYTES)?;
         let number = self.numbers.len();
         self.numbers.insert(key.into(), number);
         Ok((number, true))

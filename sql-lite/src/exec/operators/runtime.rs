@@ -23,6 +23,8 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
+    /// The error for a value that was written to a slot although it exceeds the budget.
+    overflow: Option<SqlError>,
     in_lists: InLists,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) ctes: Ctes<'p>,
@@ -62,6 +64,7 @@ impl<'p> Runtime<'p> {
             context,
             parameters,
             slots: vec![Datum::Null; statement.vars.count()],
+            overflow: None,
             in_lists: InLists::default(),
             subqueries: Subqueries::default(),
             ctes: Ctes::default(),
@@ -103,23 +106,33 @@ impl<'p> Runtime<'p> {
         self.get(var).clone()
     }
 
+    /// Writes a slot. The value is charged to the statement, because the slot keeps it after its operator has ended.
     pub(super) fn set(&mut self, var: Var, value: Datum) {
         self.slots[var.0] = value;
+        if let Err(error) = self.context.memory.track(&self.slots[var.0]) {
+            self.overflow = Some(error);
+        }
+    }
+
+    /// Fails if the values that were passed to [`Self::set`] exceed the budget.
+    pub(super) fn check_memory(&mut self) -> Result<()> {
+        self.overflow.take().map_or(Ok(()), Err)
     }
 
     pub(in crate::exec) fn values(&self, vars: &[Var]) -> impl Iterator<Item = Datum> {
         vars.iter().map(|var| self.read(*var))
     }
 
+    /// Writes a row whose values have been charged already.
     pub(super) fn load(&mut self, vars: &[Var], row: &[Datum]) {
         for (var, value) in vars.iter().zip(row) {
-            self.set(*var, value.clone());
+            self.slots[var.0] = value.clone();
         }
     }
 
     pub(super) fn copy(&mut self, from: &[Var], to: &[Var]) {
         for (from, to) in from.iter().zip(to) {
-            self.set(*to, self.get(*from).clone());
+            self.slots[to.0] = self.get(*from).clone();
         }
     }
 

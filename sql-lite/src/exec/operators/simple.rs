@@ -7,6 +7,10 @@ use crate::functions::{Args, Body, RowSet};
 use crate::plan::{Call, Expr, Var};
 use crate::value::Datum;
 
+/// The memory of a row that a set-returning function has computed in advance, without its contents, in bytes.
+const SCALAR_ROW_BYTES: usize = 48;
+const RECORD_ROW_BYTES: usize = 256;
+
 pub(super) struct Values<'p> {
     vars: &'p [Var],
     rows: &'p [Vec<Expr>],
@@ -32,10 +36,23 @@ impl<'p> Operator<'p> for Values<'p> {
         self.memory.shrink(usize::MAX);
         for (var, expr) in self.vars.iter().zip(row) {
             let value = runtime.eval(expr).await?;
-            self.memory.grow(value.size_bytes())?;
+            self.memory.hold_shared(&value)?;
             runtime.set(*var, value);
         }
         Ok(true)
+    }
+}
+
+/// Passes its input through. A barrier restricts only the optimizer.
+pub(super) struct Barrier<'p>(pub(super) Node<'p>);
+
+impl<'p> Operator<'p> for Barrier<'p> {
+    fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.0.open(runtime, demand);
+    }
+
+    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        self.0.next(runtime).await
     }
 }
 
@@ -79,7 +96,7 @@ impl<'p> Operator<'p> for Compute<'p> {
         memory.shrink(usize::MAX);
         for (var, expr) in self.exprs {
             let value = runtime.eval(expr).await?;
-            memory.grow(value.size_bytes())?;
+            memory.hold_shared(&value)?;
             runtime.set(*var, value);
         }
         Ok(true)
@@ -121,7 +138,11 @@ impl<'p> ProjectSet<'p> {
                 Body::Set(body) => body(args)?,
                 // A scalar function in `FROM` yields exactly one row.
                 Body::Scalar(_) | Body::Effect(_) if is_skipped => Box::new(std::iter::once(Ok(Datum::Null))),
-                Body::Scalar(body) => Box::new(std::iter::once(body(args))),
+                Body::Scalar(body) => {
+                    let value = body(args)?;
+                    runtime.memory().track(&value)?;
+                    Box::new(std::iter::once(Ok(value)))
+                }
                 Body::Effect(effect) => {
                     let context = runtime.context;
                     Box::new(std::iter::once(context.effects.call(effect, values.clone(), context).await))
@@ -129,8 +150,9 @@ impl<'p> ProjectSet<'p> {
                 _ => return Err(SqlError::internal(format!("{} does not return a set", call.function.name))),
             };
             // A set keeps its arguments or their parts. One that knows its length has computed its rows in advance.
-            let bytes = values.iter().map(Datum::size_bytes).sum::<usize>() + set.size_hint().0 * size_of::<Datum>();
-            self.memory.grow(bytes)?;
+            let row_bytes = if call.function.columns.len() > 1 { RECORD_ROW_BYTES } else { SCALAR_ROW_BYTES };
+            self.memory.hold(&values)?;
+            self.memory.grow(set.size_hint().0.saturating_mul(row_bytes))?;
             self.sets.push(set.fuse());
         }
         Ok(())

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use flotilla_kv::KeyWrite;
 use flotilla_types::{Key, Strength, Wait};
 
+use super::ELEMENT_BYTES;
 use super::row::{Entry, index_codec, unique_violation};
-use super::{ELEMENT_BYTES, element_bytes};
 use crate::codec::storage_span;
 use crate::context::{Environment, Reservation, Transaction};
 use crate::error::{Result, SqlError};
@@ -77,7 +77,10 @@ impl Batch {
         mut positions: impl Iterator<Item = usize>,
         env: &Environment,
     ) -> Result<()> {
-        self.memory.grow(change.old.iter().chain(&change.new).map(|row| element_bytes(row)).sum())?;
+        for row in change.old.iter().chain(&change.new) {
+            self.memory.hold(row)?;
+            self.memory.grow(ELEMENT_BYTES)?;
+        }
         positions.try_for_each(|position| self.add_to_index(&change, position, env))?;
         self.changes.push(change);
         Ok(())

@@ -76,9 +76,15 @@ impl StatementWrites {
         arbiters: &[usize],
         rows: &[Vec<Datum>],
     ) -> Result<()> {
-        // `find_conflict` reports an invalid row when its turn comes.
-        let keys = rows.iter().flat_map(|row| self.proposed_keys(target, arbiters, row).unwrap_or_default());
-        let keys: Vec<_> = keys.collect();
+        let (mut keys, mut memory) = (Vec::new(), self.context.memory.reserve());
+        for row in rows {
+            self.context.env.work.yield_if_due().await;
+            // `find_conflict` reports an invalid row when its turn comes.
+            for (position, key) in self.proposed_keys(target, arbiters, row).unwrap_or_default() {
+                memory.grow(key.as_bytes().len())?;
+                keys.push((position, key));
+            }
+        }
         self.conflicts.prefetch(target, &keys, &self.context).await
     }
 

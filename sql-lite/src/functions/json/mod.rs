@@ -80,7 +80,7 @@ fn element(args: Args<'_>) -> Result<Option<View<'_>>> {
 fn follow(args: Args<'_>) -> Result<Option<View<'_>>> {
     let path = if let Datum::Array(path) = &args[1] { &path.elements } else { &args.values[1..] };
     let mut view = View::of(&args.values[0])?;
-    let mut limit = WorkLimit::new("the path into a json value", &args.env.work);
+    let mut limit = WorkLimit::new("the path into a json value", args.env);
     for step in path {
         // Each step scans the rest of a `json` value again.
         limit.add(if let View::Text(text) = view { text.len() } else { 1 })?;
@@ -175,7 +175,7 @@ fn contains(args: Args<'_>, outer: usize, inner: usize) -> Result<Datum> {
     let (outer, inner) = (args[outer].as_jsonb()?, args[inner].as_jsonb()?);
     Ok(match outer {
         Json::Array(elements) if is_scalar(inner) => elements.contains(inner).into(),
-        _ => contains_nested(outer, inner, &mut WorkLimit::new("the jsonb containment test", &args.env.work))?.into(),
+        _ => contains_nested(outer, inner, &mut WorkLimit::new("the jsonb containment test", args.env))?.into(),
     })
 }
 

@@ -53,7 +53,7 @@ fn substring(args: Args<'_>) -> Result<Datum> {
 
 fn position(args: Args<'_>) -> Result<Datum> {
     let (bytes, wanted) = (args[0].as_bytes()?, args[1].as_bytes()?);
-    let mut limit = WorkLimit::new("the search in a bytea value", &args.env.work);
+    let mut limit = WorkLimit::new("the search in a bytea value", args.env);
     'starts: for start in 0..(bytes.len() + 1).saturating_sub(wanted.len()) {
         for (actual, expected) in bytes[start..].iter().zip(wanted) {
             limit.add(1)?;

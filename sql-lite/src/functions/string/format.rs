@@ -58,7 +58,7 @@ fn format(args: Args<'_>) -> Result<Datum> {
     if args[0].is_null() {
         return Ok(Datum::Null);
     }
-    let limit = WorkLimit::new("format", &args.env.work);
+    let limit = WorkLimit::new("format", args.env);
     let mut formatter = Formatter { args, limit, rest: args[0].as_str()?, next_argument: 1, out: String::new() };
     while let Some((plain, rest)) = formatter.rest.split_once('%') {
         formatter.rest = rest;

@@ -3,7 +3,7 @@
 //! The operators take a backslash as the escape character. For an `ESCAPE` clause, the parser first passes the pattern
 //! to `like_escape`.
 
-use crate::context::WorkMeter;
+use crate::context::Environment;
 use crate::error::{Result, error};
 use crate::functions::aggregate::content;
 use crate::functions::declared::*;
@@ -49,13 +49,13 @@ impl Mode {
 }
 
 fn like(args: Args<'_>, mode: Mode) -> Result<bool> {
-    matches(content(&args[0])?, content(&args[1])?, mode, &args.env.work)
+    matches(content(&args[0])?, content(&args[1])?, mode, args.env)
 }
 
 /// Matches without recursion. After a mismatch only the last `%` needs to take more input, because it can absorb
 /// whatever an earlier one could.
-fn matches(mut input: &[u8], mut pattern: &[u8], mode: Mode, work: &WorkMeter) -> Result<bool> {
-    let mut limit = WorkLimit::new("the LIKE pattern", work);
+fn matches(mut input: &[u8], mut pattern: &[u8], mode: Mode, env: &Environment) -> Result<bool> {
+    let mut limit = WorkLimit::new("the LIKE pattern", env);
     let mut after_wildcard = None;
     loop {
         limit.add(1)?;
@@ -120,8 +120,8 @@ mod tests {
         #[test]
         fn agrees_with_exhaustive_search(input in "[aéè%]{0,6}", pattern in r"([aéè]|%|%|_|\\[%a]){0,5}") {
             let expected = reference(&Vec::from_iter(input.chars()), &Vec::from_iter(pattern.chars()));
-            let work = WorkMeter::default();
-            prop_assert_eq!(matches(input.as_bytes(), pattern.as_bytes(), Mode::Text, &work), Ok(expected));
+            let env = Environment::for_test();
+            prop_assert_eq!(matches(input.as_bytes(), pattern.as_bytes(), Mode::Text, &env), Ok(expected));
         }
     }
 }

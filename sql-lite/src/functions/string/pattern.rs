@@ -12,7 +12,7 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson;
 
 use super::regex_syntax::{Flags, too_complex, translate};
-use crate::context::WorkMeter;
+use crate::context::Environment;
 use crate::error::{Result, SqlError};
 use crate::functions::limit::WorkLimit;
 
@@ -80,11 +80,11 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(text: &'a str, source: &str, flags: Flags, work: &'a WorkMeter) -> Result<Self> {
+    pub(super) fn new(text: &'a str, source: &str, flags: Flags, env: &'a Environment) -> Result<Self> {
         let pattern = Pattern::cached(source, flags)?;
         // The cache is ignored, because the count must not depend on what the thread has run before.
-        work.add(pattern.dfa.get_nfa().states().len() * COMPILE_STEPS);
-        Ok(Self { pattern, text, limit: WorkLimit::new("the regular expression search", work) })
+        env.add_work(pattern.dfa.get_nfa().states().len() * COMPILE_STEPS)?;
+        Ok(Self { pattern, text, limit: WorkLimit::new("the regular expression search", env) })
     }
 
     pub(super) fn has_match(mut self) -> Result<bool> {

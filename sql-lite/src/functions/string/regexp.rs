@@ -44,7 +44,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
 
 /// Prepares to search the first argument for the second.
 fn search(args: Args<'_>, flags: Flags) -> Result<Search<'_>> {
-    Search::new(args.values[0].as_str()?, args[1].as_str()?, flags, &args.env.work)
+    Search::new(args.values[0].as_str()?, args[1].as_str()?, flags, args.env)
 }
 
 fn is_match(args: Args<'_>, letters: &str) -> Result<bool> {
@@ -109,7 +109,7 @@ fn regexp_matches(args: Args<'_>) -> Result<RowSet> {
 fn regexp_replace(args: Args<'_>) -> Result<Datum> {
     let text = args[0].as_str()?;
     let (mut out, mut copied) = (String::new(), 0);
-    let mut limit = WorkLimit::new("regexp_replace", &args.env.work);
+    let mut limit = WorkLimit::new("regexp_replace", args.env);
     for captures in selected_matches(args, 3)? {
         let captures = captures?;
         append(&mut out, &text[copied..captures.get_match().start()])?;
@@ -160,7 +160,7 @@ fn split_to_table(args: Args<'_>) -> Result<RowSet> {
 }
 
 fn substring(args: Args<'_>, pattern: &str) -> Result<Datum> {
-    let found = Search::new(args[0].as_str()?, pattern, Flags::default(), &args.env.work)?.matches(0).next();
+    let found = Search::new(args[0].as_str()?, pattern, Flags::default(), args.env)?.matches(0).next();
     Ok(found.transpose()?.and_then(|captures| groups(&captures).next()).into())
 }
 

@@ -54,7 +54,9 @@ impl Services {
         let (mut runner, placement) =
             Runner::new(Arc::clone(&peers) as _, router.clone(), events.clone(), Arc::clone(&ids), seed);
         let jobs = Jobs::new(router.clone(), events.clone());
-        let mut job_runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
+        // Random faults crash nodes far more often than real ones, and a run has no operator to resume a job.
+        let runner_config = RunnerConfig { owner_failures_max: u32::MAX, ..RunnerConfig::default() };
+        let mut job_runner = JobRunner::new(jobs.clone(), runner_config);
         register_jobs(&mut job_runner, &(Arc::clone(&peers) as _));
         let nodes = Nodes::new(router.clone(), jobs.clone(), events.clone());
         let sql = new_engine(router.clone(), jobs.clone(), events.clone(), Arc::clone(&ids), &mut job_runner, seed);

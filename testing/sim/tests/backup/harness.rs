@@ -9,7 +9,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{BackupConfig, Backups, Manifest, PrefixRewrite, RestoreTarget};
+use flotilla_backup::{BackupConfig, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreTarget};
 use flotilla_kv::{KvError, ScanRequest, TxnConfig, WatchConfig};
 use flotilla_sim::{Cluster, Recorder};
 use flotilla_sql_lite::{ConnectOptions, Engine};
@@ -24,8 +24,12 @@ pub(super) use crate::coordination::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECO
 /// With these sizes, a hundred keys take many files, writes and checkpoints.
 pub(crate) const CONFIG: BackupConfig =
     BackupConfig { file_bytes: 400, batch_bytes: 200, checkpoint_interval: Duration::from_millis(20) };
-pub(super) const RUNNER: RunnerConfig =
-    RunnerConfig { lease_duration: Duration::from_secs(6), poll_interval: Duration::from_millis(500), running_max: 4 };
+pub(super) const RUNNER: RunnerConfig = RunnerConfig {
+    lease_duration: Duration::from_secs(6),
+    poll_interval: Duration::from_millis(500),
+    running_max: 4,
+    owner_failures_max: u32::MAX,
+};
 /// A seed that selects a GC TTL of eight seconds.
 pub(super) const SHORT_GC_TTL: u64 = 4;
 /// The prefix of the keys that [`BackupCluster::fill`] writes.
@@ -69,7 +73,7 @@ impl BackupNode {
         let (events, _) = EventLog::new(router.clone(), StoreId(store).into());
         let jobs = Jobs::new(router.clone(), events.clone());
         let id: ClusterId = format!("{cluster_id:032x}").parse().unwrap();
-        let (storage, sql) = (storage.provider(router.clock()), engine.restore_catalog());
+        let (storage, sql) = (storage.provider(store, router.clock()), engine.restore_catalog());
         let backups = Backups::new(router, jobs.clone(), events.clone(), id, storage, sql, CONFIG);
         Self { backups, jobs, events, engine, store }
     }
@@ -93,6 +97,8 @@ impl BackupNode {
 pub(super) struct BackupCluster {
     scenario: Scenario,
     pub(super) storage: MemoryStorage,
+    /// What the requests of this harness name.
+    pub(super) location: BackupLocation,
     seed: u64,
     /// The stores that have started their services since their last crash.
     nodes: BTreeMap<u64, BackupNode>,
@@ -123,7 +129,7 @@ impl BackupCluster {
     pub(super) fn build(seed: u64, txn: TxnConfig, storage: MemoryStorage) -> Self {
         let watch = WatchConfig { batch_bytes: CONFIG.file_bytes, ..WatchConfig::default() };
         let scenario = Scenario::on(Cluster::with_coordination(seed, OTHER_GATEWAY, txn, watch));
-        let mut sim = Self { scenario, storage, seed, nodes: BTreeMap::new(), copies: 0 };
+        let mut sim = Self { scenario, storage, location: URL.into(), seed, nodes: BTreeMap::new(), copies: 0 };
         sim.start_services();
         sim
     }
@@ -153,6 +159,12 @@ impl BackupCluster {
         if self.nodes.remove(&store).is_some() {
             self.crash(store, down);
         }
+    }
+
+    /// Forgets the services of all stores, because they have restarted, and starts new ones.
+    pub(super) fn restart_services(&mut self) {
+        self.nodes.clear();
+        self.start_services();
     }
 
     /// Sets whether stores 1 to 3 run jobs.
@@ -286,23 +298,24 @@ impl BackupCluster {
     }
 
     pub(super) fn start_backup(&mut self, incremental: bool) -> Result<JobId, SystemError> {
-        let id = self.id();
-        Ok(self.request(async |node, deadline| node.backups.create(id, URL, incremental, deadline).await)?.id)
+        let (id, location) = (self.id(), self.location.clone());
+        Ok(self.request(async |node, deadline| node.backups.create(id, location, incremental, deadline).await)?.id)
     }
 
     pub(super) fn start_verify(&mut self, at: Option<Timestamp>) -> Result<JobId, SystemError> {
-        let id = self.id();
-        Ok(self.request(async |node, deadline| node.backups.verify(id, URL, at, deadline).await)?.id)
+        let (id, location) = (self.id(), self.location.clone());
+        Ok(self.request(async |node, deadline| node.backups.verify(id, location, at, deadline).await)?.id)
     }
 
     pub(super) fn start_restore(&mut self, target: RestoreTarget, at: Option<Timestamp>) -> Result<JobId, SystemError> {
-        let id = self.id();
-        Ok(self.request(async |node, deadline| node.backups.restore(id, URL, target, at, deadline).await)?.id)
+        let (id, location) = (self.id(), self.location.clone());
+        Ok(self.request(async |node, deadline| node.backups.restore(id, location, target, at, deadline).await)?.id)
     }
 
     /// Returns the manifests of all backups, oldest first.
     pub(super) fn manifests(&mut self) -> Vec<Manifest> {
-        let listed = self.request(async |node, deadline| node.backups.list(URL, deadline).await).unwrap();
+        let location = self.location.clone();
+        let listed = self.request(async |node, deadline| node.backups.list(location, deadline).await).unwrap();
         listed.into_iter().map(|(_, manifest)| manifest.unwrap()).collect()
     }
 

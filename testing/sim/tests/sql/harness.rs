@@ -54,9 +54,14 @@ impl SqlCluster {
     }
 
     pub(crate) fn connect_as(&mut self, node: u64, user: &str, database: &str) -> Result<Connection, SqlError> {
+        let (user, database) = (user.to_owned(), database.to_owned());
+        self.connect_with(node, ConnectOptions { user, database, ..ConnectOptions::default() })
+    }
+
+    /// Connects with `options`, except for the process id.
+    pub(crate) fn connect_with(&mut self, node: u64, options: ConnectOptions) -> Result<Connection, SqlError> {
         self.connections += 1;
-        let (user, database, process_id) = (user.to_owned(), database.to_owned(), self.connections);
-        let options = ConnectOptions { user, database, process_id, ..ConnectOptions::default() };
+        let options = ConnectOptions { process_id: self.connections, ..options };
         let engine = self.engine(node);
         let session = self.call(node, async move { engine.connect(options).await })?;
         Ok(Connection { node, session: Arc::new(Mutex::new(session)) })

@@ -52,7 +52,7 @@ fn assert_states(cases: &[(&str, String)], mut run: impl FnMut(&str) -> &'static
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-fn list(item: &str, count: usize) -> String {
+pub(super) fn list(item: &str, count: usize) -> String {
     vec![item; count].join(", ")
 }
 
@@ -242,7 +242,7 @@ fn short_statements_cannot_hold_unbounded_memory() {
         let mut sql = SqlCluster::new(1);
         let a = sql.connect(1);
         let large: Vec<_> = (0..8).map(|n| format!("repeat('x', {})", 10_000_000 + n)).collect();
-        assert_eq!(sql.error(&a, &format!("SELECT num_nulls({})", large.join(", "))), "54000");
+        assert_eq!(sql.error(&a, &format!("SELECT num_nulls({})", large.join(", "))), "53200");
         assert_eq!(sql.error(&a, &format!("SELECT {}", large.join(", "))), "53200");
         assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1{})", ",1".repeat(200_000))), "54000");
         sql.run(&a, "SET statement_memory = '1MB'");

@@ -43,6 +43,18 @@ const SPECIAL: &[(&str, &str)] = &[
     ("timestamptz", "({<date>|<timestamp>})::timestamptz{|(0)}"),
 ];
 
+/// Expressions whose values have tens or hundreds of kilobytes.
+const LARGE: &[(&str, &str)] = &[
+    ("_int4", "ARRAY(SELECT generate_series(1, {100|3000}))"),
+    ("_text", "{string_to_array(repeat('ab,', 3000), ',')|ARRAY(SELECT repeat('x', 5000) FROM generate_series(1, 9))}"),
+    ("bpchar", "'a'::char({2000|100000})"),
+    ("bytea", "repeat('x', {2000|100000})::bytea"),
+    ("json", "('[' || repeat('[1], ', 3000) || '0]')::json"),
+    ("jsonb", "('[' || repeat('[1], ', 3000) || '0]')::jsonb"),
+    ("numeric", "repeat('7', 3000)::numeric"),
+    ("text", "repeat({'x'|'é'|'a, '|'%_'|'/*'}, {1000|50000})"),
+];
+
 impl Generator {
     /// Returns an expression of type `ty`.
     pub(super) fn expr(&mut self, ty: &str) -> String {
@@ -65,6 +77,9 @@ impl Generator {
     }
 
     fn leaf(&mut self, ty: &str) -> String {
+        if let Some((_, template)) = LARGE.iter().find(|(name, _)| *name == ty).filter(|_| self.chance(8)) {
+            return self.expand(template);
+        }
         let columns: Vec<_> =
             self.scope.iter().filter(|column| column.1 == ty).map(|column| column.0.clone()).collect();
         if columns.is_empty() || self.chance(30) { self.constant(ty) } else { self.pick(&columns) }

@@ -11,14 +11,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_sql_lite::{Format, Session, SqlError, SqlState};
+use flotilla_sql_lite::{ConnectOptions, Format, Session, SqlError, SqlState};
 
 use self::generator::Generator;
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 use super::limits::{cancel_after, memory_bytes};
+use crate::allocator::peak_growth;
 
 /// Virtual time after which a statement that waits, for example for the other session's lock, is cancelled.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The memory budget of a statement.
+const STATEMENT_MEMORY: &str = "4MB";
+/// The most that the process may really allocate during a statement, in bytes. Besides the budget, this allows for one
+/// function call with a few copies of the largest value, and for the three simulated stores.
+const PEAK_BYTES_MAX: usize = 96 << 20;
 
 #[test]
 fn random_statements_cause_no_internal_error_and_leave_their_session_usable() {
@@ -35,25 +41,30 @@ fn random_statements_cause_no_internal_error_and_leave_their_session_usable() {
     });
 }
 
-/// Runs statements in two sessions, counts their outcomes, and returns the descriptions of the internal errors.
+/// Runs statements in two sessions, counts their outcomes, and returns the descriptions of the internal errors
+/// and of the statements that allocated too much.
 fn run_seed(seed: u64, statements: u64, outcomes: &mut BTreeMap<&'static str, u64>) -> Vec<String> {
     let (mut sql, mut generator, mut failures) = (SqlCluster::new(seed), Generator::new(seed), Vec::new());
     let observer = sql.connect(1);
-    let mut sessions = [sql.connect(1), sql.connect(1)];
+    let mut sessions = [connect(&mut sql), connect(&mut sql)];
     sql.run(&sessions[0], &generator.schema());
     for _ in 0..statements {
         let session = &mut sessions[usize::from(generator.chance(10))];
         let text = generator.statement();
         let context = format!("seed {seed}: {text}");
-        let result = run(&mut sql, session, &mut generator, text).unwrap_or_else(|| panic!("no end: {context}"));
+        let (result, peak) = peak_growth(|| run(&mut sql, session, &mut generator, text));
+        let result = result.unwrap_or_else(|| panic!("no end: {context}"));
+        if peak > PEAK_BYTES_MAX {
+            failures.push(format!("allocated {peak} bytes: {context}"));
+        }
         let state = result.as_ref().map_or_else(|error| error.state, |()| SqlState::SUCCESSFUL_COMPLETION);
         *outcomes.entry(state.code()).or_default() += 1;
         match result {
             Err(error) if state.code().starts_with("XX") => failures.push(format!("{error}: {context}")),
             // A statement has called `pg_terminate_backend`.
-            Err(_) if state == SqlState::ADMIN_SHUTDOWN => *session = sql.connect(1),
+            Err(_) if state == SqlState::ADMIN_SHUTDOWN => *session = connect(&mut sql),
             Err(_) if generator.chance(85) => match sql.try_run(session, "ROLLBACK; SELECT 1") {
-                Err(error) if error.state == SqlState::ADMIN_SHUTDOWN => *session = sql.connect(1),
+                Err(error) if error.state == SqlState::ADMIN_SHUTDOWN => *session = connect(&mut sql),
                 result => assert_eq!(result.map(|client| client.rows().concat()), Ok(vec!["1".into()]), "{context}"),
             },
             _ => {}
@@ -62,6 +73,13 @@ fn run_seed(seed: u64, statements: u64, outcomes: &mut BTreeMap<&'static str, u6
     sql.call(1, async move { drop(sessions) });
     assert_eq!(memory_bytes(&observer), 0, "seed {seed}: the closed sessions still hold memory");
     failures
+}
+
+/// Connects with the small budget as the value that `RESET` restores.
+fn connect(sql: &mut SqlCluster) -> Connection {
+    let settings = vec![("statement_memory".to_owned(), STATEMENT_MEMORY.to_owned())];
+    let (user, database) = ("root".to_owned(), "flotilla".to_owned());
+    sql.connect_with(1, ConnectOptions { user, database, settings, ..ConnectOptions::default() }).unwrap()
 }
 
 /// Runs a statement, and cancels it if it computes or waits for long. Returns `None` if even that does not end it.

@@ -58,6 +58,17 @@ const SESSION_COMMANDS: &[&str] = &[
     "TABLE {pg_attribute|pg_constraint|pg_indexes|pg_cursors|pg_stat_activity|information_schema.columns}",
 ];
 
+/// Statements and the item that replaces `$LIST` in them, [`COPIES`] times. `$BIG` is a value of two megabytes.
+const REPETITIONS: &[(&str, &str)] = &[
+    ("SELECT $LIST", "{ARRAY(SELECT $BIG) IS NULL|(SELECT $BIG) = ''|$BIG|EXISTS (SELECT $BIG ORDER BY 1)}"),
+    ("SELECT {greatest|concat|num_nulls|ROW}($LIST) IS NULL", "{$BIG|(SELECT $BIG)|$BIG::bytea}"),
+    ("SELECT $LIST FROM t {|GROUP BY k}", "{max|array_agg|min}($BIG) {|OVER ()} IS NULL"),
+    ("SELECT count(*) FROM ROWS FROM ($LIST)", "{unnest(ARRAY[$BIG])|concat($BIG)}"),
+    ("{|EXPLAIN ANALYZE|DECLARE c CURSOR WITH HOLD FOR} VALUES $LIST ORDER BY 1", "($BIG)"),
+    ("INSERT INTO w (c_text) VALUES $LIST {|ON CONFLICT DO NOTHING}", "($BIG)"),
+];
+const COPIES: usize = 100;
+
 impl Generator {
     /// Returns the statements that create and fill the tables.
     pub(super) fn schema(&mut self) -> String {
@@ -82,7 +93,12 @@ impl Generator {
         self.depth_left = 1 + self.below(3) as u32;
         let ty = self.pick(&TYPES);
         let statement = match self.below(100) {
-            0..45 => self.expand_one(QUERIES, ty),
+            0..2 => {
+                let (statement, item) = self.pick(REPETITIONS);
+                let item = self.expand(item).replace("$BIG", "repeat('x', 2000000)");
+                self.expand(statement).replace("$LIST", &vec![item; COPIES].join(", "))
+            }
+            2..45 => self.expand_one(QUERIES, ty),
             45..60 => {
                 self.add_table("t");
                 let function = self.function(&[SignatureKind::Scalar, SignatureKind::Operator], None).unwrap();

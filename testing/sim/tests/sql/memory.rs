@@ -1,0 +1,191 @@
+//! Memory: what statements, sessions and jobs really allocate, the shares of users, and eviction.
+
+use std::time::Duration;
+
+use super::harness::{Connection, Recorder, SqlCluster, with_stack};
+use super::limits::{list, memory_bytes};
+use crate::allocator::peak_growth;
+
+const MIB: usize = 1 << 20;
+
+/// Returns `item(0)`, `item(1)` and so on, with `separator` between them.
+fn numbered(count: usize, separator: &str, item: impl Fn(usize) -> String) -> String {
+    (0..count).map(item).collect::<Vec<_>>().join(separator)
+}
+
+/// Runs `text(0)`, `text(1)` and so on until one runs out of memory.
+#[track_caller]
+fn fill(sql: &mut SqlCluster, connection: &Connection, count_max: usize, text: impl Fn(usize) -> String) {
+    let error = (0..count_max).find_map(|number| sql.try_run(connection, &text(number)).err());
+    assert_eq!(error.as_ref().map(|error| error.state.code()), Some("53200"), "{}: {error:?}", text(0));
+}
+
+/// Each statement would keep 100 MB or more, in a different place.
+#[test]
+fn large_values_are_charged_wherever_a_statement_keeps_them() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let large = "repeat('x', 1000000)";
+        let columns = |definition: &str| numbered(100, ", ", |n| format!("c{n} text {definition}"));
+        sql.run(&a, &format!("CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (1, {large})"));
+        sql.run(&a, &format!("CREATE TABLE g (k int, {})", columns(&format!("GENERATED ALWAYS AS ({large}) STORED"))));
+        sql.run(&a, "CREATE TABLE u (k int); CREATE UNIQUE INDEX ON u (repeat(k::text, 1000000))");
+        sql.run(&a, &format!("PREPARE p AS SELECT {}", numbered(100, ", ", |n| format!("${} = ''", n + 1))));
+        sql.run(&a, "SET statement_memory = '4MB'");
+        let nested = |open: &str, close: &str| format!("{}SELECT 1{}", open.repeat(14), close.repeat(14));
+        let statements = [
+            format!("SELECT {}", list("ARRAY(SELECT repeat('x', 99999) FROM generate_series(1, 10)) IS NULL", 100)),
+            format!("SELECT {}", list(&format!("(SELECT {large}) IS NULL"), 100)),
+            format!("SELECT ARRAY[{}]", list(&format!("set_config('a.b', '', true) || {large}"), 100)),
+            format!("SELECT max(length(v)) FROM ({}) u", numbered(100, " UNION ALL ", |_| "SELECT v FROM t".into())),
+            format!("EXECUTE p ({})", list(large, 100)),
+            "INSERT INTO g (k) VALUES (1)".to_owned(),
+            "INSERT INTO u SELECT generate_series(1, 100) ON CONFLICT DO NOTHING".to_owned(),
+            nested("WITH w AS (UPDATE t SET (k, v) = (", ")) SELECT 1"),
+        ];
+        for text in &statements {
+            let (result, peak) = peak_growth(|| sql.try_run(&a, text).map(drop));
+            let state = result.map_err(|error| error.state.code());
+            assert!(state == Err("53200") && peak < 32 * MIB, "{state:?} after {peak} bytes: {text:.100}");
+        }
+        // A value counts only while it is in use, and only once in the first container that keeps it.
+        assert_eq!(sql.run(&a, &format!("SELECT count(*) FROM generate_series(1, 50) WHERE {large} <> ''")), ["50"]);
+        let sorted = "SELECT g, repeat('x', 100000) x FROM generate_series(1, 30) g ORDER BY x, -g OFFSET 0";
+        assert_eq!(sql.run(&a, &format!("SELECT count(x) FROM ({sorted}) s")), ["30"]);
+    });
+}
+
+#[test]
+fn text_that_repeats_a_large_part_is_bounded() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let copy = format!("COPY (SELECT {}) TO STDOUT (NULL '{}')", list("NULL", 1000), "x".repeat(200_000));
+        assert_eq!(sql.error(&a, &copy), "54000");
+        let error = sql.try_run(&a, "SELECT repeat('x', 1000000)::int").unwrap_err();
+        assert!(error.message.len() < 20_000, "{}", error.message.len());
+        assert_eq!(sql.error(&a, &format!("SELECT 1{}", "/*".repeat(200_000))), "54001");
+    });
+}
+
+#[test]
+fn an_index_build_that_needs_too_much_memory_fails_and_is_not_repeated() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t AS SELECT a FROM generate_series(1, 100) a");
+        let (state, peak) = peak_growth(|| sql.error(&a, "CREATE INDEX i ON t (repeat(a::text, 2000000))"));
+        assert!(state == "53200" && peak < 192 * MIB, "{state} after {peak} bytes");
+        assert_eq!(sql.run(&a, "SELECT to_regclass('i')"), ["NULL"]);
+    });
+}
+
+#[test]
+fn the_settings_and_descriptors_that_savepoints_keep_are_charged() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "BEGIN");
+        let set = "SELECT count(set_config('a.b' || g, repeat('x', 60000), false)) FROM generate_series(1, 50) g";
+        fill(&mut sql, &a, 30, |_| format!("{set}; SAVEPOINT s"));
+        sql.run(&a, "ROLLBACK");
+        assert!(memory_bytes(&a) < MIB, "{}", memory_bytes(&a));
+
+        sql.run(&a, "BEGIN; CREATE TABLE t (k int); ALTER TABLE t ADD v text DEFAULT repeat('x', 7000000)");
+        fill(&mut sql, &a, 30, |n| format!("COMMENT ON TABLE t IS '{n}'; SAVEPOINT s"));
+        sql.run(&a, "ROLLBACK");
+        assert!(memory_bytes(&a) < MIB, "{}", memory_bytes(&a));
+    });
+}
+
+#[test]
+fn the_catalog_and_each_table_definition_have_a_maximum_size() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let column = "text DEFAULT repeat('x', 7000000)";
+        let table = |n| format!("CREATE TABLE t{n} (); ALTER TABLE t{n} ADD v {column}");
+        sql.run(&a, &format!("BEGIN; {}", table(0)));
+        assert_eq!(sql.error(&a, &format!("ALTER TABLE t0 ADD w {column}")), "54000");
+        sql.run(&a, &format!("ROLLBACK; BEGIN; {}", numbered(10, "; ", table)));
+        let error = sql.try_run(&a, "COMMIT").unwrap_err();
+        assert!(error.message.contains("the catalog would need"), "{error}");
+    });
+}
+
+#[test]
+fn cursors_of_different_catalog_versions_share_the_unchanged_descriptors() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (); CREATE TABLE l (); ALTER TABLE l ADD v text DEFAULT repeat('x', 400000)");
+        let prepare = |sql: &mut SqlCluster, number: usize| {
+            sql.run(&a, &format!("COMMENT ON TABLE t IS '{number}'"));
+            sql.run(&a, &format!("DECLARE c{number} CURSOR WITH HOLD FOR SELECT"));
+        };
+        prepare(&mut sql, 0);
+        let ((), peak) = peak_growth(|| (1..=20).for_each(|number| prepare(&mut sql, number)));
+        assert!(peak < 20 * 400_000 * 3 / 4, "{peak}");
+    });
+}
+
+/// Declares ever smaller cursors until not even the smallest fits.
+fn fill_with_cursors(sql: &mut SqlCluster, connection: &Connection) {
+    for bytes in [15_000_000, 1_000_000, 50_000, 1] {
+        let query = format!("SELECT repeat('x', {bytes})");
+        fill(sql, connection, 200, |n| format!("DECLARE c{bytes}_{n} CURSOR WITH HOLD FOR {query}"));
+    }
+}
+
+#[test]
+fn a_user_who_fills_the_memory_leaves_some_for_others_and_for_administrators() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let root = sql.connect(1);
+        let users = ["ann", "bob", "cal", "dee", "eve", "fay"];
+        for user in users {
+            sql.run(&root, &format!("CREATE USER {user}"));
+        }
+        let hogs = users.map(|user| sql.connect_as(1, user, "flotilla").unwrap());
+        fill_with_cursors(&mut sql, &hogs[0]);
+        let sort = "SELECT count(*) FROM (SELECT g FROM generate_series(1, 5000) g ORDER BY -g OFFSET 0) s";
+        assert_eq!(sql.run(&hogs[1], sort), ["5000"]);
+
+        // Not even many users together with another session of the administrator can take the reserve.
+        let other_root = sql.connect(1);
+        hogs[1..].iter().chain([&other_root]).for_each(|hog| fill_with_cursors(&mut sql, hog));
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'ann'";
+        assert_eq!(sql.run(&root, terminate), ["t"]);
+    });
+}
+
+#[test]
+fn eviction_fails_a_statement_or_a_job_and_ends_an_idle_session() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        let engines = [1, 2, 3].map(|node| sql.engine(node));
+        let sleep = sql.start(&a, "SELECT pg_sleep(60), x FROM repeat('x', 1000000) x", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(1));
+        let consumer = engines[0].memory_consumers().remove(0);
+        assert!(&*consumer.user == "root" && consumer.bytes > 1_000_000, "{} has {}", consumer.user, consumer.bytes);
+        consumer.evict();
+        assert_eq!(sql.wait(&sleep).unwrap_err().state.code(), "53200");
+
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (1)");
+        sql.run(&b, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT * FROM t FOR UPDATE");
+        let build = sql.start(&a, "CREATE INDEX ON t (octet_length(repeat(k::text, 2000000)))", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(5));
+        let sessions = engines.iter().zip([1, 1, 0]);
+        let jobs: Vec<_> = sessions.flat_map(|(engine, count)| engine.memory_consumers().split_off(count)).collect();
+        assert_eq!(jobs.len(), 1);
+        jobs[0].evict();
+        sql.run(&b, "ROLLBACK");
+        assert_eq!(sql.wait(&build).unwrap_err().state.code(), "53200");
+
+        engines[1].memory_consumers().iter().for_each(|consumer| consumer.evict());
+        let reason = b.session.try_lock().unwrap().cancel_handle().termination();
+        assert_eq!(reason.map(|reason| reason.state.code()), Some("53200"));
+    });
+}
