@@ -1,4 +1,6 @@
-//! The arguments of `flotilla user`, `role`, `grant` and `revoke`.
+//! The arguments of `flotilla user`, `role`, `grant`, `revoke` and `token`.
+
+use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use flotilla_client::Access;
@@ -35,6 +37,8 @@ pub enum UserCommand {
         if_not_exists: bool,
     },
     /// Remove a user. Its sessions end, and its certificates stop working, within about two seconds.
+    ///
+    /// Fails while the user owns SQL objects or has privileges on them: run REASSIGN OWNED and DROP OWNED first.
     Drop {
         /// The user.
         name: String,
@@ -84,6 +88,8 @@ pub enum RoleCommand {
         if_not_exists: bool,
     },
     /// Remove a role. Its members lose what they inherited from it.
+    ///
+    /// Fails while the role owns SQL objects or has privileges on them: run REASSIGN OWNED and DROP OWNED first.
     Drop {
         /// The role.
         name: String,
@@ -108,6 +114,27 @@ pub enum RoleCommand {
         /// The user or role that is a member.
         #[arg(long, value_name = "NAME")]
         from: String,
+    },
+}
+
+/// The arguments of `flotilla token`.
+#[derive(Debug, Clone, Args)]
+pub struct Token {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: TokenCommand,
+}
+
+/// The subcommands of `flotilla token`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum TokenCommand {
+    /// Replace the key with which all nodes sign tokens.
+    RotateKey {
+        /// How long earlier tokens stay valid, at most one hour. 0s revokes them at once, and ends the streams that
+        /// they have opened. Default: until they expire.
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        grace: Option<Duration>,
     },
 }
 

@@ -1,10 +1,12 @@
 //! Users, roles and grants. Changes carry a request id, so they are retried safely after any failure.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_security::password::Password;
-use flotilla_types::keys;
+use flotilla_types::{keys, milliseconds};
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
@@ -84,7 +86,8 @@ impl Client {
     /// Removes a user with its grants and memberships.
     ///
     /// # Errors
-    /// `ROLE_NOT_FOUND` if there is no such user, and `WRONG_STATE` if it is built in. See also [`Error`].
+    /// `ROLE_NOT_FOUND` if there is no such user, and `WRONG_STATE` if it is built in, is the caller, or SQL objects
+    /// refer to it. See also [`Error`].
     pub async fn drop_user(&self, name: &str, if_exists: bool) -> Result<bool, Error> {
         let request = |request_id| v1::DropRoleRequest { request_id, name: name.to_owned(), login: true, if_exists };
         self.change(request, |mut stub, r| async move { stub.drop_role(r).await }).await
@@ -93,7 +96,8 @@ impl Client {
     /// Removes a role. Its members lose what they inherited from it.
     ///
     /// # Errors
-    /// `ROLE_NOT_FOUND` if there is no such role, and `WRONG_STATE` if it is built in. See also [`Error`].
+    /// `ROLE_NOT_FOUND` if there is no such role, and `WRONG_STATE` if it is built in or SQL objects refer to it. See
+    /// also [`Error`].
     pub async fn drop_role(&self, name: &str, if_exists: bool) -> Result<bool, Error> {
         let request = |request_id| v1::DropRoleRequest { request_id, name: name.to_owned(), login: false, if_exists };
         self.change(request, |mut stub, r| async move { stub.drop_role(r).await }).await
@@ -163,6 +167,16 @@ impl Client {
     /// The same as [`Client::grant`].
     pub async fn revoke(&self, access: Access, span: &Span, name: &str) -> Result<bool, Error> {
         self.change(grant(access, span, name), |mut stub, r| async move { stub.revoke(r).await }).await
+    }
+
+    /// Replaces the key that signs tokens. Earlier tokens stay valid for at most `grace`, or with `None` until they
+    /// expire. The SDK then logs in again by itself, but a transaction that is open with such a token fails.
+    ///
+    /// # Errors
+    /// `INVALID` if `grace` is longer than the lifetime of a token. See also [`Error`].
+    pub async fn rotate_token_key(&self, grace: Option<Duration>) -> Result<(), Error> {
+        let request = |request_id| v1::RotateTokenKeyRequest { request_id, grace_ms: grace.map(milliseconds) };
+        self.change(request, |mut stub, r| async move { stub.rotate_token_key(r).await }).await.map(drop)
     }
 
     /// Returns the text of `password` if the client's connections are encrypted.

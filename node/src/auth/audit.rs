@@ -3,15 +3,21 @@
 //! Every line has the fields `user` (if known), `remote`, `action` and `result`. The node that received the request
 //! from the client writes it, so the audit log works without a quorum. No function here accepts a password or a token.
 //!
-//! Failures are rate-limited, because anybody can cause them. Those of authenticated users have a limit of their own,
-//! so that a flood of unauthenticated requests does not hide them. The metric counts all failures.
+//! The records of authenticated clients, whichever port they use, come through [`flotilla_system::auth::audit`].
+//!
+//! Failures are rate-limited, because anybody can cause them. Each authenticated user has a limit of their own, so that
+//! a flood of requests from somebody else does not hide them. The metric counts all failures.
 
+use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flotilla_security::tls::CertificateInfo;
 use flotilla_security::token::TokenError;
+pub(crate) use flotilla_system::auth::audit::Action;
+use flotilla_system::auth::audit::{AuditLog, Auditor, Details, Outcome, Record, truncated};
 use hyper::http::Extensions;
 use parking_lot::Mutex;
 
@@ -21,22 +27,24 @@ use crate::rate_limit::RateLimit;
 /// The `tracing` target of the audit log.
 pub const TARGET: &str = "audit";
 
-/// Each of the two classes of failure is logged at most `LINES_PER_WINDOW` times per `WINDOW`.
+/// Failed authentications, and the denials of each user, are logged at most `LINES_PER_WINDOW` times per `WINDOW`.
 const LINES_PER_WINDOW: u32 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
-/// Text that a client has chosen is truncated to this many characters.
-const TEXT_CHARS_MAX: usize = 512;
+/// Maximum number of users whose denials are counted. It exceeds the number of users that can exist at a time.
+const LIMITED_USERS_MAX: usize = 16 << 10;
 
 static AUTHENTICATION_FAILURES: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_PER_WINDOW, WINDOW));
-static PERMISSION_FAILURES: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_PER_WINDOW, WINDOW));
+static PERMISSION_FAILURES: Mutex<BTreeMap<String, RateLimit>> = Mutex::new(BTreeMap::new());
 
 /// The values of the label `reason`.
-const REASONS: [&str; 9] = [
+const REASONS: [&str; 11] = [
     "login_failed",
     "login_throttled",
     "no_credentials",
     "unknown_user",
     "certificate_expired",
+    "certificate_revoked",
+    "cross_site",
     "token_invalid",
     "token_expired",
     "token_revoked",
@@ -55,9 +63,14 @@ pub(super) fn register_metrics() {
 /// Records an attempt to log in with a password. The error says why it failed.
 pub(crate) fn password_login(user: &str, remote: SocketAddr, result: Result<(), &str>) {
     match result {
-        Ok(()) => login(user, remote, "password"),
-        Err(cause) => failure(Some(user), remote, "login", "login_failed", &cause),
+        Ok(()) => login(user, remote, "password", None),
+        Err(cause) => failed_login(Some(user), remote, cause),
     }
+}
+
+/// Records a login that was rejected because of `cause`. `user` is the name that was tried, if the client gave one.
+pub(crate) fn failed_login(user: Option<&str>, remote: SocketAddr, cause: &str) {
+    failure(user, remote, "login", "login_failed", &cause, None);
 }
 
 /// Counts a login that was rejected because of earlier failures. The throttle limits `login_failed` to two per minute
@@ -66,19 +79,20 @@ pub(crate) fn throttled_login() {
     failures("login_throttled").increment(1);
 }
 
-/// Records the first request that a connection authenticates with its certificate.
-pub(super) fn certificate_login(user: &str, remote: SocketAddr) {
-    login(user, remote, "certificate");
+/// Records the first request that a connection authenticates with its certificate. The serial number leads from a
+/// stolen certificate to the connections that have used it, and back.
+pub(super) fn certificate_login(certificate: &CertificateInfo, remote: SocketAddr) {
+    login(&certificate.subject, remote, "certificate", Some(&certificate.serial));
 }
 
-fn login(user: &str, remote: SocketAddr, method: &str) {
-    tracing::info!(target: TARGET, user, %remote, action = "login", result = "ok", method, "audit: login");
+fn login(user: &str, remote: SocketAddr, method: &str, serial: Option<&str>) {
+    tracing::info!(target: TARGET, user, %remote, action = "login", result = "ok", method, serial, "audit: login");
 }
 
 /// Records that a request for `path` was rejected.
 pub(super) fn denial(denial: &Denial, remote: SocketAddr, path: &str) {
     if let Some(reason) = reason(denial) {
-        failure(denial.user(), remote, path, reason, denial);
+        failure(denial.user(), remote, path, reason, denial, None);
     }
 }
 
@@ -87,8 +101,10 @@ fn reason(denial: &Denial) -> Option<&'static str> {
         // A newer client tries RPCs that this version does not have.
         Denial::UnknownPath => return None,
         Denial::NoCredentials => "no_credentials",
-        Denial::UnknownUser(_) => "unknown_user",
+        Denial::UnknownUser(_) | Denial::UserReplaced(_) => "unknown_user",
         Denial::CertificateExpired(_) => "certificate_expired",
+        Denial::CertificateRevoked(_) => "certificate_revoked",
+        Denial::CrossSite(_) => "cross_site",
         Denial::Token(TokenError::Invalid) => "token_invalid",
         Denial::Token(TokenError::Expired) => "token_expired",
         Denial::Token(TokenError::Revoked) => "token_revoked",
@@ -97,23 +113,38 @@ fn reason(denial: &Denial) -> Option<&'static str> {
     })
 }
 
-fn failure(user: Option<&str>, remote: SocketAddr, action: &str, result: &'static str, details: &dyn Display) {
+fn failure(
+    user: Option<&str>,
+    remote: SocketAddr,
+    action: &str,
+    result: &'static str,
+    details: &dyn Display,
+    statement: Option<&str>,
+) {
     failures(result).increment(1);
-    let limit = if result == "permission_denied" { &PERMISSION_FAILURES } else { &AUTHENTICATION_FAILURES };
-    let Some(suppressed) = limit.lock().admit(Instant::now()) else { return };
+    let admitted = match user.filter(|_| result == "permission_denied") {
+        Some(user) => admit_denial(user, Instant::now()),
+        None => AUTHENTICATION_FAILURES.lock().admit(Instant::now()),
+    };
+    let Some(suppressed) = admitted else { return };
     let (user, details, suppressed) = (user.map(truncated), truncated(details), (suppressed > 0).then_some(suppressed));
     // Fields of type `str` are escaped, so a client cannot forge a line.
-    tracing::info!(target: TARGET, user, %remote, action, result, details, suppressed, "audit: denied");
+    tracing::info!(target: TARGET, user, %remote, action, result, details, statement, suppressed, "audit: denied");
 }
 
-fn truncated(text: impl Display) -> String {
-    text.to_string().chars().take(TEXT_CHARS_MAX).collect()
+/// Applies [`RateLimit::admit`] to the denials of one user.
+fn admit_denial(user: &str, now: Instant) -> Option<u64> {
+    let mut limits = PERMISSION_FAILURES.lock();
+    if limits.len() >= LIMITED_USERS_MAX {
+        limits.clear();
+    }
+    limits.entry(user.to_owned()).or_insert_with(|| RateLimit::new(LINES_PER_WINDOW, WINDOW)).admit(now)
 }
 
 /// Adds the arguments of an audited request to its line. They must not include a secret.
 pub(crate) fn describe<M>(request: &tonic::Request<M>, details: impl Display) {
-    if let Some(Details(slot)) = request.extensions().get() {
-        slot.get_or_init(|| truncated(details));
+    if let Some(slot) = request.extensions().get::<Details>() {
+        slot.add(details);
     }
 }
 
@@ -122,37 +153,46 @@ pub(crate) fn describe_message<M: Debug>(request: &tonic::Request<M>) {
     describe(request, format_args!("{:?}", request.get_ref()));
 }
 
-/// The place in a request's extensions where its handler describes it.
-#[derive(Clone, Default)]
-struct Details(Arc<OnceLock<String>>);
+/// Starts the line of an audited RPC or page, and lets its handler [`describe`] it through `extensions`.
+pub(super) fn begin(auditor: &Auditor, path: &'static str, extensions: &mut Extensions) -> Action {
+    let action = auditor.begin(path, None);
+    extensions.insert(action.details().clone());
+    action
+}
 
-/// An audited request in progress. Its line is written when this is dropped, so that a client cannot avoid the line by
-/// disconnecting.
-pub(crate) struct Action {
+/// Returns the auditor of an authenticated client.
+pub(super) fn auditor(user: &str, remote: SocketAddr) -> Auditor {
+    Auditor::new(Arc::new(ClientLog { user: user.to_owned(), remote }))
+}
+
+struct ClientLog {
     user: String,
     remote: SocketAddr,
-    path: &'static str,
-    details: Details,
-    result: String,
 }
 
-impl Action {
-    pub(super) fn begin(user: &str, remote: SocketAddr, path: &'static str, extensions: &mut Extensions) -> Self {
-        let details = Details::default();
-        extensions.insert(details.clone());
-        Self { user: user.to_owned(), remote, path, details, result: "cancelled".to_owned() }
-    }
-
-    /// Writes the line. The error is the reason or the status code that the client receives.
-    pub(crate) fn finish(mut self, result: Result<(), &str>) {
-        result.err().unwrap_or("ok").clone_into(&mut self.result);
+impl AuditLog for ClientLog {
+    fn write(&self, Record { action, outcome, details, statement }: Record<'_>) {
+        let (user, remote) = (self.user.as_str(), self.remote);
+        match outcome {
+            Outcome::Denied => {
+                failure(Some(user), remote, action, "permission_denied", &details.unwrap_or_default(), statement);
+            }
+            Outcome::Permitted(result) => {
+                tracing::info!(target: TARGET, user, %remote, action, result, details, statement, "audit: action");
+            }
+        }
     }
 }
 
-impl Drop for Action {
-    fn drop(&mut self) {
-        let Self { user, remote, path: action, details, result } = &*self;
-        let details = details.0.get();
-        tracing::info!(target: TARGET, user, %remote, action, result, details, "audit: action");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_cannot_hide_the_denials_of_another() {
+        let now = Instant::now();
+        let logged = (0..2 * LINES_PER_WINDOW).filter_map(|_| admit_denial("flooder", now)).count();
+        assert_eq!(logged, LINES_PER_WINDOW as usize);
+        assert_eq!(admit_denial("bystander", now), Some(0));
     }
 }

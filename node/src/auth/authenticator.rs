@@ -70,7 +70,7 @@ impl Authenticator {
             };
             let Some(principal) = principal else { return Ok(Accepted { request, action: None }) };
             let extensions = request.extensions_mut();
-            let action = permission.is_audited().then(|| Action::begin(principal.user(), remote, path, extensions));
+            let action = permission.is_audited().then(|| audit::begin(&principal.auditor(), path, extensions));
             extensions.insert(principal);
             Ok(Accepted { request, action })
         }
@@ -100,8 +100,10 @@ impl Head {
         let privileges = principal.privileges()?;
         if !by_certificate {
             self.connection.set_authenticated();
-        } else if self.connection.record_certificate_use() {
-            audit::certificate_login(principal.user(), remote);
+        } else if let Some(certificate) = &self.connection.certificate
+            && self.connection.record_certificate_use()
+        {
+            audit::certificate_login(certificate, remote);
         }
         let permitted = permission.check(&privileges, principal.is_root_certificate());
         permitted.map_err(|missing| principal.forbidden(missing))?;
@@ -119,7 +121,8 @@ impl Head {
             return Ok(Credential::Token(self.catalog.current().verify_token(token, SystemTime::now())?));
         }
         let certificate = self.connection.certificate.as_ref().ok_or(Denial::NoCredentials)?;
-        Ok(Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after })
+        let (user, withdrawn) = (certificate.subject.clone(), self.connection.certificate_withdrawn.clone());
+        Ok(Credential::Certificate { user, not_after: certificate.not_after, withdrawn })
     }
 }
 

@@ -16,8 +16,16 @@ pub(crate) enum Denial {
     /// The common name of a valid certificate is not the name of a user.
     #[error("user {0:?} does not exist: an administrator can create it with `flotilla user create`")]
     UnknownUser(String),
+    /// The user who opened a stream or connection was dropped, and the name now belongs to another.
+    #[error("user {0:?} was dropped and created again: reconnect")]
+    UserReplaced(String),
     #[error("the certificate of user {0:?} has expired: renew it with `flotilla cert create-client`, and reconnect")]
     CertificateExpired(String),
+    #[error("the certificate of user {0:?} was revoked, or its CA is no longer trusted")]
+    CertificateRevoked(String),
+    /// A web page of another site may have made a browser send the request.
+    #[error(transparent)]
+    CrossSite(#[from] CrossSite),
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The user is authenticated, but lacks a privilege.
@@ -29,6 +37,20 @@ pub(crate) enum Denial {
     /// The denial may be outdated, because the catalog could not be read. Another node may accept the request.
     #[error("this node cannot read the current users and grants; according to those that it knows, {0}")]
     Unconfirmed(Box<Denial>),
+}
+
+/// The reason why an HTTP request may come from a web page of another site.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub(crate) enum CrossSite {
+    #[error(
+        "this node runs with --insecure and does not know the host name {0:?}: use its IP address, or add the name to \
+         --http-allow-hosts"
+    )]
+    Host(String),
+    #[error("add the header `{0}: 1`")]
+    MissingHeader(&'static str),
+    #[error("a web page may not request this path: use `go tool pprof` or curl")]
+    Debug,
 }
 
 /// A privilege that a request needs and its user lacks.
@@ -71,10 +93,13 @@ impl Denial {
     pub(crate) const fn reason(&self) -> Reason {
         match self {
             Self::UnknownPath => Reason::Invalid,
-            Self::NoCredentials | Self::UnknownUser(_) | Self::CertificateExpired(_) | Self::Token(_) => {
-                Reason::Unauthenticated
-            }
-            Self::Forbidden { .. } => Reason::PermissionDenied,
+            Self::NoCredentials
+            | Self::UnknownUser(_)
+            | Self::UserReplaced(_)
+            | Self::CertificateExpired(_)
+            | Self::Token(_) => Reason::Unauthenticated,
+            Self::CertificateRevoked(_) => Reason::Unauthenticated,
+            Self::Forbidden { .. } | Self::CrossSite(_) => Reason::PermissionDenied,
             // The transaction may not have used the lost privilege. If it did, the retry is denied with the details.
             Self::Revoked(_) => Reason::TxnAborted,
             Self::Unconfirmed(_) => Reason::NodeNotServing,
@@ -84,9 +109,11 @@ impl Denial {
     /// Returns the user, if the request has proved who it is from.
     pub(super) fn user(&self) -> Option<&str> {
         match self {
-            Self::UnknownPath | Self::NoCredentials | Self::Token(_) => None,
+            Self::UnknownPath | Self::NoCredentials | Self::CrossSite(_) | Self::Token(_) => None,
             Self::UnknownUser(user)
+            | Self::UserReplaced(user)
             | Self::CertificateExpired(user)
+            | Self::CertificateRevoked(user)
             | Self::Forbidden { user, .. }
             | Self::Revoked(user) => Some(user),
             Self::Unconfirmed(denial) => denial.user(),
@@ -100,7 +127,10 @@ impl Denial {
             Self::Forbidden { user, missing } => !is_builtin(user) && *missing != Missing::RootCertificate,
             Self::UnknownPath
             | Self::NoCredentials
+            | Self::UserReplaced(_)
             | Self::CertificateExpired(_)
+            | Self::CertificateRevoked(_)
+            | Self::CrossSite(_)
             | Self::Token(TokenError::Expired)
             | Self::Revoked(_)
             | Self::Unconfirmed(_) => false,

@@ -4,6 +4,7 @@
 //! the requests in progress, and one that matches no session keeps its permit for another second. That bounds both the
 //! rate at which keys can be guessed and the messages that guesses cause, but does not slow down valid requests.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use flotilla_sql_lite::{Engine, RemoteSessions, Signal, SignalOutcome, SqlError,
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::auth::audit;
 use crate::peer::Peers;
 
 /// Maximum number of cancel requests in progress, and so of failed ones per [`FAILURE_PENALTY`].
@@ -31,9 +33,13 @@ impl CancelLimiter {
 
     /// Handles a cancel request. Returns when it has taken effect or has failed, because a client takes the end of the
     /// connection as the sign that it can safely send its next statement.
-    pub(super) async fn cancel(&self, engine: Engine, process_id: i32, secret: i32) {
+    pub(super) async fn cancel(&self, engine: Engine, process_id: i32, secret: i32, remote: SocketAddr) {
         let attempt = async move {
-            engine.signal(process_id, Signal::CancelRequest { secret }).await == Ok(SignalOutcome::Delivered)
+            let outcome = engine.signal(process_id, Signal::CancelRequest { secret }).await;
+            if outcome == Ok(SignalOutcome::Denied) {
+                audit::failed_login(None, remote, "a cancel request has a wrong secret key");
+            }
+            outcome == Ok(SignalOutcome::Delivered)
         };
         let result = match self.run(attempt).await {
             Some(true) => "delivered",

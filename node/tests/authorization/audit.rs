@@ -1,8 +1,9 @@
 //! The audit log of a real process, which logs at the highest level of detail.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
-use flotilla_client::{Client, NewUser, Options, Reason};
+use flotilla_client::{Client, NewUser, Options, Reason, WatchOptions};
 use flotilla_proto::v1::{self, admin_client::AdminClient, auth_client::AuthClient};
 use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
@@ -10,7 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{PASSWORD, assert_rejected, password};
 use crate::test_node::process::json_lines;
 use crate::test_node::secure::Certs;
-use crate::test_node::{Process, TIMEOUT, eventually, reason};
+use crate::test_node::{Process, TIMEOUT, eventually, ports, reason};
 
 async fn assert_throttled_logins_are_counted(root: &Client, address: &str, auth: AuthClient<Channel>) {
     eventually("a login to be throttled", || async {
@@ -23,10 +24,27 @@ async fn assert_throttled_logins_are_counted(root: &Client, address: &str, auth:
     assert!(metrics.contains("flotilla_auth_failures_total{reason=\"login_throttled\"} 1\n"), "{metrics}");
 }
 
+async fn use_sql(certs: &Certs, address: SocketAddr, alice: &Client) {
+    let connect = || async { certs.sql(address, "root", Some("root"), "").await.ok() };
+    let (root, _connection) = eventually("a SQL connection", connect).await;
+    root.batch_execute("CREATE USER eve SUPERUSER PASSWORD 'a SQL password'").await.unwrap();
+    root.batch_execute("CREATE TABLE t (); GRANT SELECT ON t TO eve").await.unwrap();
+    let (session, _connection) = certs.sql(address, "alice", None, PASSWORD).await.unwrap();
+    session.batch_execute("TABLE t").await.unwrap_err();
+    assert_rejected(alice.watch_table("", "t", WatchOptions::default()).await, Reason::PermissionDenied);
+    certs.sql(address, "eve", Some("root"), "").await.unwrap_err();
+}
+
 #[tokio::test]
 async fn logins_denials_and_actions_are_logged_without_secrets() {
     let (certs, dir) = (Certs::create(), tempfile::tempdir().unwrap());
-    let node = Process::node(dir.path()).certs(&certs).env("RUST_LOG", "trace,h2::codec=trace").start().await;
+    let sql_address = ports::reserve();
+    let node = Process::node(dir.path())
+        .certs(&certs)
+        .option("sql-listen", sql_address)
+        .env("RUST_LOG", "trace,h2::codec=trace")
+        .start()
+        .await;
     let address = node.client_address().to_string();
     let connect = |options| Client::connect([address.clone()], options);
 
@@ -52,6 +70,9 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
 
     assert_throttled_logins_are_counted(&root, &address, AuthClient::new(channel)).await;
 
+    let alice = connect(Options::with_password(&certs.dir, "alice", password(PASSWORD))).await.unwrap();
+    use_sql(&certs, sql_address, &alice).await;
+
     let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
     assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));
 
@@ -69,11 +90,16 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
         "root /flotilla.v1.System/SetSetting ok - SetSettingRequest { name: \"gc.ttl\", value: Some(\"2h\") }",
         "root /flotilla.v1.System/SetSetting INVALID",
         "root /flotilla.v1.Backups/List INVALID",
-        "root /flotilla.v1.Backups/List ok - ListBackupsRequest { url: \"/no/backups\" }",
+        "root /flotilla.v1.Backups/List ok - ListBackupsRequest { url: \"/no/backups\", key_file: None }",
         "alice login login_failed",
         "alice login ok password",
         "alice /flotilla.v1.Admin/Split permission_denied",
         "- /flotilla.v1.Admin/Split token_invalid",
+        "root CREATE ROLE ok - name=eve login=true member_of=admin",
+        "root GRANT ok - object=table flotilla.public.t role=eve privileges=SELECT",
+        "alice sql permission_denied - permission denied for table t",
+        "alice /flotilla.v1.Watches/WatchTable permission_denied",
+        "eve login login_failed - the client certificate is not for user",
     ] {
         assert!(audited.iter().any(|line| line.starts_with(expected)), "{expected} is not in {audited:#?}");
     }
@@ -89,10 +115,11 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
     for secret in [
         PASSWORD,
         "a mistyped password",
+        "a SQL password",
         signature,
         "SCRAM-SHA-256$",
         "s3-secret",
-        "token_key",
+        "signing_key",
         "PRIVATE KEY",
         "\"target\":\"h2::",
     ] {

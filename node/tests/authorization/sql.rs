@@ -1,12 +1,12 @@
 //! Who may connect to the SQL port of a secure node.
 
-use flotilla_client::Reason;
+use flotilla_client::{NewUser, Reason};
 use flotilla_proto::v1::LoginRequest;
 use flotilla_proto::v1::auth_client::AuthClient;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
-use super::{PASSWORD, SecureNode};
+use super::{PASSWORD, SecureNode, assert_rejected};
 use crate::test_node::secure::SqlConnection;
 use crate::test_node::{enable_sql, reason, soon};
 
@@ -47,8 +47,29 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
     assert_eq!(connection.await.unwrap().unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
     connect(&cluster, "ann", None, "another password").await.unwrap();
 
+    grpc_and_sql_have_the_same_rules_for_users(&cluster, &root).await;
     changes_of_a_user_reach_open_sessions(&cluster, &root).await;
     failed_grpc_logins_throttle_sql_logins(&cluster).await;
+}
+
+async fn grpc_and_sql_have_the_same_rules_for_users(cluster: &SecureNode, root: &Client) {
+    let change = "ALTER USER ann PASSWORD 'a third password'";
+    let (by_certificate, _connection) = connect(cluster, "ann", Some("ann"), "").await.unwrap();
+    assert_eq!(by_certificate.batch_execute(change).await.unwrap_err().code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
+    let (by_password, connection) = connect(cluster, "ann", None, "another password").await.unwrap();
+    // The change ends the session, possibly before its result is sent.
+    let _ = by_password.batch_execute(change).await;
+    soon("the end of the session", connection).await.unwrap().unwrap_err();
+    connect(cluster, "ann", None, "a third password").await.unwrap();
+
+    let message = assert_rejected(cluster.root.drop_user("ann", false).await, Reason::WrongState);
+    assert!(message.contains("privileges for table flotilla.public.secrets"), "{message}");
+    root.batch_execute("DROP OWNED BY ann").await.unwrap();
+    cluster.root.drop_user("ann", false).await.unwrap();
+    cluster.root.create_user("ann", NewUser::default()).await.unwrap();
+    let (successor, _connection) = connect(cluster, "ann", Some("ann"), "").await.unwrap();
+    let denied = successor.query("SELECT * FROM secrets", &[]).await.unwrap_err();
+    assert_eq!(denied.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
 }
 
 async fn changes_of_a_user_reach_open_sessions(cluster: &SecureNode, root: &Client) {

@@ -6,10 +6,12 @@
 use std::time::Duration;
 
 use flotilla_system::SystemError;
-use flotilla_system::jobs::JobId;
-use flotilla_types::{Key, KeySpan, Row};
+use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::repair::Step;
+use flotilla_types::{Key, KeySpan, Row, Timestamp};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// One table of a backup. Names have the form `[[database.]schema.]table`, and are quoted as in SQL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,9 @@ pub struct SqlSource {
     pub catalog: Vec<Row>,
     /// The one table to restore, or `None` for all databases.
     pub table: Option<TableName>,
+    /// The time as of which one table is restored, if the backup is this cluster's own. A role that was created later
+    /// is not the role of the same name in `catalog`.
+    pub own_as_of: Option<Timestamp>,
 }
 
 /// Maps the keys that start with `from` to keys that start with `to`.
@@ -78,6 +83,15 @@ pub trait SqlCatalog: Send + Sync + 'static {
         job: JobId,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Vec<String>, SystemError>>;
+
+    /// Does one bounded step of moving sequences past the values in the columns that [`Self::publish`] cannot search.
+    /// The tables that were restored into `spans` must be online. `position` is `None`, or an earlier step's `next`.
+    fn advance_sequences<'a>(
+        &'a self,
+        jobs: &'a Jobs,
+        spans: &'a [KeySpan],
+        position: Option<Value>,
+    ) -> BoxFuture<'a, Result<Step<Value>, SystemError>>;
 
     /// Makes sure that [`Self::publish`] never commits, even on a former owner of the job. Returns `false` if it
     /// already has.

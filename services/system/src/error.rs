@@ -27,6 +27,24 @@ pub enum SystemError {
     /// A user or role already has the requested name.
     #[error("{0}")]
     RoleExists(String),
+    /// SQL objects refer to the user or role that was to be dropped.
+    #[error(
+        "role \"{role}\" cannot be dropped because some objects depend on it ({}): in each of their databases, run \
+         REASSIGN OWNED BY and then DROP OWNED BY for it",
+        .dependents.join(", ")
+    )]
+    RoleInUse {
+        /// The user or role.
+        role: String,
+        /// Descriptions of the first few references.
+        dependents: Vec<String>,
+    },
+    /// Users cannot drop themselves.
+    #[error("current user cannot be dropped")]
+    DropsCurrentUser,
+    /// The user may not make the requested change to users and roles.
+    #[error("{0}")]
+    PermissionDenied(String),
     /// The request is well-formed, but the current state of the cluster does not allow it.
     #[error("{0}")]
     Rejected(String),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Backoff, KvError, Router, ScanRequest, Txn, TxnOptions};
-use flotilla_types::{Key, KeySpan, Priority, Row, Strength, Wait, keys};
+use flotilla_types::{Key, KeySpan, Priority, Row, Strength, Timestamp, Wait, keys};
 use futures::lock::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -257,6 +257,11 @@ impl Transaction {
     /// node stops, so use it only for metrics and to speed up work that would happen anyway.
     pub async fn on_commit(&self, action: impl FnOnce() + Send + 'static) {
         self.attempt.lock().await.on_commit.push(Box::new(action));
+    }
+
+    /// Returns the read timestamp, which is zero before the first step. The transaction commits at or above it.
+    pub(crate) async fn read_timestamp(&self) -> Timestamp {
+        self.attempt.lock().await.txn.read_timestamp().unwrap_or_default()
     }
 
     /// Returns a second handle, for a nested body.

@@ -198,6 +198,11 @@ impl Sequences {
         })
     }
 
+    /// Returns the sequence of the last `nextval`.
+    pub(crate) const fn last_sequence(&self) -> Option<Oid> {
+        self.last
+    }
+
     /// Implements `lastval`.
     pub(crate) fn last_value(&self) -> Result<i64> {
         let value = self.last.and_then(|id| self.current.get(&id).copied());
@@ -213,6 +218,35 @@ impl Sequences {
         for block in ended.into_values().filter(|block| block.used != block.end) {
             // A failure only leaves a gap.
             let _ = self.swap(block.key, block.end, block.used, deadline).await;
+        }
+    }
+}
+
+/// Makes a sequence continue after those of `values` that it has yet to return, and returns whether there were any.
+/// Ignores a value that would skip more than half of the remaining ones: it was probably given explicitly.
+pub(crate) async fn advance_sequence(
+    router: &Router,
+    sequence: &Sequence,
+    values: &[i64],
+    deadline: Duration,
+) -> Result<bool> {
+    let (key, increment, mut has_advanced) = (counter_key(sequence), i128::from(sequence.increment), false);
+    let end = i128::from(if increment > 0 { sequence.max } else { sequence.min });
+    loop {
+        let expected = router.get(key.clone(), deadline).await?.row.map(|row| row.value);
+        let counter = counter::decode(&key, expected.as_ref()).map_err(SqlError::internal)?;
+        let next = value_of(sequence, counter) + increment;
+        let distances = values.iter().map(|value| (i128::from(*value) - next) * increment.signum());
+        let reach = 0..=((end - next) * increment.signum()).div_euclid(2);
+        let Some(distance) = distances.filter(|distance| reach.contains(distance)).max() else {
+            return Ok(has_advanced);
+        };
+        let last = next + distance / increment.abs() * increment;
+        let swap = Write::CompareAndSwap { key: key.clone(), expected, new: Some(encode(counter_of(sequence, last)?)) };
+        match router.write(router.request_id()?, swap, deadline).await {
+            // The next read shows whether the counter has moved far enough.
+            Ok(_) | Err(KvError::Ambiguous { .. }) => has_advanced = true,
+            Err(error) => return Err(error.into()),
         }
     }
 }

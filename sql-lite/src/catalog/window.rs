@@ -26,8 +26,7 @@
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions};
-use flotilla_system::{SystemError, records};
-use flotilla_types::{Priority, Strength, Timestamp, Wait};
+use flotilla_types::{Priority, Purpose, Strength, Timestamp, Wait};
 use serde::{Deserialize, Serialize};
 
 use super::keys;
@@ -101,12 +100,6 @@ impl State {
     }
 }
 
-/// Reads the catalog's version in a transaction on the cluster's system records, such as that of `DROP ROLE`. Every
-/// schema change writes the version, so the read orders that transaction before or after each of them.
-pub(crate) async fn version_in(txn: &records::Transaction) -> Result<u64, SystemError> {
-    Ok(txn.get::<State>(&keys::state()).await?.unwrap_or_default().version)
-}
-
 /// Announces or extends the window if necessary, and waits until this node's clock is within it. At least
 /// [`REMAINING_MIN`] of the window is then left. `deadline` is on the monotonic clock, and limits the KV requests.
 pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
@@ -146,6 +139,8 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
 /// Extends the window if at least `timeout` of it is left. Otherwise announces a new one that starts `timeout` plus the
 /// lead time from now. Fails with a retryable error if the write commits too late to satisfy rule 2 of this module.
 async fn announce(router: &Router, timeout: Duration, deadline: Duration) -> Result<()> {
+    // The window may be for a change that drops something. Its record does not grow.
+    let router = &router.for_purpose(Purpose::FreeSpace);
     let txn = Transaction::begin(router, TxnOptions { priority: Priority::High, ..TxnOptions::default() })?;
     txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
     let state = State::lock(&txn).await?;

@@ -135,6 +135,7 @@ async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>
     editor.require_own_transaction("a change of the placement policy")?;
     editor.check_admin("change a placement policy")?;
     let span = relation_span(editor.named_table(name)?.header.id);
+    editor.audit.add(format!("span={span} policy={}", text.unwrap_or("none")));
     let (router, deadline) = (editor.txn().router(), editor.txn().limited_deadline());
     let events = editor.services.events.for_user(Some(&editor.env().user));
     let Some(text) = text else { return Ok(policies::remove(router, &events, &span, deadline).await.map(drop)?) };

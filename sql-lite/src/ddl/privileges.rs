@@ -1,14 +1,20 @@
 //! `GRANT` and `REVOKE` on objects, and changes of their owners. Only an object's owner may do either.
+//! `REASSIGN OWNED` and `DROP OWNED` remove all references to a role, so that it can be dropped.
 
 use std::collections::BTreeSet;
 
 use flotilla_system::auth::ADMIN;
-use pg_query::protobuf::{AlterOwnerStmt, GrantStmt, GrantTargetType, ObjectType, RoleSpec, RoleSpecType};
+use pg_query::protobuf::{
+    AlterOwnerStmt, DropOwnedStmt, GrantStmt, GrantTargetType, Node, ObjectType, ReassignOwnedStmt, RoleSpec,
+    RoleSpecType,
+};
 
+use super::drop::{self, Object};
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
 use super::{roles, sequence};
-use crate::error::{Result, SqlError, error};
+use crate::context::yield_now;
+use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Privilege, Relation};
 
 pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantStmt) -> Result<String> {
@@ -21,7 +27,7 @@ pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantStmt) -> Res
     for id in targets(editor, statement)? {
         let descriptor = editor.descriptor(id)?;
         let privileges = privileges(statement, &descriptor)?;
-        if !editor.is_member(&descriptor.header().owner) {
+        if !editor.env().owns(&editor.env().user, descriptor.header()) {
             let (kind, name) = (descriptor.kind(), &descriptor.header().name);
             return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {kind} {name}"));
         }
@@ -110,6 +116,10 @@ pub(super) async fn alter_owner(editor: &mut Editor<'_>, statement: &AlterOwnerS
 /// Gives an object that the user owns to another role. The sequences of a table go with it.
 pub(super) async fn set_owner(editor: &mut Editor<'_>, id: Oid, role: &RoleSpec) -> Result<()> {
     let owner = roles::new_owner(editor, role).await?;
+    give_to(editor, id, owner)
+}
+
+fn give_to(editor: &mut Editor<'_>, id: Oid, owner: String) -> Result<()> {
     match editor.snapshot().relation(id) {
         Some(Relation::Index(_, index)) => {
             return Err(error!(WRONG_OBJECT_TYPE, "cannot change owner of index \"{}\"", index.name));
@@ -132,4 +142,70 @@ pub(super) async fn set_owner(editor: &mut Editor<'_>, id: Oid, role: &RoleSpec)
         })?;
     }
     Ok(())
+}
+
+/// Runs `REASSIGN OWNED`, which applies to the objects of the current database and to all databases.
+pub(super) async fn reassign_owned(editor: &mut Editor<'_>, statement: &ReassignOwnedStmt) -> Result<()> {
+    let former = former_owners(editor, &statement.roles).await?;
+    let owner = roles::new_owner(editor, required(&statement.newrole)?).await?;
+    let mut objects = reachable(editor);
+    objects.retain(|object| is_owned_by(object, &former));
+    for object in objects {
+        if matches!(object, Descriptor::Database(_)) {
+            editor.check_admin("change the owner of a database")?;
+        }
+        editor.check_owner(object.header().id)?;
+        give_to(editor, object.header().id, owner.clone())?;
+        yield_now().await;
+    }
+    Ok(())
+}
+
+/// Runs `DROP OWNED`: drops what the roles own in the current database, and revokes their privileges on its objects and
+/// on all databases, where the user may do that.
+pub(super) async fn drop_owned(editor: &mut Editor<'_>, statement: &DropOwnedStmt) -> Result<()> {
+    let (former, mut owned) = (former_owners(editor, &statement.roles).await?, Vec::new());
+    for object in reachable(editor) {
+        let header = object.header();
+        if is_owned_by(&object, &former) && !matches!(object, Descriptor::Database(_)) {
+            editor.check_owner(header.id)?;
+            owned.push(Object::Descriptor(header.id));
+        } else if header.grants.keys().any(|role| former.contains(role)) {
+            if editor.env().owns(&editor.env().user, header) {
+                editor.edit_header(header.id, |header| header.grants.retain(|role, _| !former.contains(role)))?;
+            } else {
+                let content = error!(PRIVILEGE_NOT_REVOKED, "no privileges could be revoked for \"{}\"", header.name);
+                editor.result.notices.push(Notice { severity: Severity::Warning, content });
+            }
+        }
+        yield_now().await;
+    }
+    drop::objects(editor, owned, tree::cascades(statement.behavior())).await
+}
+
+/// Resolves the roles after `OWNED BY`, whose privileges the user must have.
+async fn former_owners(editor: &mut Editor<'_>, list: &[Node]) -> Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for role in nodes!(list, RoleSpec)? {
+        names.insert(roles::new_owner(editor, role).await?);
+    }
+    if names.contains(ADMIN) {
+        let message = "the objects of role admin are required by the database system";
+        return Err(error!(DEPENDENT_OBJECTS_STILL_EXIST, "{message}"));
+    }
+    Ok(names)
+}
+
+/// Returns all databases, and the schemas and relations of the current one. A parent comes before its children.
+fn reachable(editor: &Editor<'_>) -> Vec<Descriptor> {
+    let snapshot = editor.snapshot();
+    let schemas = snapshot.children(editor.env().database);
+    let contents = schemas.flat_map(|schema| [schema].into_iter().chain(snapshot.children(schema)));
+    snapshot.children(Oid::NONE).chain(contents).filter_map(|id| snapshot.get(id)).cloned().collect()
+}
+
+/// Returns whether one of `roles` owns `object`. A sequence that belongs to a table is left to follow that table.
+fn is_owned_by(object: &Descriptor, roles: &BTreeSet<String>) -> bool {
+    let follows_table = matches!(object, Descriptor::Sequence(sequence) if sequence.owned_by.is_some());
+    !follows_table && roles.contains(&object.header().owner)
 }

@@ -15,7 +15,7 @@ use pg_query::protobuf::{
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use crate::catalog::version_in;
+use crate::catalog::role_dependents;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::PUBLIC_ROLE;
 
@@ -26,8 +26,10 @@ pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<Stri
     {
         editor.context.env.roles = Arc::new(roles);
     }
-    let exists = editor.env().roles.roles().contains_key(name);
-    exists.then(|| name.to_owned()).ok_or_else(|| error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist"))
+    let role = editor.env().roles.roles().get(name);
+    let role = role.ok_or_else(|| error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist"))?;
+    editor.context.catalog.note_role(name, role.created);
+    Ok(name.to_owned())
 }
 
 pub(super) async fn resolve(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
@@ -38,7 +40,7 @@ pub(super) async fn resolve(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<
     }
 }
 
-/// Resolves a role to which the user may give an object.
+/// Resolves a role whose privileges the user has, such as one to which the user may give an object.
 pub(super) async fn new_owner(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
     let name = resolve(editor, role).await?;
     if editor.is_member(&name) {
@@ -80,7 +82,10 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
     let (options, mut changes) = (tree::options(&statement.options)?, Vec::new());
     // This comes first, because hashing a password is expensive.
     let sets_password = matches!(options[..], [option] if option.defname == "password" && password(option).is_some());
-    if name != *editor.env().user || !sets_password {
+    if sets_password {
+        let change = Change::SetPassword { user: name.clone(), password: Some(Verifier::unmatchable()) };
+        editor.env().roles.check_actor(actor(editor), &change).map_err(change_error)?;
+    } else {
         editor.check_admin("alter role")?;
     }
     for option in options {
@@ -100,35 +105,20 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
     let mut names = BTreeSet::new();
     for role in nodes!(statement.roles, RoleSpec)? {
         match resolve(editor, role).await {
-            Ok(name) => names.extend([check_unused(editor, name)?]),
+            Ok(name) => names.extend([name]),
             Err(error) => {
                 editor.skip_or_fail(statement.missing_ok && error.state == SqlState::UNDEFINED_OBJECT, error)?
             }
         }
     }
-    let change = |name: String| Change::Drop { login: can_log_in(editor, &name), name, if_exists: true };
+    let change = |name: String| Change::Drop {
+        login: can_log_in(editor, &name),
+        name,
+        if_exists: true,
+        dependents: role_dependents,
+    };
     let changes: Vec<_> = names.into_iter().map(change).collect();
     apply(editor, &changes).await
-}
-
-/// Returns `name` unless a descriptor refers to it. A later role of that name would inherit those privileges.
-fn check_unused(editor: &Editor<'_>, name: String) -> Result<String> {
-    if name == *editor.env().user {
-        return Err(error!(OBJECT_IN_USE, "current user cannot be dropped"));
-    }
-    for descriptor in editor.snapshot().descriptors() {
-        let header = descriptor.header();
-        if header.owner == name || header.grants.contains_key(&name) {
-            let relation = if header.owner == name { "owner of" } else { "privileges for" };
-            let message = format!("role \"{name}\" cannot be dropped because some objects depend on it");
-            return Err(error!(DEPENDENT_OBJECTS_STILL_EXIST, "{message}").with_detail(format!(
-                "{relation} {} {}",
-                descriptor.kind(),
-                header.name
-            )));
-        }
-    }
-    Ok(name)
 }
 
 /// Runs `GRANT role TO member` or the corresponding `REVOKE`.
@@ -184,34 +174,42 @@ fn verifier(option: &DefElem) -> Result<Option<Verifier>> {
     Ok(Some(Verifier::new(&password)))
 }
 
-/// Applies all changes or none. Fails with a retryable error if one drops a role and the descriptors, which the
-/// statement has searched for that role, have changed.
+fn actor<'a>(editor: &'a Editor<'_>) -> Actor<'a> {
+    Actor { user: &editor.env().user, generation: editor.password_generation }
+}
+
+/// Applies all changes or none.
 async fn apply(editor: &mut Editor<'_>, changes: &[Change]) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
-    let (router, user) = (editor.txn().router(), &*editor.env().user);
-    let (events, actor) = (&editor.services.events.for_user(Some(user)), Actor { user, generation: None });
-    let drops = changes.iter().any(|change| matches!(change, Change::Drop { .. }));
-    let version = editor.context.catalog.version();
+    let (router, actor, mut requests) = (editor.txn().router(), actor(editor), Vec::new());
+    for change in changes {
+        editor.audit.add(change);
+        requests.push((router.request_id().map_err(SystemError::from)?, change.clone()));
+    }
+    let (events, requests) = (&editor.services.events.for_user(Some(actor.user)), &requests[..]);
     let changed = records::transact(router, editor.txn().limited_deadline(), |txn| async move {
-        if drops && Some(version_in(&txn).await?) != version {
-            return Ok(None);
-        }
-        let mut roles = None;
-        for change in changes {
-            roles = Some(auth::change_in(&txn, events, actor, router.request_id()?, change).await?.0);
-        }
-        Ok(roles)
+        auth::change_in(&txn, events, actor, requests).await
     });
-    let roles = changed.await.map_err(|error| match error {
+    let (roles, _) = changed.await.map_err(change_error)?;
+    editor.context.env.roles = Arc::new(roles);
+    editor.result.changed_roles = true;
+    Ok(())
+}
+
+fn change_error(error: SystemError) -> SqlError {
+    match error {
         SystemError::RoleExists(message) => error!(DUPLICATE_OBJECT, "{message}"),
         SystemError::RoleNotFound(message) => error!(UNDEFINED_OBJECT, "{message}"),
         SystemError::Rejected(message) => error!(INVALID_GRANT_OPERATION, "{message}"),
+        SystemError::PermissionDenied(message) => error!(INSUFFICIENT_PRIVILEGE, "{message}"),
+        SystemError::DropsCurrentUser => error!(OBJECT_IN_USE, "{error}"),
+        SystemError::RoleInUse { role, dependents } => {
+            error!(DEPENDENT_OBJECTS_STILL_EXIST, "role \"{role}\" cannot be dropped because some objects depend on it")
+                .with_detail(dependents.join("\n"))
+                .with_hint("Run REASSIGN OWNED and then DROP OWNED in each of their databases.")
+        }
         other => other.into(),
-    })?;
-    let conflict = || error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change");
-    editor.context.env.roles = Arc::new(roles.ok_or_else(conflict)?);
-    editor.result.changed_roles = true;
-    Ok(())
+    }
 }

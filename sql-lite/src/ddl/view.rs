@@ -1,22 +1,22 @@
-//! `CREATE VIEW`.
+//! `CREATE VIEW`, and the options of views.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use pg_query::DeparseOptions;
 use pg_query::protobuf::{ViewCheckOption, ViewStmt};
+use pg_query::{DeparseOptions, Node, NodeEnum};
 
 use super::editor::Editor;
-use super::tree::{self, required};
+use super::tree::{self, nodes, required};
 use crate::bind::bind_view;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot, View, ViewColumn, ViewSource};
+use crate::schema::{Descriptor, Oid, Snapshot, View, ViewColumn, ViewOptions, ViewSource};
+use crate::value::parse_bool;
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Result<()> {
-    tree::reject(&[
-        (statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION"),
-        (!statement.options.is_empty(), "a view option"),
-    ])?;
+    tree::reject(&[(statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION")])?;
+    // As in PostgreSQL, `OR REPLACE` does not keep the old options.
+    let options = change_options(ViewOptions::default(), &statement.options, false)?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
     let (mut columns, sources, literals) = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases))?;
@@ -40,8 +40,46 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
         }
         None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
     };
-    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources, literals })));
+    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources, literals, options })));
     Ok(())
+}
+
+/// Runs `ALTER VIEW` with `SET (...)`, or with `RESET (...)` if `resets`.
+pub(super) fn alter_options(editor: &mut Editor<'_>, view: &View, list: &[Node], resets: bool) -> Result<()> {
+    let options = change_options(view.options, list, resets)?;
+    editor.put(Descriptor::View(Arc::new(View { options, ..view.clone() })));
+    Ok(())
+}
+
+fn change_options(mut options: ViewOptions, list: &[Node], resets: bool) -> Result<ViewOptions> {
+    let mut seen = BTreeSet::new();
+    for option in nodes!(list, DefElem)? {
+        let name = option.defname.as_str();
+        let slot = options.by_name().into_iter().find(|(known, _)| *known == name && option.defnamespace.is_empty());
+        match slot {
+            _ if resets && option.arg.is_some() => {
+                return Err(error!(SYNTAX_ERROR, "RESET must not include values for parameters"));
+            }
+            Some((_, value)) if resets => *value = None,
+            None if resets => {}
+            None if name == "check_option" => return Err(SqlError::unsupported("WITH CHECK OPTION")),
+            None => return Err(error!(INVALID_PARAMETER_VALUE, "unrecognized parameter \"{name}\"")),
+            Some(_) if !seen.insert(name) => {
+                return Err(error!(INVALID_PARAMETER_VALUE, "parameter \"{name}\" specified more than once"));
+            }
+            Some((_, value)) => {
+                let text = match tree::child(&option.arg).ok() {
+                    None => "true".to_owned(),
+                    // The grammar takes a word that is not reserved, such as `off`, for the name of a type.
+                    Some(NodeEnum::TypeName(word)) => tree::strings(&word.names).join("."),
+                    Some(_) => tree::option_text(option)?,
+                };
+                let invalid = || error!(INVALID_PARAMETER_VALUE, "invalid value for boolean option \"{name}\": {text}");
+                *value = Some(parse_bool(&text).ok_or_else(invalid)?);
+            }
+        }
+    }
+    Ok(options)
 }
 
 fn name_columns(columns: &mut [ViewColumn], aliases: &[&str]) -> Result<()> {

@@ -24,6 +24,7 @@ use std::fmt;
 pub(crate) use self::catalog::{declared_name, definitions, function_by_oid, functions_with_oids, role_name};
 pub(crate) use self::json::build::{write_string as write_json_string, write_value as write_json};
 pub(crate) use self::resolve::{CallKind, resolve};
+pub(crate) use self::session::NEXT_IDENTITY;
 pub use self::signature::{Signature, SignatureKind, signatures};
 use crate::context::Environment;
 use crate::error::Result;
@@ -161,6 +162,8 @@ pub(crate) enum WindowFunction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     NextVal,
+    /// `nextval` for an identity column, which needs no privilege on the sequence.
+    NextIdentity,
     CurrVal,
     LastVal,
     SetVal,

@@ -11,6 +11,9 @@ use crate::value::{Datum, Type};
 
 const NAME_ARRAY: Declared = Declared::Exact(Type::NAME.array());
 
+/// The default of an identity column. It is not among [`FUNCTIONS`], so that no statement can call it.
+pub(crate) const NEXT_IDENTITY: &Function = &effect("nextval", &[REGCLASS], INT8, Effect::NextIdentity);
+
 pub(super) const FUNCTIONS: &[Function] = &[
     effect("nextval", &[REGCLASS], INT8, Effect::NextVal),
     effect("currval", &[REGCLASS], INT8, Effect::CurrVal),
@@ -27,7 +30,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("current_schema", &[], NAME, current_schema).stable(),
     Function::scalar("current_schemas", &[BOOL], NAME_ARRAY, current_schemas).stable(),
     Function::scalar("current_user", &[], NAME, user).stable(),
-    Function::scalar("session_user", &[], NAME, user).stable(),
+    Function::scalar("session_user", &[], NAME, |args| Ok(Datum::Text(args.env.session_user.clone()))).stable(),
     Function::scalar("current_setting", &[TEXT], TEXT, current_setting).stable(),
     Function::scalar("current_setting", &[TEXT, BOOL], TEXT, current_setting).stable(),
     Function::scalar("pg_backend_pid", &[], INT4, |args| Ok(args.env.session.process_id().into())).stable(),

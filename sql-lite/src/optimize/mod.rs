@@ -13,6 +13,7 @@
 
 mod access;
 mod joins;
+mod leakproof;
 mod min_max;
 mod physical;
 mod prune;

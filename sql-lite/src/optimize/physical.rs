@@ -54,6 +54,10 @@ impl Planner<'_> {
                 let Planned { plan, is_ordered } = self.plan_ordered(*input, order)?;
                 Ok(Planned { plan: self.filtered(plan, vec![predicate])?, is_ordered })
             }
+            Plan::Barrier { input, view } => {
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, order)?;
+                Ok(Planned { plan: Plan::Barrier { input: Box::new(plan), view }, is_ordered })
+            }
             Plan::Compute { input, exprs } => {
                 let source = |key: &SortKey| match exprs.iter().find(|(var, _)| *var == key.var) {
                     Some((_, Expr { kind: ExprKind::Var(var), .. })) => SortKey { var: *var, ..*key },

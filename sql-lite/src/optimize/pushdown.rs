@@ -2,9 +2,11 @@
 //!
 //! The conditions of a group of inner joins end up in one filter above it, unless they concern only one of its inputs.
 //! The join planner distributes them. A volatile condition never moves, because that would change how often it runs.
+//! Only a leakproof condition moves into a `security_barrier` view.
 
 use std::collections::BTreeMap;
 
+use super::leakproof::is_leakproof;
 use super::{
     VarSet, apply_conditions, as_integer, as_var, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any,
 };
@@ -29,7 +31,9 @@ pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>, env: &Environ
     }
     push_into_subqueries(&mut plan, env)?;
     let mut below = Vec::new();
-    if let Some(blocked) = blocked_vars(&plan) {
+    if matches!(plan, Plan::Barrier { .. }) {
+        (below, conditions) = conditions.into_iter().partition(is_leakproof);
+    } else if let Some(blocked) = blocked_vars(&plan) {
         if let Plan::Compute { exprs, .. } = &plan
             && !conditions.is_empty()
         {

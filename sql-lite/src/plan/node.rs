@@ -86,6 +86,12 @@ pub(crate) enum Plan {
         vars: Vec<Var>,
     },
     Recursive(Box<Recursive>),
+    /// Yields the rows of a `security_barrier` view. The optimizer moves only leakproof conditions below this node, so
+    /// no other expression of the query is evaluated on a row that the view hides.
+    Barrier {
+        input: Box<Plan>,
+        view: Oid,
+    },
     /// Locks the table rows from which each input row was read. With `Wait::Skip`, drops the row if one is locked.
     Lock {
         input: Box<Plan>,

@@ -150,7 +150,7 @@ fn visit_foreign_key(key: &mut ForeignKey, visitor: Visitor<'_>) {
 }
 
 fn visit_view(view: &mut View, visitor: Visitor<'_>) {
-    let View { columns, sources, header: _, query: _, literals: _ } = view;
+    let View { columns, sources, header: _, query: _, literals: _, options: _ } = view;
     for ViewColumn { name: _, ty: _ } in columns {}
     for ViewSource { relation, name: _, columns: _, used: _ } in sources {
         visitor(&mut relation.0);

@@ -11,6 +11,9 @@
 //! | `target` | finds a schema, unused names and existing roles | the cluster's catalog |
 //! | `counters` | moves row ids and sequences past the values in use | the restored rows |
 //!
+//! `repair` scans tables that are online. It advances the remaining sequences after a restore, and repairs all SQL
+//! objects after a recovery from a lost quorum.
+//!
 //! Each restore has an [`Outcome`] record, which is written once: together with the descriptors, or by an abort. The
 //! job deletes the rows only after an abort, so a former owner of the job cannot publish a table that is being deleted.
 //! For the same reason the record is never removed.
@@ -18,6 +21,7 @@
 mod counters;
 mod ids;
 mod name;
+mod repair;
 mod selection;
 mod target;
 
@@ -25,14 +29,18 @@ use std::time::Duration;
 
 use flotilla_backup::{SqlCatalog, SqlPlan, SqlSource};
 use flotilla_kv::{KeyWrite, KvError, TxnOptions};
-use flotilla_system::jobs::JobId;
+use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::repair::{Repair, Step};
 use flotilla_system::{SystemError, auth, records};
-use flotilla_types::{KeySpan, Strength, Wait};
+use flotilla_types::{KeySpan, Purpose, Strength, Wait};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use self::ids::IdMap;
+pub(crate) use self::repair::RepairJob;
+use self::repair::{Scope, SqlRepair};
 use self::selection::Selection;
 use crate::catalog::{Catalog, TxnCatalog, keys};
 use crate::context::{TimeLimits, Transaction};
@@ -77,15 +85,32 @@ impl SqlCatalog for RestoreCatalog {
         self.publish_once(source, first_id, job, deadline).map_err(system_error).boxed()
     }
 
+    fn advance_sequences<'a>(
+        &'a self,
+        jobs: &'a Jobs,
+        spans: &'a [KeySpan],
+        position: Option<Value>,
+    ) -> BoxFuture<'a, Result<Step<Value>, SystemError>> {
+        Box::pin(async move {
+            let invalid = |error: serde_json::Error| SystemError::Invalid(format!("invalid position: {error}"));
+            let position = position.map(serde_json::from_value).transpose().map_err(invalid)?.unwrap_or_default();
+            let repair = SqlRepair { catalog: &self.catalog, jobs, scope: Scope::Restore(spans) };
+            let Step { next, findings } = repair.step(position).await?;
+            Ok(Step { next: next.map(serde_json::to_value).transpose().map_err(invalid)?, findings })
+        })
+    }
+
     fn abort(&self, first_id: u32, deadline: Duration) -> BoxFuture<'_, Result<bool, SystemError>> {
-        Box::pin(records::transact(self.catalog.router(), deadline, move |txn| async move {
+        let router = self.catalog.router().for_purpose(Purpose::FreeSpace);
+        let abort = move |txn: records::Transaction| async move {
             let key = keys::restore_outcome(first_id);
             match txn.get_for_update(&key).await? {
                 Some(Outcome::Published { .. }) => Ok(false),
                 Some(Outcome::Aborted) => Ok(true),
                 None => txn.put(&key, &Outcome::Aborted).await.map(|()| true),
             }
-        }))
+        };
+        Box::pin(async move { records::transact(&router, deadline, abort).await })
     }
 }
 
@@ -101,7 +126,7 @@ impl RestoreCatalog {
             Some(name) => target::schema_for(&cluster, name).map(drop)?,
             None => target::check_empty(&cluster)?,
         }
-        self.catalog.allocate_ids(ids::count(&selection.descriptors).max(1), deadline).await
+        self.catalog.allocate_ids(self.catalog.router(), ids::count(&selection.descriptors).max(1), deadline).await
     }
 
     /// Commits the descriptors, unless the restore already has an outcome.
@@ -130,6 +155,12 @@ impl RestoreCatalog {
     }
 }
 
+/// Reads the roles in the transaction of `catalog`.
+async fn read_roles(catalog: &TxnCatalog) -> Result<auth::Catalog> {
+    let stored = catalog.txn().get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
+    Ok(auth::decode_catalog(stored.as_deref())?)
+}
+
 /// Adds the restored descriptors to the changes of a transaction, and returns the notes.
 async fn put_descriptors(
     catalog: &TxnCatalog,
@@ -149,11 +180,10 @@ async fn put_descriptors(
             cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
         }
     }
-    counters::advance(&mut descriptors, txn.router(), job, deadline, &mut notes).await?;
-    let roles = txn.get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
-    let roles = auth::decode_catalog(roles.as_deref())?;
+    let roles = read_roles(catalog).await?;
+    counters::advance(&mut descriptors, &roles, txn.router(), job, deadline, &mut notes).await?;
     for mut descriptor in descriptors {
-        target::remove_missing_roles(&mut descriptor, &roles, &mut notes);
+        target::remove_missing_roles(&mut descriptor, &roles, source.own_as_of, &mut notes);
         catalog.put(descriptor);
     }
     if notes.len() > NOTES_MAX {

@@ -41,11 +41,3 @@ impl fmt::Display for FullName {
         f.write_str(&self.parts().map(quote_identifier).join("."))
     }
 }
-
-/// Returns the qualified and quoted name of a descriptor, or its OID if there is no such descriptor.
-pub(super) fn qualified(snapshot: &Snapshot, id: Oid) -> String {
-    let path = std::iter::successors(snapshot.get(id), |child| snapshot.get(child.header().parent));
-    let mut parts: Vec<_> = path.take(3).map(|descriptor| quote_identifier(&descriptor.header().name)).collect();
-    parts.reverse();
-    if parts.is_empty() { id.to_string() } else { parts.join(".") }
-}

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use flotilla_backup::{SqlSource, TableName};
 use flotilla_types::Row;
 
-use super::name::{FullName, qualified};
+use super::name::FullName;
 use crate::catalog::keys;
 use crate::ddl::index_expressions;
 use crate::error::{Result, SqlError, error};
@@ -102,7 +102,7 @@ fn unknown_table(backup: &Snapshot, name: &FullName) -> SqlError {
     let mut tables: Vec<_> = tables.map(Descriptor::header).collect();
     // A table of the same name in another schema is probably the intended one.
     tables.sort_by_key(|table| (table.name != name.table, &table.name));
-    let listed: Vec<_> = tables.iter().take(LISTED_TABLES_MAX).map(|table| qualified(backup, table.id)).collect();
+    let listed: Vec<_> = tables.iter().take(LISTED_TABLES_MAX).map(|table| backup.qualified_name(table.id)).collect();
     let existing = match tables.len() {
         0 => "no tables".to_owned(),
         1..=LISTED_TABLES_MAX => listed.join(", "),
@@ -118,11 +118,11 @@ fn unknown_table(backup: &Snapshot, name: &FullName) -> SqlError {
 /// Returns a note for each foreign key of another table, and each view, that refers to `table`.
 fn describe_dependents(backup: &Snapshot, table: Oid) -> Vec<String> {
     let keys = backup.foreign_keys_to(table).filter(|(child, _)| child.header.id != table).map(|(child, key)| {
-        format!("foreign key {} of table {}", quote_identifier(&key.name), qualified(backup, child.header.id))
+        format!("foreign key {} of table {}", quote_identifier(&key.name), backup.qualified_name(child.header.id))
     });
     let views = backup.descriptors().filter_map(|descriptor| match descriptor {
         Descriptor::View(view) if view.sources.iter().any(|source| source.relation == table) => {
-            Some(format!("view {}", qualified(backup, view.header.id)))
+            Some(format!("view {}", backup.qualified_name(view.header.id)))
         }
         _ => None,
     });
@@ -145,7 +145,7 @@ struct Pruner<'a> {
 
 impl Pruner<'_> {
     fn note(&mut self, kind: &str, name: &str, table: Oid, text: &str) {
-        let (name, table) = (quote_identifier(name), qualified(self.backup, table));
+        let (name, table) = (quote_identifier(name), self.backup.qualified_name(table));
         self.notes.push(format!("{kind} {name} of table {table} {text}"));
     }
 
@@ -156,7 +156,7 @@ impl Pruner<'_> {
     fn indexes(&mut self, table: &mut Table) {
         table.indexes.retain(|index| {
             let reason = match index.state {
-                IndexState::WriteOnly => "it was still being built",
+                IndexState::WriteOnly => "it was still being built, or was invalid",
                 IndexState::Public if index_expressions(index).any(contains_oid) => "it depends on a relation's OID",
                 IndexState::Public => return true,
             };
@@ -180,7 +180,7 @@ impl Pruner<'_> {
             }
             let text = match &column.default {
                 Some(ColumnDefault::Expression(expr)) if self.has_missing_relation(expr) => {
-                    let sql = expr.to_sql(table, |id| qualified(self.backup, id))?;
+                    let sql = expr.to_sql(table, |id| self.backup.qualified_name(id))?;
                     format!("has no default because it used a relation that was not restored: DEFAULT {sql}")
                 }
                 Some(ColumnDefault::Generated(expr)) if contains_oid(expr) => {
@@ -211,7 +211,8 @@ impl Pruner<'_> {
         for key in removed.collect::<Vec<_>>() {
             let missing = || error!(DATA_CORRUPTED, "foreign key {} in the backup refers to a missing table", key.name);
             let referenced = self.backup.table(key.referenced_table).ok_or_else(missing)?;
-            let clause = foreign_key_clause(table, &key, referenced, &qualified(self.backup, key.referenced_table))?;
+            let clause =
+                foreign_key_clause(table, &key, referenced, &self.backup.qualified_name(key.referenced_table))?;
             let text = format!("was left out: use ALTER TABLE with ADD FOREIGN KEY {clause}");
             self.note("foreign key", &key.name, table.header.id, &text);
         }

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_system::auth::{self, ADMIN};
+use flotilla_types::Timestamp;
 
-use super::name::{FullName, qualified};
+use super::name::FullName;
 use crate::ddl::names;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{ColumnId, Descriptor, Oid, PUBLIC_ROLE, Snapshot, Table, quote_identifier};
@@ -17,7 +18,7 @@ pub(super) fn check_empty(cluster: &Snapshot) -> Result<()> {
     let Some(object) = cluster.descriptors().find(|object| object.header().id >= Oid::FIRST_USER) else {
         return Ok(());
     };
-    let (kind, name) = (object.kind(), qualified(cluster, object.header().id));
+    let (kind, name) = (object.kind(), cluster.qualified_name(object.header().id));
     Err(error!(
         DUPLICATE_OBJECT,
         "the cluster already has SQL objects, such as {kind} {name}; restore into a new cluster, drop them, or restore \
@@ -109,22 +110,31 @@ impl<'a> Renamer<'a> {
 }
 
 /// Removes an object's references to roles that do not exist. A role that is created later under such a name would
-/// otherwise inherit the privileges.
-pub(super) fn remove_missing_roles(descriptor: &mut Descriptor, roles: &auth::Catalog, notes: &mut Vec<String>) {
-    let exists = |role: &str| role == PUBLIC_ROLE || roles.roles().contains_key(role);
+/// otherwise inherit the privileges. If the descriptor is from the time `as_of` in this cluster, that includes the
+/// roles whose names have been reused since.
+pub(super) fn remove_missing_roles(
+    descriptor: &mut Descriptor,
+    roles: &auth::Catalog,
+    as_of: Option<Timestamp>,
+    notes: &mut Vec<String>,
+) {
+    let is_same = |role: &auth::Role| as_of.is_none_or(|at| role.created <= at);
+    let exists = |role: &str| role == PUBLIC_ROLE || roles.roles().get(role).is_some_and(is_same);
+    let fate =
+        |role: &str| if roles.roles().contains_key(role) { "was dropped and created again" } else { "does not exist" };
     let (kind, is_view) = (descriptor.kind(), matches!(descriptor, Descriptor::View(_)));
     let header = descriptor.header_mut();
     let object = format!("{kind} {}", quote_identifier(&header.name));
     if !exists(&header.owner) {
         let owner = std::mem::replace(&mut header.owner, ADMIN.to_owned());
-        notes.push(format!("{object} is owned by {ADMIN} because role {owner} does not exist"));
+        notes.push(format!("{object} is owned by {ADMIN} because role {owner} {}", fate(&owner)));
         // A view reads with its owner's privileges, so its grantees would gain those of an administrator.
         if is_view && !std::mem::take(&mut header.grants).is_empty() {
             notes.push(format!("all grants on {object} were left out because its owner has changed"));
         }
     }
     for role in header.grants.keys().filter(|role| !exists(role)) {
-        notes.push(format!("the grants on {object} to role {role} were left out because the role does not exist"));
+        notes.push(format!("the grants on {object} to role {role} were left out because the role {}", fate(role)));
     }
     header.grants.retain(|role, _| exists(role));
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{ColumnId, Table};
+use crate::error::{SqlError, error};
 use crate::value::{Datum, Type};
 
 /// Identifies a descriptor, an index or a constraint in the whole cluster. OIDs are never reused.
@@ -77,6 +78,11 @@ impl Header {
     pub(crate) fn new(id: Oid, parent: Oid, name: impl Into<String>, owner: impl Into<String>) -> Self {
         Self { id, version: 0, parent, name: name.into(), owner: owner.into(), grants: BTreeMap::new(), comment: None }
     }
+
+    /// Returns whether the object was created by a transaction that is still open.
+    pub(crate) fn is_uncommitted(&self) -> bool {
+        self.version == 0 && self.id >= Oid::FIRST_USER
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -102,6 +108,24 @@ pub(crate) struct View {
     pub(crate) query: String,
     pub(crate) sources: Vec<ViewSource>,
     pub(crate) literals: ViewLiterals,
+    #[serde(default)]
+    pub(crate) options: ViewOptions,
+}
+
+/// The options of a view. `None` is an option that was not given, which means false.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ViewOptions {
+    /// Whether the expressions of a query are kept from the rows that the view hides.
+    pub(crate) security_barrier: Option<bool>,
+    /// Whether the view reads with the privileges of the querying user instead of those of its owner.
+    pub(crate) security_invoker: Option<bool>,
+}
+
+impl ViewOptions {
+    /// Returns each option with its name.
+    pub(crate) const fn by_name(&mut self) -> [(&'static str, &mut Option<bool>); 2] {
+        [("security_barrier", &mut self.security_barrier), ("security_invoker", &mut self.security_invoker)]
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -187,6 +211,13 @@ impl Descriptor {
             Self::Sequence(sequence) => vec![(sequence.header.id, sequence.storage)],
             Self::Database(_) | Self::Schema(_) | Self::View(_) => Vec::new(),
         }
+    }
+
+    /// Returns the retryable error of a transaction that conflicts with a change to this object.
+    pub(crate) fn conflict(&self) -> SqlError {
+        let object = format!("{} {}", self.kind(), self.header().name);
+        error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change of {object}")
+            .with_hint("The transaction might succeed if retried.")
     }
 
     /// Returns the word for this kind of object in messages.

@@ -85,6 +85,7 @@ pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt
             _ => error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "cursor can only scan forward"),
         });
     };
+    rows.authorize_again(session).await?;
     session.note_side_effect();
     rows.resume(executor.request.limits(), session.current_settings());
     rows.skip(skipped).await?;

@@ -49,8 +49,11 @@ pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, ru
     let of_work = |work: &Work| Scope { env: work.context(session).env, version: work.catalog.version() };
     let own_time = as_of.map(|time| resolve_as_of(time, session)).transpose()?;
     let work = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).filter(|_| own_time.is_none());
-    if let Some(work) = work.filter(|work| !work.is_read_committed() || work.catalog.version().is_none()) {
-        return Ok(of_work(work));
+    if let Some((mut scope, catalog)) =
+        work.filter(|work| work.keeps_descriptors()).map(|work| (of_work(work), work.catalog.clone()))
+    {
+        scope.env.later = session.later_catalog(&catalog).await?;
+        return Ok(scope);
     }
     let time = own_time.or_else(|| runner.txn.as_ref()?.as_of);
     if time.is_some() {

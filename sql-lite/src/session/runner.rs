@@ -30,7 +30,7 @@ use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus};
 use crate::context::yield_now;
-use crate::ddl::TxnPosition;
+use crate::ddl::{TxnPosition, audit_commit};
 use crate::error::{Result, SqlError, error};
 
 /// Runs the statements of a session, and owns its current transaction and its portals.
@@ -166,14 +166,16 @@ impl Runner {
         }
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
-            let deadline = request.limits().deadline;
+            let (deadline, roles) = (request.limits().deadline, session.node.roles.current());
             let executor = Executor { session: &session, txn, portals: &mut self.portals, request, call, position };
             match session.interruptible(deadline, Box::pin(executor.run(rows))).await {
                 Ok(completion) => break Ok(completion),
-                Err(error) => match attempt.prepare_retry(error, &session, txn, request).await {
-                    Ok(()) => {}
-                    Err(error) => break Err(error),
-                },
+                Err(error) => {
+                    let error = session.confirm_denial(error, &roles).await;
+                    if let Err(error) = attempt.prepare_retry(error, &session, txn, request).await {
+                        break Err(error);
+                    }
+                }
             }
         };
         txn.end_statement().await;
@@ -193,9 +195,14 @@ impl Runner {
 
     /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statement statistics.
     fn record_statistics(&self, request: &mut Request<'_>, failed: bool) {
-        let Shared { node, user, database, activity, .. } = &*self.session;
+        let Shared { node, user, user_created, database, activity, .. } = &*self.session;
         let Some(query) = activity.lock().query.clone() else { return };
-        let key = StatementKey { text: Arc::clone(&query.normalized), user: Arc::clone(user), database: *database };
+        let key = StatementKey {
+            text: Arc::clone(&query.normalized),
+            user: Arc::clone(user),
+            user_created: *user_created,
+            database: *database,
+        };
         let (time, usage) = request.end_statement();
         node.statistics.record(key, query.kind, time, usage, failed);
     }
@@ -378,10 +385,18 @@ async fn commit_work(
     let (context, limits) = (work.context(session), request.limits());
     context.txn().set_limits(limits);
     work.apply_fence(session).await?;
+    // A role statement has already taken effect, and may be the one that has revoked a role.
+    if !work.changed_roles {
+        work.writer_roles.check(session)?;
+    }
     session.interruptible(limits.deadline, pin!(work.schema_changes.before_commit(&context))).await?;
     session.check_interrupts().await?;
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
+    let audited = audit_commit(&session.login.auditor, &context.catalog);
     let result = context.catalog.commit().await;
+    for action in audited {
+        action.finish(result.as_ref().map(drop).map_err(|error| error.state.code()));
+    }
     request.usage.round_trips += work.take_round_trips();
     result.map(|_| txn.work.take())
 }

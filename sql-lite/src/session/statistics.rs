@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_types::Timestamp;
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 
@@ -21,6 +22,8 @@ pub(super) struct StatementKey {
     /// The normalized text, which has no constants.
     pub(super) text: Arc<str>,
     pub(super) user: Arc<str>,
+    /// When the user was created, so that a later user of the same name does not see the entry.
+    pub(super) user_created: Timestamp,
     pub(super) database: Oid,
 }
 
@@ -97,10 +100,10 @@ impl Statistics {
         top
     }
 
-    /// Returns the rows of `pg_stat_statements` for one user, or for all.
-    pub(super) fn rows(&self, user: Option<&str>) -> Vec<Vec<Datum>> {
+    /// Returns the rows of `pg_stat_statements` for the user with this name and time of creation, or for all.
+    pub(super) fn rows(&self, user: Option<(&str, Timestamp)>) -> Vec<Vec<Datum>> {
         let entries = self.0.lock();
-        let visible = entries.iter().filter(|(key, _)| user.is_none_or(|user| *key.user == *user));
+        let visible = entries.iter().filter(|(key, _)| user.is_none_or(|user| (&*key.user, key.user_created) == user));
         visible.map(|(key, totals)| totals.row(key)).collect()
     }
 }

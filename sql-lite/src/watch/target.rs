@@ -9,7 +9,7 @@ use flotilla_types::{KeySpan, Timestamp};
 
 use super::TableWatchRequest;
 use crate::codec::storage_span;
-use crate::context::{check_privilege, is_member};
+use crate::context::Subject;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{
     DEFAULT_DATABASE, Descriptor, Oid, Privilege, Snapshot, Table, quote_identifier, split_qualified_name,
@@ -29,13 +29,21 @@ pub(super) struct Target {
     database: Descriptor,
     schema: Descriptor,
     table: Arc<Table>,
+    /// A timestamp at which these descriptors were current.
+    as_of: Timestamp,
 }
 
 impl Target {
-    /// Finds the requested table in `snapshot`, and checks that the user may read it.
+    /// Finds the requested table in `snapshot`, which is from `as_of`, and checks that the user may read it.
     ///
     /// There is no search path, with which a new table could change the meaning of the name when a client resumes.
-    pub(super) fn resolve(request: &TableWatchRequest, snapshot: &Snapshot, roles: &auth::Catalog) -> Result<Self> {
+    pub(super) fn resolve(
+        request: &TableWatchRequest,
+        snapshot: &Snapshot,
+        as_of: Timestamp,
+        roles: &auth::Catalog,
+    ) -> Result<Self> {
+        let subject = Subject { roles, user: &request.user, as_of: Some(as_of) };
         let database = if request.database.is_empty() { DEFAULT_DATABASE } else { &request.database };
         let parts = split_qualified_name(&request.table)?;
         let (schema, table) = match &parts[..] {
@@ -52,13 +60,13 @@ impl Target {
 
         // Each check precedes the next lookup, so that an error does not reveal which names exist.
         let database = find(Oid::NONE, database).ok_or_else(no_database)?;
-        check_privilege(roles, &request.user, &database, Privilege::Connect)?;
+        subject.check(&database, Privilege::Connect)?;
         let schema = find(database.header().id, schema).ok_or_else(no_table)?;
-        check_privilege(roles, &request.user, &schema, Privilege::Usage)?;
+        subject.check(&schema, Privilege::Usage)?;
         let Descriptor::Table(table) = find(schema.header().id, table).ok_or_else(no_table)? else {
             return Err(error!(WRONG_OBJECT_TYPE, "{name} cannot be watched, because it is not a table"));
         };
-        let target = Self { user: request.user.clone(), name, database, schema, table };
+        let target = Self { user: request.user.clone(), name, database, schema, table, as_of };
         target.check_privileges(roles).map(|()| target)
     }
 
@@ -90,14 +98,18 @@ impl Target {
     /// Checks the privileges as of the watch's position.
     pub(super) fn check_privileges(&self, roles: &auth::Catalog) -> Result<()> {
         let required = self.required_privileges();
-        required.iter().try_for_each(|(object, privilege)| check_privilege(roles, &self.user, object, *privilege))
+        required.iter().try_for_each(|(object, privilege)| self.subject(roles).check(object, *privilege))
+    }
+
+    fn subject<'a>(&'a self, roles: &'a auth::Catalog) -> Subject<'a> {
+        Subject { roles, user: &self.user, as_of: Some(self.as_of) }
     }
 
     /// Checks the privileges in `current`. Skips dropped objects, so that an open watch delivers their last changes.
     pub(super) fn check_current_privileges(&self, current: &Snapshot, roles: &auth::Catalog) -> Result<()> {
         for (object, privilege) in self.required_privileges() {
             if let Some(object) = current.get(object.header().id) {
-                check_privilege(roles, &self.user, object, privilege)?;
+                Subject { as_of: None, ..self.subject(roles) }.check(object, privilege)?;
             }
         }
         Ok(())
@@ -107,7 +119,7 @@ impl Target {
     /// would undo an earlier `REVOKE`.
     pub(super) fn check_owner_if_dropped(&self, current: &Snapshot, roles: &auth::Catalog) -> Result<()> {
         let header = &self.table.header;
-        if current.get(header.id).is_some() || is_member(roles, &self.user, &header.owner) {
+        if current.get(header.id).is_some() || self.subject(roles).is_member(&header.owner) {
             return Ok(());
         }
         Err(error!(INSUFFICIENT_PRIVILEGE, "table {} was dropped, and only its owner may read its changes", self.name))
@@ -136,6 +148,7 @@ impl Target {
                 *object = new;
             }
         }
+        self.as_of = at;
         is_renamed.then(|| {
             let after_rows = WatchCursor { timestamp: at, key: self.span().end };
             let hint = format!("Watch it under its new name from the timestamp {at}.");

@@ -5,19 +5,22 @@
 
 mod hashing;
 mod login;
+mod own_changes;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, auth_server};
 use flotilla_security::password::{Password, Verifier};
-use flotilla_system::auth::{self, Access, Change, Grant, Membership, Role, SpanSet};
+use flotilla_system::auth::{self, Access, Actor, Change, Grant, Membership, Role, SpanSet};
 use flotilla_types::keys;
 use tonic::{Request, Response, Status};
 
 use self::hashing::HashingPool;
 use self::login::Logins;
+use self::own_changes::OwnChanges;
 use super::admin::protect::parse_span;
 use super::admission::{Admission, Admitted};
 use super::status::{error_status, internal, system_status};
@@ -36,12 +39,13 @@ pub(crate) struct AuthService {
     /// Hashes new passwords. It is separate from the pool for logins, so that a flood of those cannot keep an
     /// administrator from changing a password.
     hashing: HashingPool,
+    own_changes: OwnChanges,
 }
 
 impl AuthService {
     pub(crate) fn new(admission: Admission) -> Self {
         let logins = Logins::new(Arc::clone(admission.context.login_throttle()));
-        Self { admission, logins, hashing: HashingPool::new() }
+        Self { admission, logins, hashing: HashingPool::new(), own_changes: OwnChanges::default() }
     }
 
     /// Derives the verifier of the new password that `request` contains, if any.
@@ -53,14 +57,49 @@ impl AuthService {
 
     /// Commits `change` and puts it into effect on this node.
     async fn apply(&self, admitted: Admitted, request_id: Option<&Bytes>, change: Change) -> RpcResult<v1::AuthChange> {
+        self.apply_as(admitted.principal.actor(), &admitted, request_id, change).await
+    }
+
+    /// Like [`Self::apply`], for a request that has proved more about its user than its credential does.
+    async fn apply_as(
+        &self,
+        actor: Actor<'_>,
+        admitted: &Admitted,
+        request_id: Option<&Bytes>,
+        change: Change,
+    ) -> RpcResult<v1::AuthChange> {
         let context = &self.admission.context;
         let system = context.system().ok_or_else(|| error_status(Reason::NodeNotServing, "node is starting"))?;
         let system = system.for_user(admitted.principal.authenticated_user());
-        let (actor, id) = (admitted.principal.actor(), admitted.request_id(request_id)?);
-        let result = auth::change(&system.router, &system.events, actor, id, &change, admitted.deadline).await;
+        let id = admitted.request_id(request_id)?;
+        // Any user can change their own account, which must not fill a nearly full disk.
+        let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
+        if !is_admin {
+            self.own_changes.admit(actor.user, Instant::now())?;
+        }
+        let router =
+            if is_admin { admitted.router.clone() } else { admitted.router.for_user(admitted.principal.user()) };
+        let result = auth::change(&router, &system.events, actor, id, &change, admitted.deadline).await;
         let (catalog, changed) = result.map_err(|error| system_status(&error))?;
         context.catalog().install(catalog);
         Ok(Response::new(v1::AuthChange { changed }))
+    }
+
+    /// Applies `change` with the verifier of `text` in place of its password. The change is described first, so that
+    /// the audit log has its details even if admission or hashing fails.
+    async fn apply_with_password<M: Sync>(
+        &self,
+        request: &Request<M>,
+        request_id: Option<&Bytes>,
+        mut change: Change,
+        text: Option<&str>,
+    ) -> RpcResult<v1::AuthChange> {
+        audit::describe(request, &change);
+        let admitted = self.admission.admit_admin(request)?;
+        if let Change::Create { password, .. } | Change::SetPassword { password, .. } = &mut change {
+            *password = self.verifier(request, text).await?;
+        }
+        self.apply(admitted, request_id, change).await
     }
 
     async fn change_membership(
@@ -69,9 +108,10 @@ impl AuthService {
         change: fn(Membership) -> Change,
     ) -> RpcResult<v1::AuthChange> {
         let v1::RoleMembershipRequest { request_id, role, member } = request.get_ref().clone();
-        audit::describe(&request, format_args!("role={role} member={member}"));
+        let change = change(Membership { role, member });
+        audit::describe(&request, &change);
         let admitted = self.admission.admit_admin(&request)?;
-        self.apply(admitted, request_id.as_ref(), change(Membership { role, member })).await
+        self.apply(admitted, request_id.as_ref(), change).await
     }
 
     async fn change_grants(
@@ -90,9 +130,10 @@ impl AuthService {
         span.end.get_or_insert_with(|| keys::user_span().end.into_bytes());
         let span = parse_span(span)?;
         self.admission.check_logical_span(&span)?;
-        audit::describe(&request, format_args!("name={name} read={read} write={write} span={span}"));
+        let change = change(Grant { name, access, span });
+        audit::describe(&request, &change);
         let admitted = self.admission.admit_admin(&request)?;
-        self.apply(admitted, request_id.as_ref(), change(Grant { name, access, span })).await
+        self.apply(admitted, request_id.as_ref(), change).await
     }
 }
 
@@ -102,6 +143,22 @@ impl auth_server::Auth for AuthService {
         let (remote, password) = (connection(&request)?.remote, parse_password(&request, &request.get_ref().password)?);
         let (timeout, user) = (self.admission.timeout(request.metadata()), request.into_inner().user);
         Arc::clone(&self.logins).log_in(&self.admission, remote, user, password, timeout).await.map(Response::new)
+    }
+
+    async fn logout(&self, request: Request<v1::LogoutRequest>) -> RpcResult<v1::AuthChange> {
+        let Some(claims) = Principal::of(&request)?.claims().cloned() else {
+            return Ok(Response::new(v1::AuthChange { changed: false }));
+        };
+        let admitted = self.admission.admit_admin(&request)?;
+        self.apply(admitted, None, Change::LogOut { claims, now: SystemTime::now() }).await
+    }
+
+    async fn rotate_token_key(&self, request: Request<v1::RotateTokenKeyRequest>) -> RpcResult<v1::AuthChange> {
+        let v1::RotateTokenKeyRequest { request_id, grace_ms } = request.get_ref().clone();
+        let grace = grace_ms.map_or(auth::TOKEN_LIFETIME, Duration::from_millis);
+        audit::describe(&request, format_args!("grace={grace:?}"));
+        let admitted = self.admission.admit_admin(&request)?;
+        self.apply(admitted, request_id.as_ref(), Change::RotateTokenKey { grace, now: SystemTime::now() }).await
     }
 
     async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
@@ -123,7 +180,6 @@ impl auth_server::Auth for AuthService {
     async fn change_password(&self, request: Request<v1::ChangePasswordRequest>) -> RpcResult<v1::AuthChange> {
         let v1::ChangePasswordRequest { request_id, password, current_password } = request.get_ref();
         let admitted = self.admission.admit_admin(&request)?;
-        // Otherwise a stolen token or certificate could be turned into a password that never expires.
         if current_password.is_empty() {
             let message = "changing your password needs the current one; an administrator can set it without";
             return Err(error_status(Reason::Invalid, message));
@@ -131,9 +187,14 @@ impl auth_server::Auth for AuthService {
         let (user, remote) = (admitted.principal.user().to_owned(), connection(&request)?.remote);
         let current = parse_password(&request, current_password)?;
         let timeout = self.admission.timeout(request.metadata());
-        Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current, timeout).await?;
-        let password = self.verifier(&request, Some(password)).await?;
-        self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
+        let login = Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current, timeout).await?;
+        // The token names the password that was proved, which must still be the current one when the change commits.
+        let claims = self.admission.context.catalog().current().verify_token(&login.token, SystemTime::now());
+        let claims = claims.map_err(|error| error_status(Reason::Unauthenticated, &error.to_string()))?;
+        let change = Change::SetPassword { user, password: self.verifier(&request, Some(password)).await? };
+        audit::describe(&request, &change);
+        let actor = Actor { user: &claims.user, generation: Some(claims.generation) };
+        self.apply_as(actor, &admitted, request_id.as_ref(), change).await
     }
 
     async fn list_roles(&self, request: Request<v1::ListRolesRequest>) -> RpcResult<v1::ListRolesResponse> {
@@ -146,27 +207,23 @@ impl auth_server::Auth for AuthService {
     async fn create_role(&self, request: Request<v1::CreateRoleRequest>) -> RpcResult<v1::AuthChange> {
         let v1::CreateRoleRequest { request_id, name, login, password, member_of, if_not_exists } =
             request.get_ref().clone();
-        audit::describe(&request, format_args!("name={name} login={login} member_of={}", member_of.join(",")));
-        let admitted = self.admission.admit_admin(&request)?;
-        let password = self.verifier(&request, password.as_deref()).await?;
-        let change =
-            Change::Create { name, login, password, member_of: member_of.into_iter().collect(), if_not_exists };
-        self.apply(admitted, request_id.as_ref(), change).await
+        let member_of = member_of.into_iter().collect();
+        let change = Change::Create { name, login, password: None, member_of, if_not_exists };
+        self.apply_with_password(&request, request_id.as_ref(), change, password.as_deref()).await
     }
 
     async fn drop_role(&self, request: Request<v1::DropRoleRequest>) -> RpcResult<v1::AuthChange> {
         let v1::DropRoleRequest { request_id, name, login, if_exists } = request.get_ref().clone();
-        audit::describe(&request, format_args!("name={name}"));
+        let change = Change::Drop { name, login, if_exists, dependents: flotilla_sql_lite::role_dependents };
+        audit::describe(&request, &change);
         let admitted = self.admission.admit_admin(&request)?;
-        self.apply(admitted, request_id.as_ref(), Change::Drop { name, login, if_exists }).await
+        self.apply(admitted, request_id.as_ref(), change).await
     }
 
     async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> RpcResult<v1::AuthChange> {
         let v1::SetPasswordRequest { request_id, user, password } = request.get_ref().clone();
-        audit::describe(&request, format_args!("name={user} remove={}", password.is_none()));
-        let admitted = self.admission.admit_admin(&request)?;
-        let password = self.verifier(&request, password.as_deref()).await?;
-        self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
+        let change = Change::SetPassword { user, password: password.is_some().then(Verifier::unmatchable) };
+        self.apply_with_password(&request, request_id.as_ref(), change, password.as_deref()).await
     }
 
     async fn grant_role(&self, request: Request<v1::RoleMembershipRequest>) -> RpcResult<v1::AuthChange> {

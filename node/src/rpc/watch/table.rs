@@ -16,9 +16,9 @@ use futures::stream::{self, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::{Batch, with_progress};
+use super::{Batch, cluster_tag, with_progress};
 use crate::rpc::admission::{Admission, not_serving};
 use crate::rpc::buffers::Unbuffered;
 use crate::rpc::status::{error_status, internal, kv_status, required};
@@ -35,23 +35,32 @@ pub(super) async fn watch_table(
     let operation = v1::WatchTableRequest::default();
     let admitted = admission.admit_stream(&request)?.into_authorized(&operation).await?;
     let v1::WatchTableRequest { database, table, after, previous_values, progress_interval_ms } = request.into_inner();
+    let cluster = cluster_tag(admission, after.as_ref())?;
     let (user, after) = (admitted.principal.user().to_owned(), after.map(parse_cursor).transpose()?);
     let engine = admission.context.sql_engine().ok_or_else(|| not_serving("node is starting"))?;
     let open =
         engine.watch_table(TableWatchRequest { user, database, table, after, previous_values }, admitted.deadline);
-    let watch = admission.wait(&admitted, &operation, open).await?.map_err(watch_status)?;
-    let first = cursor_message(watch.cursor());
-    let responses = with_progress(first, stream::try_unfold(watch, next_batch), progress_interval_ms)
-        .map_ok(|(changes, cursor)| v1::WatchTableResponse { changes, cursor: Some(cursor) });
+    let principal = admitted.principal.clone();
+    let audit = move |status: &Status| {
+        if status.code() == Code::PermissionDenied {
+            principal.audit_denial(status.message());
+        }
+    };
+    let watch = admission.wait(&admitted, &operation, open).await?.map_err(watch_status).inspect_err(&audit)?;
+    let first = cursor_message(watch.cursor(), cluster);
+    let responses =
+        with_progress(first, stream::try_unfold(watch, move |watch| next_batch(watch, cluster)), progress_interval_ms)
+            .inspect_err(audit)
+            .map_ok(|(changes, cursor)| v1::WatchTableResponse { changes, cursor: Some(cursor) });
     Ok(admission.stream(admitted, operation, responses))
 }
 
 /// Reads the next batch in a task. A stream whose client has stopped reading is not polled, and could otherwise keep a
 /// permit for the conversion, or the lock under which the SQL engine loads its catalog.
-async fn next_batch(watch: TableWatch) -> Result<Option<(Batch<String>, TableWatch)>, Status> {
+async fn next_batch(watch: TableWatch, cluster: u64) -> Result<Option<(Batch<String>, TableWatch)>, Status> {
     let task = AbortOnDropHandle::new(tokio::spawn(read_batch(watch)));
     let (TableBatch { changes, cursor }, watch) = task.await.map_err(task_status)??;
-    Ok(Some(((changes, cursor_message(&cursor)), watch)))
+    Ok(Some(((changes, cursor_message(&cursor, cluster)), watch)))
 }
 
 async fn read_batch(mut watch: TableWatch) -> Result<(TableBatch, TableWatch), Status> {
@@ -74,14 +83,14 @@ fn task_status(error: JoinError) -> Status {
 }
 
 /// Converts a table's cursor, whose key is a whole logical key. The engine checks that it belongs to the table.
-fn parse_cursor(v1::WatchCursor { timestamp, key }: v1::WatchCursor) -> Result<WatchCursor, Status> {
+fn parse_cursor(v1::WatchCursor { timestamp, key, .. }: v1::WatchCursor) -> Result<WatchCursor, Status> {
     let timestamp = required(timestamp, "after.timestamp")?.into();
     Ok(key.map_or(WatchCursor::after(timestamp), |key| WatchCursor { timestamp, key: Key::new(key.to_vec()) }))
 }
 
-fn cursor_message(cursor: &WatchCursor) -> v1::WatchCursor {
+fn cursor_message(cursor: &WatchCursor, cluster: u64) -> v1::WatchCursor {
     let key = cursor.is_partial().then(|| Bytes::copy_from_slice(cursor.key.as_bytes()));
-    v1::WatchCursor { timestamp: Some(cursor.timestamp.into()), key }
+    v1::WatchCursor { timestamp: Some(cursor.timestamp.into()), key, cluster: Some(cluster) }
 }
 
 fn watch_status(error: TableWatchError) -> Status {

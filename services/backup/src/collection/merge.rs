@@ -24,7 +24,10 @@ pub(crate) struct BackupView {
     pub(crate) files: Vec<DataFile>,
     /// The number of backups in the chain.
     pub(crate) backups: usize,
-    at: Timestamp,
+    /// The id of the cluster that was backed up.
+    pub(crate) cluster: String,
+    /// The time as of which the view shows the rows.
+    pub(crate) at: Timestamp,
 }
 
 impl BackupView {
@@ -35,7 +38,8 @@ impl BackupView {
             files.extend(collection.index(manifest).await?.into_data_files());
         }
         files.sort_by(|a, b| a.keys.cmp(&b.keys));
-        Ok(Self { collection, files, backups: chain.len(), at })
+        let cluster = chain.last().map(|manifest| manifest.cluster.clone()).unwrap_or_default();
+        Ok(Self { collection, files, backups: chain.len(), cluster, at })
     }
 
     /// Returns a reader of the rows in `span`.

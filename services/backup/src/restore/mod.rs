@@ -15,15 +15,19 @@ mod plan;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_placement::PolicySet;
+use flotilla_system::events::Event;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate, counted};
-use flotilla_system::{SystemError, auth, policies};
-use flotilla_types::{Key, KeySpan, Timestamp, keys};
+use flotilla_system::repair::{Finding, Step};
+use flotilla_system::{SystemError, auth, policies, records};
+use flotilla_types::{Key, KeySpan, Timestamp, keys, rounded};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use self::destination::Destination;
 use self::load::Loader;
@@ -33,12 +37,14 @@ use crate::collection::{BackupView, format_time};
 use crate::environment::Environment;
 use crate::payload::{Payload, RestoreWork};
 use crate::throttle::Throttle;
-use crate::{RestoreTarget, Result, SqlPlan, SqlSource};
+use crate::{RestoreTarget, Result, SqlPlan, SqlSource, access, loading};
 
 /// The share of the reported progress that the verification takes.
 const VERIFY_FRACTION: f64 = 0.1;
 /// The number of notes in the job's status. The node's log has all of them.
 const NOTES_MAX: usize = 20;
+/// A restore fails instead of waiting if the backup is further ahead of the clock.
+const CLOCK_WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
@@ -61,7 +67,11 @@ struct Checkpoint {
     destinations: Vec<KeySpan>,
     /// The result of [`SqlCatalog::reserve`](crate::SqlCatalog::reserve), if SQL objects are restored.
     first_sql_id: Option<u32>,
+    /// When the first owner started its work, in nanoseconds since the Unix epoch.
+    began: u64,
     rows: u64,
+    /// The position of [`advance_sequences`].
+    sequences: Option<Value>,
     /// What had to be left out or changed.
     notes: Vec<String>,
 }
@@ -99,18 +109,62 @@ impl JobKind for RestoreJob {
 }
 
 async fn run(env: &Environment, context: &JobContext) -> Result<()> {
-    let Payload::<RestoreWork> { url, work } = context.job().payload()?;
+    let Payload::<RestoreWork> { location, work } = context.job().payload()?;
     let checkpoint = match context.job().checkpoint::<Checkpoint>()? {
         Some(checkpoint) if checkpoint.stage == Stage::BringingOnline => checkpoint,
         stored => {
-            let view = BackupView::open(env.open(&url).await?, work.backup, work.as_of).await?;
+            let collection = access::reopen(env, &location, &work.collection).await?;
+            if stored.is_none() {
+                collection.check_unmixed().await?;
+                wait_for_clock(env, context, work.backup.timestamp()).await?;
+            }
+            let view = BackupView::open(collection, work.backup, work.as_of).await?;
             Restore::prepare(env, context, view, &work.target, stored).await?.run().await?
         }
     };
+    loading::end(context).await?;
     checkpoint.destination(env, context).bring_online().await?;
+    let checkpoint = advance_sequences(env, context, checkpoint).await?;
+    let events: Vec<_> = checkpoint.notes.iter().map(|note| Event::new("restore.deviated", note)).collect();
     let mut status = vec![format!("restored {} as of {}", counted(checkpoint.rows, "key"), format_time(work.as_of))];
     status.extend(checkpoint.notes);
-    context.update(JobUpdate::default().progress(1.0, status.join("; ")).finish()).await
+    context.update_with_events(JobUpdate::default().progress(1.0, status.join("; ")).finish(), &events).await
+}
+
+/// Waits until this cluster's clock has passed the `end` of the backup. Fencing tokens, claim numbers and the times in
+/// queues come from the clock, and must not be lower here than in the cluster that took the backup.
+async fn wait_for_clock(env: &Environment, context: &JobContext, end: Timestamp) -> Result<()> {
+    let behind = end.since(Timestamp::from_wall(records::now(&env.router)));
+    if behind.is_zero() {
+        return Ok(());
+    }
+    let problem = format!("this cluster's clock is {:?} behind the end of the backup", rounded(behind));
+    if behind > CLOCK_WAIT_MAX {
+        return Err(SystemError::Rejected(format!("{problem}: correct the clocks of its nodes")));
+    }
+    context.update(JobUpdate::default().progress(0.0, format!("waiting, because {problem}"))).await?;
+    Ok(env.router.wait_for(end, env.deadline() + behind).await?)
+}
+
+/// Moves sequences past the restored values that only a scan can find. Returns the checkpoint with the further notes.
+async fn advance_sequences(env: &Environment, context: &JobContext, mut checkpoint: Checkpoint) -> Result<Checkpoint> {
+    let mut is_checkpoint_due = env.checkpoint_timer();
+    while checkpoint.first_sql_id.is_some() {
+        let position = checkpoint.sequences.take();
+        let Step { next, findings } =
+            env.sql.advance_sequences(context.jobs(), &checkpoint.destinations, position).await?;
+        if next.is_none() {
+            break;
+        }
+        checkpoint.sequences = next;
+        if !findings.is_empty() || is_checkpoint_due() {
+            let notes = findings.into_iter().map(|(Finding::Made(note) | Finding::Needed(note))| note).collect();
+            let update = checkpoint.advanced(Stage::BringingOnline, notes)?;
+            context.update(update.progress(1.0, "checking sequences")).await?;
+            checkpoint = context.stored_checkpoint().await?.expect("a checkpoint was just stored");
+        }
+    }
+    Ok(checkpoint)
 }
 
 async fn roll_back(env: &Environment, context: &JobContext) -> Result<()> {
@@ -128,6 +182,7 @@ async fn roll_back(env: &Environment, context: &JobContext) -> Result<()> {
         let update = checkpoint.advanced(Stage::BringingOnline, Vec::new())?;
         context.update(update.progress(0.0, "deleted the keys that had been restored")).await?;
     }
+    loading::end(context).await?;
     destination.bring_online().await
 }
 
@@ -139,6 +194,8 @@ struct Metadata {
     policies: Option<PolicySet>,
     /// The versions that coordination sessions owned. The restore skips them.
     ephemeral_versions: BTreeSet<(Key, Timestamp)>,
+    /// The spans that another restore was loading.
+    incomplete_spans: Vec<KeySpan>,
 }
 
 impl Metadata {
@@ -150,12 +207,14 @@ impl Metadata {
             metadata.users = view.value(auth::catalog_key()).await?;
         }
         if table.is_none() {
+            metadata.incomplete_spans = loading::incomplete_spans(view).await?;
             let rows = view.rows(flotilla_coordination::ownership_span()).await?;
             let versions = rows.iter().filter_map(flotilla_coordination::owned_version);
             metadata.ephemeral_versions = versions.filter(|(key, _)| *key >= keys::USER).collect();
         }
         if is_cluster || table.is_some() {
-            metadata.sql = Some(SqlSource { catalog: view.rows(env.sql.catalog_span()).await?, table });
+            let own_as_of = (table.is_some() && view.cluster == env.cluster).then_some(view.at);
+            metadata.sql = Some(SqlSource { catalog: view.rows(env.sql.catalog_span()).await?, table, own_as_of });
             metadata.policies = view.value(policies::key()).await?.as_deref().map(policies::decode).transpose()?;
         }
         Ok(metadata)
@@ -190,14 +249,17 @@ impl<'a> Restore<'a> {
             (None, None) => None,
         };
         let sql = metadata.sql.as_ref().zip(first_sql_id);
-        let plan = Plan::new(target, sql.map_or(Ok(SqlPlan::default()), |(source, id)| env.sql.plan(source, id))?);
+        let mut plan = Plan::new(target, sql.map_or(Ok(SqlPlan::default()), |(source, id)| env.sql.plan(source, id))?);
+        let notes = plan.exclude_incomplete(&metadata.incomplete_spans);
         view.files.retain(|file| plan.reads(&file.keys));
         let checkpoint = stored.unwrap_or_else(|| Checkpoint {
             stage: Stage::Verifying { files_done: 0 },
             destinations: plan.destinations.clone(),
             first_sql_id,
+            began: records::now(&env.router),
             rows: 0,
-            notes: Vec::new(),
+            sequences: None,
+            notes,
         });
         Ok(Self { env, context, target, view, metadata, plan, throttle: Throttle::new(env).await?, checkpoint })
     }
@@ -232,7 +294,8 @@ impl<'a> Restore<'a> {
         let destination = self.checkpoint.destination(self.env, self.context);
         destination.check_empty().await?;
         let BackupView { collection, files, .. } = &self.view;
-        let reads = stream::iter(files_done..files.len()).map(|index| collection.read_checked(&files[index].file));
+        // A checksum alone would not reveal tampering.
+        let reads = stream::iter(files_done..files.len()).map(|index| collection.versions(&files[index]).map_ok(drop));
         let (mut reads, mut is_checkpoint_due) = (reads.buffered(self.concurrency()), self.env.checkpoint_timer());
         while reads.try_next().await?.is_some() {
             files_done += 1;
@@ -248,6 +311,7 @@ impl<'a> Restore<'a> {
 
     async fn take_offline(&self) -> Result<()> {
         self.checkpoint.destination(self.env, self.context).take_offline().await?;
+        loading::begin(self.context, &self.checkpoint.destinations).await?;
         let remaining = load::partitions(&self.view, self.concurrency());
         self.store(Stage::Loading { remaining }, VERIFY_FRACTION, "loading").await
     }
@@ -255,7 +319,8 @@ impl<'a> Restore<'a> {
     async fn load(&mut self, mut remaining: Vec<KeySpan>) -> Result<()> {
         let (env, view, plan, throttle) = (self.env, &self.view, &self.plan, &self.throttle);
         let (job, ephemeral_versions) = (self.context.job().id, &self.metadata.ephemeral_versions);
-        let loader = Loader { env, job, view, plan, throttle, ephemeral_versions };
+        let began = Timestamp::from_wall(self.checkpoint.began);
+        let loader = Loader { env, job, began, view, plan, throttle, ephemeral_versions };
         let (mut reports, mut is_checkpoint_due) = (loader.run(&remaining), env.checkpoint_timer());
         while let Some(loaded) = reports.try_next().await? {
             remaining[loaded.partition].start = loaded.up_to;
@@ -278,7 +343,7 @@ impl<'a> Restore<'a> {
             RestoreTarget::Span(_) | RestoreTarget::RenamedPrefix(_) if self.checkpoint.rows == 0 => {
                 Err(SystemError::Rejected(
                     "the backup has no keys in this span at the restore time: check the prefix or the bounds; if the \
-                     keys were deleted, use --as-of with an earlier time"
+                     keys were deleted or were being restored, use --as-of with another time"
                         .to_owned(),
                 ))
             }

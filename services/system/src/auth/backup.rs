@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotilla_security::token::TokenKey;
+use flotilla_types::Timestamp;
 
 use super::change::Record;
-use super::role::{Roles, StoredPassword, is_builtin};
+use super::role::{Roles, StoredPassword, is_builtin, stamp_new_roles};
 use super::{RECORD_BYTES_MAX, catalog_key, check_limit, version_key};
 use crate::SystemError;
 use crate::events::{Event, EventLog};
 use crate::records::{self, Transaction};
 
-/// Converts a value of [`catalog_key`] for a backup. The result has the password verifiers, but not the key that signs
-/// tokens.
+/// Converts a value of [`catalog_key`] for a backup. The result has the password verifiers, but not the keys that sign
+/// tokens, so a restore can neither bring back a replaced key nor make the tokens of another cluster valid.
 ///
 /// # Errors
 /// Fails if the record is corrupt.
@@ -31,6 +31,7 @@ pub async fn import_in(txn: &Transaction, events: &EventLog, exported: &[u8]) ->
     let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
     let count_before = record.roles.len();
     let notes = merge(&mut record, records::decode_value(&catalog_key(), exported)?);
+    stamp_new_roles(&mut record.roles, txn.read_timestamp().await);
     check_limit(&record, RECORD_BYTES_MAX)?;
     txn.put(&catalog_key(), &record).await?;
     txn.put(&version_key(), &record.version).await?;
@@ -47,8 +48,10 @@ fn merge(record: &mut Record, backup: Roles) -> Vec<String> {
         // A generation from another cluster could match the token of a user that was dropped here.
         role.password = role.password.map(|password| StoredPassword { generation: record.version, ..password });
         if role.password.is_some() {
-            record.token_key.get_or_insert_with(TokenKey::generate);
+            record.tokens.create_key_if_missing();
         }
+        // A restored role is a new one here, even if this cluster once had a role of its name.
+        role.created = Timestamp::ZERO;
         // A role of the same name may have more privileges here than it had in the backup.
         role.member_of.retain(|parent| !existing.contains(parent));
         match record.roles.get_mut(&name) {

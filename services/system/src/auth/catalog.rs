@@ -7,8 +7,9 @@ use std::time::SystemTime;
 use flotilla_security::password::{Password, Verifier};
 use flotilla_security::token::{Claims, Token, TokenError};
 
-use super::change::Record;
-use super::role::{Privileges, Role, StoredPassword, with_inherited};
+use super::change::{Actor, Change, Record};
+use super::role::{ADMIN, Privileges, Role, StoredPassword, is_member, with_inherited};
+use crate::SystemError;
 
 /// An immutable snapshot of all users, roles and grants, and of the key that signs tokens.
 #[derive(Debug)]
@@ -64,6 +65,27 @@ impl Catalog {
         with_inherited(self.roles(), name).into_iter().filter(|role| *role != name).map(str::to_owned).collect()
     }
 
+    /// Returns whether `name` has the privileges of `role`: by being it, a member of it, or an administrator.
+    #[must_use]
+    pub fn is_member(&self, name: &str, role: &str) -> bool {
+        is_member(self.roles(), name, role)
+    }
+
+    /// Returns whether the user or role `name` may do everything.
+    #[must_use]
+    pub fn is_admin(&self, name: &str) -> bool {
+        self.is_member(name, ADMIN)
+    }
+
+    /// Checks that `actor` may make `change`, before expensive work such as hashing a password. The transaction that
+    /// makes the change repeats the check on the stored record.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` or `DropsCurrentUser`.
+    pub fn check_actor(&self, actor: Actor<'_>, change: &Change) -> Result<(), SystemError> {
+        self.record.check_actor(actor, change)
+    }
+
     /// Returns what `user` may do, or `None` if there is no such user. A role is not a user.
     #[must_use]
     pub fn privileges(&self, user: &str) -> Option<Arc<Privileges>> {
@@ -79,9 +101,8 @@ impl Catalog {
             std::hint::black_box(Verifier::unmatchable().verify(password));
             return None;
         };
-        let claims = Claims { user: user.to_owned(), generation: stored.generation, expires };
-        let key = self.record.token_key.as_ref()?;
-        stored.verifier.verify(password).then(|| key.sign(&claims))
+        let key = self.record.tokens.signing_key()?;
+        stored.verifier.verify(password).then(|| key.sign(user, stored.generation, expires))
     }
 
     /// Returns the SCRAM verifier of `user` and the generation of the password, or `None` if there is no password.
@@ -95,18 +116,19 @@ impl Catalog {
     /// # Errors
     /// See [`TokenError`]. `Invalid` and `Revoked` can also mean that the token is more recent than this catalog.
     pub fn verify_token(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
-        let claims = self.record.token_key.as_ref().ok_or(TokenError::Invalid)?.verify(token, now)?;
-        self.check_claims(&claims)?;
+        let claims = self.record.tokens.verify(token, now)?;
+        self.check_claims(&claims, now)?;
         Ok(claims)
     }
 
     /// Checks that a token that was verified earlier has not been revoked since. Does not check its expiry.
     ///
     /// # Errors
-    /// Returns `Revoked` if the user was dropped or the password was changed.
-    pub fn check_claims(&self, claims: &Claims) -> Result<(), TokenError> {
+    /// Returns `Revoked` if the user was dropped, the password was changed, the token was logged out, or its key was
+    /// replaced and the grace period has ended before `now`.
+    pub fn check_claims(&self, claims: &Claims, now: SystemTime) -> Result<(), TokenError> {
         let current = self.password(&claims.user).is_some_and(|stored| stored.generation == claims.generation);
-        if current { Ok(()) } else { Err(TokenError::Revoked) }
+        if current { self.record.tokens.check(claims, now) } else { Err(TokenError::Revoked) }
     }
 
     fn password(&self, user: &str) -> Option<&StoredPassword> {

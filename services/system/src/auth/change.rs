@@ -1,16 +1,21 @@
 //! The stored record of all users and roles, and the rules for changing it. This module does no I/O.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use flotilla_security::password::Verifier;
-use flotilla_security::token::TokenKey;
+use flotilla_security::token::Claims;
 use flotilla_types::{KeySpan, RequestId, keys};
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::role::{ADMIN, Role, Roles, StoredPassword, builtin_roles, is_builtin, with_inherited};
+use super::role::{ADMIN, Role, Roles, StoredPassword, builtin_roles, is_builtin, is_member, with_inherited};
 use super::spans::SpanSet;
+use super::tokens::{TOKEN_LIFETIME, Tokens};
 use crate::SystemError;
 use crate::events::Event;
+use crate::records::Transaction;
 
 /// `node` is the subject of node certificates, and SQL uses `public` for "everybody".
 const RESERVED_NAMES: [&str; 2] = ["node", "public"];
@@ -53,9 +58,13 @@ pub struct Membership {
 pub struct Actor<'a> {
     /// The user's name.
     pub user: &'a str,
-    /// The generation of the password with which the user logged in, or `None` for a certificate.
+    /// The generation of the password that the user has proved to know, or `None` for a certificate.
     pub generation: Option<u64>,
 }
+
+/// Describes the first few objects that a role owns or has privileges on. It reads them in the transaction that drops
+/// the role, so that no reference can be added concurrently. The SQL layer implements it.
+pub type FindDependents = for<'a> fn(&'a Transaction, &'a str) -> BoxFuture<'a, Result<Vec<String>, SystemError>>;
 
 /// A change of the users and roles.
 #[derive(Debug, Clone)]
@@ -73,7 +82,7 @@ pub enum Change {
         /// Whether to succeed without a change if a user or role, respectively, has that name.
         if_not_exists: bool,
     },
-    /// Removes a user or role with its grants and memberships.
+    /// Removes a user or role with its grants on keys and its memberships.
     Drop {
         /// The user or role.
         name: String,
@@ -81,6 +90,8 @@ pub enum Change {
         login: bool,
         /// Whether to succeed without a change if the name does not exist.
         if_exists: bool,
+        /// Finds the objects that refer to the name. As in PostgreSQL, there must be none.
+        dependents: FindDependents,
     },
     /// Sets or removes a password, which revokes the user's tokens.
     SetPassword {
@@ -97,12 +108,50 @@ pub enum Change {
     Grant(Grant),
     /// Removes a span from the direct grants. It need not be a span that was granted as such.
     Revoke(Grant),
+    /// Revokes one token.
+    LogOut {
+        /// The content of the token.
+        claims: Claims,
+        /// The current time, for forgetting the tokens that have expired.
+        now: SystemTime,
+    },
+    /// Replaces the key that signs tokens.
+    RotateTokenKey {
+        /// How long the tokens of earlier keys stay valid, at most [`TOKEN_LIFETIME`].
+        grace: Duration,
+        /// The current time, at which `grace` begins.
+        now: SystemTime,
+    },
 }
 
 impl Change {
-    /// Returns whether the change makes the record no larger, except for splitting one span in two.
+    /// Returns whether the change makes the record no larger, except for splitting one span in two. The rotation of
+    /// the token key counts as such a change, because its state is bounded.
     pub(super) const fn only_removes(&self) -> bool {
-        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_))
+        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_) | Self::RotateTokenKey { .. })
+    }
+}
+
+/// The details of a change in the audit log. They contain no secret.
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Create { name, login, member_of, .. } => {
+                let roles: Vec<_> = member_of.iter().map(String::as_str).collect();
+                write!(f, "name={name} login={login} member_of={}", roles.join(","))
+            }
+            Self::Drop { name, .. } => write!(f, "name={name}"),
+            Self::SetPassword { user, password } => write!(f, "name={user} remove={}", password.is_none()),
+            Self::GrantRole(Membership { role, member }) | Self::RevokeRole(Membership { role, member }) => {
+                write!(f, "role={role} member={member} granted={}", matches!(self, Self::GrantRole(_)))
+            }
+            Self::Grant(Grant { name, access, span }) | Self::Revoke(Grant { name, access, span }) => {
+                let (read, write) = (*access != Access::Write, *access != Access::Read);
+                write!(f, "name={name} read={read} write={write} span={span}")
+            }
+            Self::LogOut { claims, .. } => write!(f, "name={}", claims.user),
+            Self::RotateTokenKey { grace, .. } => write!(f, "grace={grace:?}"),
+        }
     }
 }
 
@@ -112,15 +161,14 @@ pub(super) struct Record {
     /// The number of changes so far.
     pub(super) version: u64,
     pub(super) roles: Roles,
-    /// Created together with the first password, so that a login never needs to write.
-    pub(super) token_key: Option<TokenKey>,
+    pub(super) tokens: Tokens,
     /// The request IDs of the latest changes, oldest first.
     requests: VecDeque<String>,
 }
 
 impl Default for Record {
     fn default() -> Self {
-        Self { version: 0, roles: builtin_roles(), token_key: None, requests: VecDeque::new() }
+        Self { version: 0, roles: builtin_roles(), tokens: Tokens::default(), requests: VecDeque::new() }
     }
 }
 
@@ -141,14 +189,25 @@ impl Record {
             role.login && (generation.is_none() || generation == role.password.as_ref().map(|stored| stored.generation))
         });
         let sets_own_password = matches!(change, Change::SetPassword { user: name, password: Some(_) } if name == user);
-        if authenticated && (sets_own_password || with_inherited(&self.roles, user).contains(ADMIN)) {
-            return Ok(());
-        }
-        Err(SystemError::Rejected(format!("the privileges or the password of {user} have just been revoked")))
+        let problem = match change {
+            _ if !authenticated => "was dropped, or has a new password: log in again",
+            Change::Drop { name, .. } if name == user && !is_builtin(name) => {
+                return Err(SystemError::DropsCurrentUser);
+            }
+            Change::LogOut { claims, .. } if claims.user == user => return Ok(()),
+            _ if is_member(&self.roles, user, ADMIN) => return Ok(()),
+            // Without the proof, a stolen certificate could be turned into a password that never expires.
+            _ if sets_own_password && generation.is_some() => return Ok(()),
+            _ if sets_own_password => {
+                "must log in with the current password to change it; an administrator can set it without"
+            }
+            _ => "needs the role admin to change users and roles",
+        };
+        Err(SystemError::PermissionDenied(format!("permission denied: user \"{user}\" {problem}")))
     }
 
     /// Applies `change` and returns its event, or returns `None` if it has no effect or `request` was applied before.
-    /// After an error, the record must be discarded.
+    /// A logout changes the version, but has no event. After an error, the record must be discarded.
     pub(super) fn apply(&mut self, request: RequestId, change: &Change) -> Result<Option<Event>, SystemError> {
         if self.includes(request) {
             return Ok(None);
@@ -172,6 +231,13 @@ impl Record {
             Change::Revoke(grant) => self
                 .edit_grants(grant, SpanSet::remove)?
                 .map(|what| Event::new("grant.removed", format!("{} lost the grant of {what}", grant.name))),
+            // Any user can log out at will, so a logout must not displace the events or request IDs of others. It needs
+            // neither: it is audited, and repeating it changes nothing.
+            Change::LogOut { claims, now } => {
+                self.version += u64::from(self.tokens.log_out(claims, *now));
+                None
+            }
+            Change::RotateTokenKey { grace, now } => Some(self.rotate_token_key(*grace, *now)?),
         };
         if event.is_some() {
             self.version += 1;
@@ -224,8 +290,23 @@ impl Record {
             (Some(_), None) => "removed",
             (_, Some(_)) => "set",
         };
-        self.token_key.get_or_insert_with(TokenKey::generate);
+        self.tokens.create_key_if_missing();
         Ok(Some(Event::new("user.password_changed", format!("the password of {user} was {verb}"))))
+    }
+
+    fn rotate_token_key(&mut self, grace: Duration, now: SystemTime) -> Result<Event, SystemError> {
+        if grace > TOKEN_LIFETIME {
+            return Err(SystemError::Invalid(format!(
+                "the grace period of {grace:?} is longer than the lifetime of a token: use at most {TOKEN_LIFETIME:?}"
+            )));
+        }
+        self.tokens.rotate_key(now, grace);
+        let effect = match grace.as_secs() {
+            0 => "were revoked".to_owned(),
+            seconds => format!("stay valid for at most {seconds} s"),
+        };
+        let message = format!("the key that signs tokens was replaced; earlier tokens {effect}");
+        Ok(Event::new("token.key_rotated", message))
     }
 
     fn grant_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {

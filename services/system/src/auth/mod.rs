@@ -7,11 +7,13 @@
 //! Everything is stored in one record, so a [`Catalog`] is always consistent. A second, small record holds its version,
 //! so that polling is cheap. A change, the new version and the change's event are written in one transaction.
 //!
-//! This module only reads and writes. Each node polls [`read_if_newer`] and checks requests against the result.
+//! Each node polls [`read_if_newer`], and checks gRPC, SQL and console requests against the result. All of them change
+//! users and roles through [`change_in`], which decides who may do so, and write the records of [`audit`].
 //!
 //! The record contains password verifiers and the key that signs tokens. It is safe in the system keyspace only because
 //! no public RPC returns values from there, not even to an administrator.
 
+pub mod audit;
 mod backup;
 mod catalog;
 mod change;
@@ -19,6 +21,7 @@ mod role;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::time::Duration;
 
@@ -30,9 +33,10 @@ pub use self::catalog::Catalog;
 pub use flotilla_security::name::NAME_BYTES_MAX;
 
 use self::change::Record;
-pub use self::change::{Access, Actor, Change, Grant, Membership};
+pub use self::change::{Access, Actor, Change, FindDependents, Grant, Membership};
 pub use self::role::{ADMIN, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
 pub use self::spans::SpanSet;
+pub use self::tokens::TOKEN_LIFETIME;
 use crate::events::EventLog;
 use crate::{SystemError, records};
 
@@ -83,8 +87,9 @@ pub async fn read_if_newer(
 /// changes, the call succeeds without an effect, so it neither fails on its own result nor undoes a later change.
 ///
 /// # Errors
-/// Returns `Invalid`, `RoleNotFound`, `RoleExists` or `Rejected` if the change is not possible. Also fails if the
-/// system range is unavailable or a record is corrupt.
+/// Returns `PermissionDenied` if `actor` may not make the change, and `Invalid`, `RoleNotFound`, `RoleExists`,
+/// `RoleInUse`, `DropsCurrentUser` or `Rejected` if it is not possible. Also fails if the system range is unavailable
+/// or a record is corrupt.
 pub async fn change(
     router: &Router,
     events: &EventLog,
@@ -93,11 +98,12 @@ pub async fn change(
     change: &Change,
     deadline: Duration,
 ) -> Result<(Catalog, bool), SystemError> {
-    records::transact(router, deadline, |txn| async move { change_in(&txn, events, actor, request, change).await })
-        .await
+    let changes = &[(request, change.clone())];
+    records::transact(router, deadline, |txn| async move { change_in(&txn, events, actor, changes).await }).await
 }
 
-/// Does the same as [`change()`], as part of `txn`.
+/// Does the same as [`change()`] for several changes, as part of `txn`. They are all checked first, because one of them
+/// may change the password or the roles of `actor`.
 ///
 /// # Errors
 /// See [`change()`].
@@ -105,18 +111,28 @@ pub async fn change_in(
     txn: &records::Transaction,
     events: &EventLog,
     actor: Actor<'_>,
-    request: RequestId,
-    change: &Change,
+    changes: &[(RequestId, Change)],
 ) -> Result<(Catalog, bool), SystemError> {
     let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
-    record.check_actor(actor, change)?;
-    if let Some(event) = record.apply(request, change)? {
+    changes.iter().try_for_each(|(_, change)| record.check_actor(actor, change))?;
+    let version_before = record.version;
+    for (request, change) in changes {
+        let Some(event) = record.apply(*request, change)? else { continue };
+        if let Change::Drop { name, dependents, .. } = change {
+            let dependents = dependents(txn, name).await?;
+            if !dependents.is_empty() {
+                return Err(SystemError::RoleInUse { role: name.clone(), dependents });
+            }
+        }
+        role::stamp_new_roles(&mut record.roles, txn.read_timestamp().await);
         check_size(&record, change)?;
-        txn.put(&catalog_key(), &record).await?;
-        txn.put(&version_key(), &record.version).await?;
         events.append(txn, event).await?;
     }
-    let changed = record.includes(request);
+    if record.version != version_before {
+        txn.put(&catalog_key(), &record).await?;
+        txn.put(&version_key(), &record.version).await?;
+    }
+    let changed = record.version != version_before || changes.iter().any(|(request, _)| record.includes(*request));
     Ok((Catalog::new(record), changed))
 }
 

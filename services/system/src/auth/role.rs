@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_security::password::Verifier;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::spans::SpanSet;
@@ -23,6 +23,9 @@ pub const METRICS: &str = "metrics";
 pub struct Role {
     /// Whether this is a user.
     pub login: bool,
+    /// A timestamp at or below the creation, and above the removal of any earlier role of this name. It tells roles of
+    /// the same name apart. Zero for the built-in ones.
+    pub created: Timestamp,
     /// The roles of which this one is a direct member.
     pub member_of: BTreeSet<String>,
     /// The keys on which `read` was granted directly.
@@ -78,9 +81,25 @@ pub(super) fn with_inherited<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<&'
     found
 }
 
+/// Returns whether `name` has the privileges of `role`: by being it, a member of it, or an administrator.
+pub(super) fn is_member(roles: &Roles, name: &str, role: &str) -> bool {
+    if [role, ADMIN, ROOT].contains(&name) {
+        return true;
+    }
+    let inherited = with_inherited(roles, name);
+    inherited.contains(role) || inherited.contains(ADMIN)
+}
+
+/// Sets [`Role::created`] for the roles that a transaction with this read timestamp has added.
+pub(super) fn stamp_new_roles(roles: &mut Roles, read_timestamp: Timestamp) {
+    let is_new = |name: &str, role: &Role| role.created == Timestamp::ZERO && !is_builtin(name);
+    roles.iter_mut().filter(|(name, role)| is_new(name, role)).for_each(|(_, role)| role.created = read_timestamp);
+}
+
 /// What a user may do: the union of the user's own grants and those of all inherited roles. Keys are logical keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Privileges {
+    created: Timestamp,
     admin: bool,
     monitor: bool,
     read: SpanSet,
@@ -94,7 +113,14 @@ impl Privileges {
             SpanSet::from(names.iter().flat_map(|name| grants(&roles[*name]).spans()).cloned().collect::<Vec<_>>())
         };
         let (admin, monitor) = (names.contains(ADMIN), names.contains(MONITOR));
-        Self { admin, monitor, read: union(|role| &role.read), write: union(|role| &role.write) }
+        let created = roles.get(name).map(|role| role.created).unwrap_or_default();
+        Self { created, admin, monitor, read: union(|role| &role.read), write: union(|role| &role.write) }
+    }
+
+    /// Returns the [`Role::created`] of the user.
+    #[must_use]
+    pub const fn created(&self) -> Timestamp {
+        self.created
     }
 
     /// Returns whether the user may do everything.

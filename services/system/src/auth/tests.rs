@@ -20,7 +20,12 @@ fn create(name: &str, login: bool, member_of: &[&str]) -> Change {
 }
 
 fn remove(name: &str, login: bool) -> Change {
-    Change::Drop { name: name.to_owned(), login, if_exists: false }
+    Change::Drop {
+        name: name.to_owned(),
+        login,
+        if_exists: false,
+        dependents: |_, _| Box::pin(async { Ok(Vec::new()) }),
+    }
 }
 
 fn set_password(user: &str, text: &str) -> Change {
@@ -160,10 +165,41 @@ fn a_revoked_user_cannot_undo_the_revocation() {
 }
 
 #[test]
+fn only_the_proof_of_a_password_lets_a_user_replace_it() {
+    let mut record = Record::default();
+    apply(&mut record, &[create("boss", true, &[ADMIN]), create("ann", true, &[]), set_password("ann", "one")]);
+    let check = |user, generation| record.check_actor(Actor { user, generation }, &set_password(user, "new"));
+    assert_eq!(check("ann", Some(record.version)), Ok(()));
+    assert_eq!(check("boss", None), Ok(()));
+    for user in ["ann", METRICS] {
+        assert!(matches!(check(user, None), Err(SystemError::PermissionDenied(_))), "{user}");
+    }
+    let boss = Actor { user: "boss", generation: None };
+    assert_eq!(record.check_actor(boss, &remove("boss", true)), Err(SystemError::DropsCurrentUser));
+}
+
+#[test]
 fn a_full_record_still_allows_revoking() {
     let mut record = Record::default();
     let huge = grant("ann", Access::Read, span(&"a".repeat(RECORD_BYTES_MAX / 3), "b"));
     apply(&mut record, &[create("ann", true, &[]), Change::Grant(huge.clone())]);
     assert!(matches!(check_size(&record, &Change::Grant(huge.clone())), Err(SystemError::Rejected(_))));
     assert_eq!(check_size(&record, &Change::Revoke(huge)), Ok(()));
+}
+
+#[test]
+fn logout_and_key_rotation_revoke_tokens_on_other_nodes() {
+    let (mut record, now) = (Record::default(), UNIX_EPOCH);
+    let catalog = apply(&mut record, &[create("ann", true, &[]), set_password("ann", "secret")]);
+    let tokens = [(); 2].map(|()| catalog.log_in("ann", &password("secret"), now + TOKEN_LIFETIME).unwrap());
+    let valid = |catalog: Catalog| tokens.each_ref().map(|token| catalog.verify_token(token.expose(), now).is_ok());
+    let claims = catalog.verify_token(tokens[0].expose(), now).unwrap();
+    let rotate = |grace| Change::RotateTokenKey { grace, now };
+    let (version, request) = (record.version, next_request(&record));
+    assert!(record.apply(request, &Change::LogOut { claims, now }).unwrap().is_none() && !record.includes(request));
+    assert_eq!((record.version, valid(apply(&mut record, &[]))), (version + 1, [false, true]));
+    assert_eq!(valid(apply(&mut record, &[rotate(TOKEN_LIFETIME)])), [false, true]);
+    assert_eq!(valid(apply(&mut record, &[rotate(Duration::ZERO)])), [false, false]);
+    let too_long = record.apply(next_request(&record), &rotate(2 * TOKEN_LIFETIME));
+    assert!(matches!(too_long, Err(SystemError::Invalid(_))), "{too_long:?}");
 }

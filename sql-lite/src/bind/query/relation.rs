@@ -1,7 +1,8 @@
 //! Relations that `FROM` names: tables, views, sequences and virtual tables.
 //!
 //! A view is expanded by binding its query in place. That query sees none of the enclosing names, finds its relations
-//! through `View::sources` instead of the search path, and needs the privileges of the view's owner.
+//! through `View::sources` instead of the search path, and needs the privileges of the view's owner,
+//! unless it has the option `security_invoker`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +43,8 @@ struct Named {
 impl Relations {
     /// Returns the access to a relation by the query that is being bound.
     fn access(&self, relation: Oid, privilege: Privilege) -> Access {
-        Access { relation, privilege, role: self.views.last().map(|view| view.header.owner.clone()) }
+        let view = self.views.last().filter(|view| view.options.security_invoker != Some(true));
+        Access { relation, privilege, role: view.map(|view| view.header.owner.clone()) }
     }
 
     /// Returns the view whose query is being bound, or `None` within the statement's own text.
@@ -192,7 +194,10 @@ impl Binder<'_> {
         self.ctes.restore(ctes);
 
         let lockable = std::mem::take(&mut query.lockable);
-        let (plan, mut columns) = self.finish(query)?;
+        let (mut plan, mut columns) = self.finish(query)?;
+        if view.options.security_barrier == Some(true) {
+            plan = Plan::Barrier { input: Box::new(plan), view: view.header.id };
+        }
         for (column, declared) in columns.iter_mut().zip(&view.columns) {
             column.name.clone_from(&declared.name);
         }

@@ -11,11 +11,11 @@ use flotilla_types::Strength;
 use super::batch::{Batch, Change};
 use super::foreign_key::{Checks, first_with_child, without_parent};
 use super::reference::{Reference, Values};
-use super::row::complete_row;
+use super::row::{complete_row, may_read};
 use super::{YIELD_ROWS, element_bytes};
 use crate::bind::bind_table;
 use crate::context::yield_now;
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
 use crate::schema::{Oid, ReferentialAction, Table};
@@ -124,14 +124,18 @@ impl Cascade<'_> {
             return Ok(());
         }
         let target = self.bind(&reference.child).await?;
+        let as_owner = ExecContext { env: context.env.as_owner_of(&reference.child.header), ..context.clone() };
+        // The user needs no privilege on the children, so an expression that fails must not quote them.
+        let is_readable = may_read(&reference.child, &context.env);
+        let hide = |error: SqlError| if is_readable { error } else { error.without_values() };
         let mut batch = Batch::new(context);
         for chunk in children.chunks(YIELD_ROWS) {
             let keys = chunk.iter().map(|(key, _)| key.clone()).collect();
             for old in reference.read_children(keys, Some(Strength::Exclusive), context).await? {
                 let values = reference.child_values(&old, &context.env)?;
                 let Some(parent) = values.and_then(|values| removed.get(&values)) else { continue };
-                let new = child_after(action, reference, &target, &old, *parent, context).await?;
-                batch.add(Change { target: target.clone(), old: Some(old), new }, &context.env)?;
+                let new = child_after(action, reference, &target, &old, *parent, &as_owner).await.map_err(hide)?;
+                batch.add(Change { target: target.clone(), old: Some(old), new }, &as_owner.env).map_err(hide)?;
             }
             yield_now().await;
         }

@@ -159,9 +159,9 @@ pub(super) fn with_table(error: SqlError, table: &Table, env: &Environment) -> S
     })
 }
 
-/// Returns whether an error may show values of `table` to the user.
+/// Returns whether an error may show values of `table` to the client, whichever role the statement runs as.
 pub(super) fn may_read(table: &Table, env: &Environment) -> bool {
-    env.has_privilege(&env.user, &table.header, Privilege::Select)
+    env.has_privilege(&env.session_user, &table.header, Privilege::Select)
 }
 
 /// Formats a value for the detail of an error.

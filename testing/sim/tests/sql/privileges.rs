@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 
 /// Returns a cluster with the table `t`, a session of `root`, and one of the user `ann`.
-fn with_user() -> (SqlCluster, Connection, Connection) {
+pub(super) fn with_user() -> (SqlCluster, Connection, Connection) {
     let mut sql = SqlCluster::new(1);
     let root = sql.connect(1);
     sql.run(&root, "CREATE USER ann");
@@ -59,12 +59,13 @@ fn owners_are_not_administrators() {
 #[test]
 fn a_password_is_not_hashed_before_the_privilege_is_checked() {
     with_stack(|| {
-        let (mut sql, _, ann) = with_user();
+        let (mut sql, root, ann) = with_user();
         for statement in ["CREATE USER bob", "ALTER USER root", "ALTER USER ann SUPERUSER"] {
             assert_eq!(sql.error(&ann, &format!("{statement} PASSWORD 'SCRAM-SHA-256$'")), "42501", "{statement}");
         }
         assert_eq!(sql.error(&ann, "ALTER USER ann PASSWORD NULL"), "42501");
-        assert_eq!(sql.error(&ann, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "0A000");
+        assert_eq!(sql.error(&ann, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "42501", "ann gave no password");
+        assert_eq!(sql.error(&root, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "0A000");
     });
 }
 
@@ -114,6 +115,131 @@ fn a_role_is_either_dropped_or_granted_a_privilege() {
             sql.cluster.run_for(Duration::from_micros(400 * delay));
             let is_dropped = sql.try_run(&other, &format!("DROP ROLE r{delay}")).is_ok();
             assert_ne!(sql.wait(&commit).is_ok(), is_dropped, "delay {delay}");
+        }
+    });
+}
+
+#[test]
+fn a_referential_action_runs_as_the_owner_of_the_child() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "GRANT CREATE ON SCHEMA public TO ann; GRANT REFERENCES ON t TO ann; CREATE SEQUENCE guarded");
+        sql.run(&root, "INSERT INTO t VALUES (1), (2), (3)");
+        sql.run(&ann, "CREATE TABLE c (k int REFERENCES t ON DELETE SET DEFAULT); INSERT INTO c VALUES (1)");
+        let root_pid = sql.run(&root, "SELECT pg_backend_pid()").remove(0);
+        for default in [
+            "setval('guarded', 2)".to_owned(),
+            format!("pg_terminate_backend({root_pid})::int + 1"),
+            "length(set_config('search_path', 'xx', false))".to_owned(),
+        ] {
+            sql.run(&ann, &format!("ALTER TABLE c ALTER k SET DEFAULT {default}"));
+            assert_eq!(sql.error(&root, "DELETE FROM t WHERE k = 1"), "42501", "{default}");
+        }
+        let users = "CASE WHEN current_user = 'ann' AND session_user = 'root' THEN 3 ELSE 2 END";
+        sql.run(&ann, &format!("ALTER TABLE c ALTER k SET DEFAULT {users}"));
+        assert_eq!(sql.run(&root, "DELETE FROM t WHERE k = 1; TABLE c"), ["3"]);
+    });
+}
+
+#[test]
+fn a_referential_action_shows_nothing_of_a_child_that_the_user_may_not_read() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(
+            &root,
+            "GRANT SELECT, DELETE ON t TO ann; INSERT INTO t VALUES (1), (2), (3), (4); CREATE SEQUENCE s START 4;
+             CREATE TABLE a (k int NOT NULL REFERENCES t ON DELETE SET NULL, v text);
+             CREATE TABLE b (k int REFERENCES t ON DELETE SET NULL, v text, CHECK (k IS NOT NULL OR v::int > 0));
+             CREATE TABLE c (k int DEFAULT nextval('s') REFERENCES t ON DELETE SET DEFAULT);
+             INSERT INTO a VALUES (1, 'secret'); INSERT INTO b VALUES (2, 'secret'); INSERT INTO c VALUES (3)",
+        );
+        for (parent, code) in [(1, "23502"), (2, "22P02")] {
+            let delete = format!("DELETE FROM t WHERE k = {parent}");
+            let [shown, hidden] = [&root, &ann].map(|user| format!("{:?}", sql.try_run(user, &delete).unwrap_err()));
+            assert!(shown.contains("secret") && hidden.contains(code) && !hidden.contains("secret"), "{hidden}");
+        }
+        sql.run(&ann, "DELETE FROM t WHERE k = 3");
+        assert_eq!(sql.error(&ann, "SELECT lastval()"), "42501");
+    });
+}
+
+#[test]
+fn the_job_of_a_failed_index_build_shows_no_row_values() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let root = sql.connect(1);
+        sql.run(&root, "CREATE TABLE t (v text); INSERT INTO t VALUES ('secret'), ('secret')");
+        for statement in ["CREATE INDEX ON t ((v::int))", "CREATE UNIQUE INDEX ON t (v)"] {
+            let error = format!("{:?}", sql.try_run(&root, statement).unwrap_err());
+            assert!(error.contains("secret"), "the creator of the index needs the value: {error}");
+        }
+        let errors: Vec<_> = sql.jobs(1).into_iter().filter_map(|job| job.error).collect();
+        assert!(errors.iter().any(|error| error.contains("22P02")), "{errors:?}");
+        assert!(errors.iter().all(|error| !error.contains("secret")), "{errors:?}");
+    });
+}
+
+#[test]
+fn a_role_can_be_dropped_once_its_objects_are_reassigned_or_dropped() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "CREATE USER bob");
+        sql.run(&root, "GRANT CREATE ON DATABASE flotilla TO ann; GRANT SELECT ON t TO ann");
+        sql.run(&ann, "CREATE SCHEMA app; CREATE TABLE app.u (k serial); CREATE VIEW app.v AS TABLE app.u");
+        assert_eq!(sql.error(&ann, "REASSIGN OWNED BY ann TO bob"), "42501");
+        assert_eq!(sql.error(&ann, "DROP OWNED BY bob"), "42501");
+        assert_eq!(sql.error(&root, "DROP OWNED BY admin"), "2BP01");
+        sql.run(&root, "REASSIGN OWNED BY ann TO bob");
+        let owners = "SELECT DISTINCT pg_get_userbyid(relowner) FROM pg_class WHERE relnamespace = 'app'::regnamespace";
+        assert_eq!(sql.run(&root, owners), ["bob"]);
+
+        sql.run(&ann, "DROP OWNED BY ann");
+        let in_use = sql.try_run(&root, "DROP USER ann").unwrap_err();
+        let expected = "privileges for database flotilla\nprivileges for table flotilla.public.t";
+        assert_eq!((in_use.state.code(), in_use.detail.as_deref()), ("2BP01", Some(expected)));
+        sql.run(&root, "DROP OWNED BY ann, bob");
+        sql.run(&root, "DROP USER ann, bob");
+        assert_eq!(sql.run(&root, "SELECT count(*) FROM pg_namespace WHERE nspname = 'app'"), ["0"]);
+    });
+}
+
+#[test]
+fn a_new_user_inherits_nothing_from_an_earlier_one_of_the_same_name() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "CREATE TABLE u (); ALTER TABLE t OWNER TO ann");
+        sql.run(&ann, "INSERT INTO t VALUES (1)");
+        let past = format!("SELECT * FROM t AS OF SYSTEM TIME '{}'", now(&mut sql, &root));
+        sql.run(&ann, "DROP TABLE t");
+        assert_eq!(sql.run(&ann, &past), ["1"]);
+
+        let granter = sql.connect(1);
+        sql.run(&granter, "BEGIN; GRANT SELECT ON u TO ann");
+        sql.run(&root, "DROP USER ann");
+        sql.run(&root, "CREATE USER ann");
+        assert_eq!(sql.error(&granter, "COMMIT"), "42704");
+        let successor = sql.connect_as(1, "ann", "flotilla").unwrap();
+        assert_eq!(sql.run(&successor, "SELECT count(*) FROM pg_stat_statements"), ["0"]);
+        assert_eq!(sql.error(&successor, &past), "42501");
+    });
+}
+
+/// Returns a time for `AS OF SYSTEM TIME` that is after all earlier statements and before all later ones.
+pub(super) fn now(sql: &mut SqlCluster, connection: &Connection) -> String {
+    sql.cluster.run_for(Duration::from_secs(1));
+    let time = sql.run(connection, "SELECT now()").remove(0);
+    sql.cluster.run_for(Duration::from_secs(1));
+    time
+}
+
+#[test]
+fn only_an_identity_column_uses_its_sequence_without_a_privilege() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "CREATE TABLE u (k int GENERATED ALWAYS AS IDENTITY); GRANT SELECT, INSERT ON u TO ann");
+        assert_eq!(sql.run(&ann, "INSERT INTO u DEFAULT VALUES RETURNING k"), ["1"]);
+        for call in ["nextval('u_k_seq')", "currval('u_k_seq')", "lastval()"] {
+            assert_eq!(sql.error(&ann, &format!("SELECT {call}")), "42501", "{call}");
         }
     });
 }

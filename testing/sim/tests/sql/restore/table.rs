@@ -1,7 +1,9 @@
 //! Restores of one table.
 
+use flotilla_backup::RestoreTarget;
+use flotilla_kv::{KvError, WatchCursor};
 use flotilla_placement::{Member, Membership, Policy};
-use flotilla_sql_lite::data_span;
+use flotilla_sql_lite::{TableWatchError, TableWatchRequest, data_span};
 use flotilla_system::events::EventLog;
 use flotilla_system::policies;
 use flotilla_types::{KeySpan, Locality, StoreId};
@@ -152,6 +154,34 @@ fn new_rows_avoid_the_values_of_a_transaction_that_committed_below_its_increment
 }
 
 #[test]
+fn a_sequence_is_advanced_past_a_column_without_an_index() {
+    with_stack(|| {
+        let mut source = RestoreCluster::new();
+        source.run("CREATE TABLE t (n serial); INSERT INTO t VALUES (DEFAULT), (5), (2147483647)");
+        source.full_backup();
+        let notes = ["sequence flotilla.public.u_n_seq was advanced past the values in table flotilla.public.u"];
+        assert_eq!(source.restore(table("t", Some("u")), None)[1..], notes);
+        assert_eq!(source.run("SELECT nextval('t_n_seq'), nextval('u_n_seq')"), ["2 6"]);
+    });
+}
+
+#[test]
+fn a_restored_table_rejects_a_watch_cursor_from_before() {
+    with_stack(|| {
+        let mut source = RestoreCluster::new();
+        source.run("CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (1)");
+        let after = Some(WatchCursor::after(source.now()));
+        source.full_backup();
+        let mut target = source.another();
+        target.restore(RestoreTarget::Cluster, None);
+        let request = TableWatchRequest { user: "root".into(), table: "t".into(), after, ..Default::default() };
+        let open = target.sql.engine(1).watch_table(request, target.deadline());
+        let opened = target.sql.call(1, async move { open.await.map(drop) });
+        assert!(matches!(opened, Err(TableWatchError::Kv(KvError::HistoryReset { .. }))), "{opened:?}");
+    });
+}
+
+#[test]
 fn an_unfinished_index_is_left_out() {
     with_stack(|| {
         let mut sim = RestoreCluster::new();
@@ -166,5 +196,23 @@ fn an_unfinished_index_is_left_out() {
         let notes = sim.restore(table("t", Some("u")), None);
         assert!(notes[0].contains("was left out because it was still being built"), "{notes:?}");
         assert_eq!(sim.run("CHECK TABLE u"), ["u_pkey 2 0 0"]);
+    });
+}
+
+#[test]
+fn a_restored_table_gives_nothing_to_a_later_role_of_the_same_name() {
+    with_stack(|| {
+        let mut sim = RestoreCluster::new();
+        for statement in ["CREATE ROLE ann", "CREATE ROLE bob", "CREATE TABLE t (); GRANT SELECT ON t TO ann, bob"] {
+            sim.run(statement);
+        }
+        sim.full_backup();
+        for statement in ["DROP TABLE t", "DROP ROLE ann", "CREATE ROLE ann"] {
+            sim.run(statement);
+        }
+        let notes = sim.restore(table("t", None), None);
+        assert!(matches!(&notes[..], [note] if note.contains("dropped and created again")), "{notes:?}");
+        let privileges = "SELECT has_table_privilege('ann', 't', 'select'), has_table_privilege('bob', 't', 'select')";
+        assert_eq!(sim.run(privileges), ["f t"]);
     });
 }

@@ -1,0 +1,37 @@
+//! Finds the objects that keep a role from being dropped, whether through SQL or through gRPC.
+
+use flotilla_system::{SystemError, records};
+use futures::future::BoxFuture;
+
+use super::keys;
+use crate::schema::{Descriptor, Snapshot};
+
+/// Maximum number of references that an error lists.
+const LISTED_MAX: usize = 10;
+
+/// Describes the first few objects, in any database, that `role` owns or has privileges on.
+///
+/// The descriptors are read in `txn`, which orders the removal of the role before or after each schema change.
+///
+/// # Errors
+/// Fails if the read fails or a descriptor is corrupt.
+pub fn role_dependents<'a>(
+    txn: &'a records::Transaction,
+    role: &'a str,
+) -> BoxFuture<'a, Result<Vec<String>, SystemError>> {
+    Box::pin(async move {
+        let descriptors = txn.scan::<Descriptor>(keys::descriptors()).await?;
+        let mut snapshot = Snapshot::default();
+        descriptors.into_iter().for_each(|descriptor| snapshot.insert(descriptor));
+        let describe = |descriptor: &Descriptor| {
+            let header = descriptor.header();
+            let reference = match header.owner == role {
+                true => "owner of",
+                false => header.grants.contains_key(role).then_some("privileges for")?,
+            };
+            Some(format!("{reference} {} {}", descriptor.kind(), snapshot.qualified_name(header.id)))
+        };
+        let dependents: Vec<_> = snapshot.descriptors().filter_map(describe).take(LISTED_MAX).collect();
+        Ok(dependents)
+    })
+}
