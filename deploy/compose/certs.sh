@@ -10,20 +10,26 @@ usage='usage: docker compose run --rm certs COMMAND
   list         List all certificates with their expiry times.
   client USER  Issue a client certificate, and print it as a tar file. Needs "run -T".
   renew        Replace all certificates, but not the CAs.
+  revoke       Revoke the certificate on standard input. Needs "run -T".
+  revoke NAME  Replace the certificate in the volume of a node, gateway or user, and revoke the old one.
   rotate-ca    Create new CAs, and trust both old and new. Follow with renew and retire-ca.
   retire-ca    Stop trusting the old CAs.'
 
+# Usage: issue_in DIR --if-missing | --overwrite
+issue_in() {
+    # CERT_HOSTS is a list of names, which may contain wildcards.
+    # shellcheck disable=SC2086
+    case $1 in
+        /nodes/*) (set -f && flotilla cert create-node --certs-dir "$1" "$2" "${1##*/}" $CERT_HOSTS) ;;
+        *) flotilla cert create-client --certs-dir "$1" "$2" "${1##*/}" ;;
+    esac
+    chmod g+r "$1"/*.key
+}
+
 # Usage: issue --if-missing | --overwrite
 issue() {
-    for dir in /nodes/*; do
-        # CERT_HOSTS is a list of names, which may contain wildcards.
-        # shellcheck disable=SC2086
-        (set -f && flotilla cert create-node --certs-dir "$dir" "$1" "${dir##*/}" $CERT_HOSTS)
-        chmod g+r "$dir/node.key"
-    done
-    for dir in /clients/*; do
-        flotilla cert create-client --certs-dir "$dir" "$1" "${dir##*/}"
-        chmod g+r "$dir"/*.key
+    for dir in /nodes/* /clients/*; do
+        issue_in "$dir" "$1"
     done
 }
 
@@ -65,6 +71,20 @@ case "$#:${1-}" in
     1:renew)
         issue --overwrite
         wait_for_nodes
+        ;;
+    1:revoke)
+        flotilla cert revoke /dev/stdin
+        trust
+        ;;
+    2:revoke)
+        own=/nodes/$2 file=node.crt
+        [ -d "$own" ] || own=/clients/$2 file=client.$2.crt
+        # The owner needs its new certificate before the others reject the old one.
+        cp "$own/$file" /tmp/old.crt
+        issue_in "$own" --overwrite
+        wait_for_nodes
+        flotilla cert revoke /tmp/old.crt
+        trust
         ;;
     1:rotate-ca | 1:retire-ca)
         flotilla cert "$1"

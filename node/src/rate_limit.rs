@@ -1,4 +1,4 @@
-//! A limit on the log lines that clients or retries can cause.
+//! A limit on the log lines that clients or retries can cause. It also limits users' changes to their own accounts.
 
 use std::time::{Duration, Instant};
 

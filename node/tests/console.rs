@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::test_node::secure::Certs;
-use crate::test_node::{Cluster, eventually, soon};
+use crate::test_node::{Cluster, eventually, soon, start};
 
 const SAME_ORIGIN: &str = "x-flotilla-console: 1\r\n";
 const PASSWORD: &str = "correct-horse-battery-staple";
@@ -29,7 +29,8 @@ impl Response {
 
 /// Sends one request. `target` is the method and the path.
 async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, target: &str, headers: &str, body: &str) -> Response {
-    let head = format!("{target} HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: {}", body.len());
+    let host = if headers.contains("host: ") { "" } else { "host: localhost\r\n" };
+    let head = format!("{target} HTTP/1.1\r\n{host}connection: close\r\ncontent-length: {}", body.len());
     stream.write_all(format!("{head}\r\n{headers}\r\n{body}").as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     let mut text = String::new();
@@ -82,8 +83,37 @@ async fn cookie_has_the_roles_of_its_user_and_works_only_for_the_console() {
     assert_eq!([status("/metrics").await, https("GET /api/jobs", &cookie, "").await.status], [401, 403]);
     root.grant_role("admin", "ann").await.unwrap();
     assert_eq!(status("/api/statements").await, 200);
+
+    let other = https("POST /api/login", SAME_ORIGIN, &form).await;
+    let other = format!("cookie: {}\r\n", other.header("set-cookie").split_once("; ").unwrap().0);
+    assert_eq!(https("POST /api/logout", &other, "").await.status, 403);
+    let other = format!("{SAME_ORIGIN}{other}");
+    assert_eq!(https("GET /api/jobs", &other, "").await.status, 200);
+    let logout = https("POST /api/logout", &other, "").await;
+    assert!(logout.status == 204 && logout.header("set-cookie").contains("=; Max-Age=0"), "{}", logout.head);
+    assert_eq!([https("GET /api/jobs", &other, "").await.status, status("/api/jobs").await], [401, 200]);
+
     root.set_password("ann", None).await.unwrap();
     assert_eq!(status("/api/jobs").await, 401);
+    server.node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn insecure_console_rejects_a_foreign_host() {
+    let server = start(|config| config.http_allow_hosts = vec!["db.example".to_owned()]).await;
+    let address = server.node.http_address().unwrap();
+    for (path, host, expected) in [
+        ("/", "evil.example:26280", 403),
+        ("/api/cluster", "evil.example", 403),
+        ("/metrics", "evil.example", 403),
+        ("/healthz", "evil.example", 200),
+        ("/", "db.example:443", 200),
+        ("/api/cluster", "127.0.0.1:26280", 200),
+    ] {
+        let (socket, headers) = (TcpStream::connect(address).await.unwrap(), format!("{SAME_ORIGIN}host: {host}\r\n"));
+        let Response { status, body, .. } = send(socket, &format!("GET {path}"), &headers, "").await;
+        assert_eq!((status, body.contains("--http-allow-hosts")), (expected, expected == 403), "{host}{path}: {body}");
+    }
     server.node.stop().await.unwrap();
 }
 

@@ -4,9 +4,10 @@
 //! says who logged in and never what that user may do, so a change of privileges applies to existing tokens.
 //!
 //! ```text
-//! v1.<expiry, in seconds since the Unix epoch>.<password generation>.<user>.<HMAC-SHA-256 of all before, base64url>
+//! v1.<expiry, in seconds since the Unix epoch>.<nonce>.<password generation>.<user>.<HMAC-SHA-256, base64url>
 //! ```
 //!
+//! The HMAC covers everything before it. The random nonce identifies the token, so that a logout can revoke it alone.
 //! Clients must treat a token as opaque. The verifier never takes an algorithm or a key from the token.
 
 use std::fmt;
@@ -28,14 +29,17 @@ type Secret = [u8; 32];
 /// The reason why a token is not accepted. In each case the client must log in again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// The token is malformed, or was not signed with this cluster's key.
-    #[error("the token was not issued by this cluster; log in again")]
+    /// The token is malformed, or was not signed with a key that this cluster knows.
+    #[error("the token was not issued by this cluster, or its signing key was replaced; log in again")]
     Invalid,
     /// The token's lifetime has passed.
     #[error("the token has expired; log in again")]
     Expired,
-    /// The password for which the token was issued is no longer valid.
-    #[error("the token was revoked, because its user was dropped or the password was changed; log in again")]
+    /// The token was withdrawn, or the password or the key with which it was issued.
+    #[error(
+        "the token was revoked by a logout, a change of the password or of the signing key, or the removal of its \
+         user; log in again"
+    )]
     Revoked,
 }
 
@@ -48,6 +52,18 @@ pub struct Claims {
     pub generation: u64,
     /// The first instant at which the token is no longer valid. A token stores it rounded down to whole seconds.
     pub expires: SystemTime,
+    /// `None` for a SQL session, which has proved the password itself and has no token.
+    pub token: Option<TokenId>,
+}
+
+/// Identifies one token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenId {
+    /// The [id](TokenKey::id) of the key that verified the token. It is not part of the token, so the holder of an old
+    /// key cannot claim to have used a newer one.
+    pub key: u64,
+    /// A random number.
+    pub nonce: u64,
 }
 
 /// A signed token. Its holder can act as its user, so its `Debug` output is redacted.
@@ -74,6 +90,7 @@ impl fmt::Debug for Token {
 pub struct TokenKey {
     secret: Secret,
     key: hmac::Key,
+    id: u64,
 }
 
 impl TokenKey {
@@ -83,27 +100,36 @@ impl TokenKey {
     /// Panics if the operating system provides no random numbers.
     #[must_use]
     pub fn generate() -> Self {
-        let mut secret = Secret::default();
-        SystemRandom::new().fill(&mut secret).expect("the operating system must provide random numbers");
+        let secret: Secret = random();
         secret.into()
     }
 
-    /// Returns a token that contains `claims`.
+    /// Returns a number that distinguishes this key from others, and reveals nothing about it.
     #[must_use]
-    pub fn sign(&self, claims: &Claims) -> Token {
-        let expires = claims.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let payload = format!("{PREFIX}{expires}.{}.{}", claims.generation, claims.user);
+    pub const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns a new token for `user`, who has logged in with the password of `generation`.
+    ///
+    /// # Panics
+    /// Panics if the operating system provides no random numbers.
+    #[must_use]
+    pub fn sign(&self, user: &str, generation: u64, expires: SystemTime) -> Token {
+        let expires = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let payload = format!("{PREFIX}{expires}.{}.{generation}.{user}", u64::from_ne_bytes(random()));
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.key, payload.as_bytes()));
         Token(format!("{payload}.{signature}"))
     }
 
     /// Checks the signature and the expiry of `token`, and returns its content. The caller must still check that the
-    /// user's password has the token's generation.
+    /// user's password has the token's generation, and that the token has not been revoked.
     ///
     /// # Errors
     /// Returns `Invalid` or `Expired`.
     pub fn verify(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
-        let claims = self.signed_payload(token).and_then(parse).ok_or(TokenError::Invalid)?;
+        let claims = self.signed_payload(token).and_then(|payload| parse(payload, self.id));
+        let claims = claims.ok_or(TokenError::Invalid)?;
         if now < claims.expires { Ok(claims) } else { Err(TokenError::Expired) }
     }
 
@@ -117,17 +143,27 @@ impl TokenKey {
     }
 }
 
-fn parse(payload: &str) -> Option<Claims> {
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).expect("the operating system must provide random numbers");
+    bytes
+}
+
+fn parse(payload: &str, key: u64) -> Option<Claims> {
     // The user comes last, because a name may contain dots.
     let (expires, rest) = payload.strip_prefix(PREFIX)?.split_once('.')?;
+    let (nonce, rest) = rest.split_once('.')?;
     let (generation, user) = rest.split_once('.')?;
     let expires = UNIX_EPOCH.checked_add(Duration::from_secs(expires.parse().ok()?))?;
-    Some(Claims { user: user.to_owned(), generation: generation.parse().ok()?, expires })
+    let token = Some(TokenId { key, nonce: nonce.parse().ok()? });
+    Some(Claims { user: user.to_owned(), generation: generation.parse().ok()?, expires, token })
 }
 
 impl From<Secret> for TokenKey {
     fn from(secret: Secret) -> Self {
-        Self { secret, key: hmac::Key::new(hmac::HMAC_SHA256, &secret) }
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
+        let id = hmac::sign(&key, b"key id").as_ref()[..8].iter().fold(0, |id, byte| (id << 8) | u64::from(*byte));
+        Self { secret, key, id }
     }
 }
 
@@ -151,16 +187,14 @@ mod tests {
         UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    fn claims() -> Claims {
-        Claims { user: "ann.lee".to_owned(), generation: 7, expires: at(1000) }
-    }
-
     #[test]
     fn a_token_is_valid_under_a_copy_of_its_key_until_it_expires() {
         let key = TokenKey::generate();
         let copy: TokenKey = serde_json::from_str(&serde_json::to_string(&key).unwrap()).unwrap();
-        let token = key.sign(&claims());
-        assert_eq!(copy.verify(token.expose(), at(999)), Ok(claims()));
+        let token = key.sign("ann.lee", 7, at(1000));
+        let claims = copy.verify(token.expose(), at(999)).unwrap();
+        assert_eq!((claims.user.as_str(), claims.generation, claims.expires), ("ann.lee", 7, at(1000)));
+        assert_eq!(claims.token.unwrap().key, key.id());
         assert_eq!(copy.verify(token.expose(), at(1000)), Err(TokenError::Expired));
         assert_eq!(TokenKey::generate().verify(token.expose(), at(999)), Err(TokenError::Invalid));
         assert_eq!(format!("{key:?} {token:?}"), "TokenKey(<redacted>) Token(<redacted>)");
@@ -169,7 +203,7 @@ mod tests {
     #[test]
     fn any_change_invalidates_a_token() {
         let key = TokenKey::generate();
-        let token = key.sign(&claims()).0;
+        let token = key.sign("ann.lee", 7, at(1000)).0;
         for index in 0..token.len() {
             let (before, after) = token.split_at(index);
             let other = if after.starts_with('1') { '2' } else { '1' };

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 /// The arguments of `flotilla cert`.
 #[derive(Debug, Clone, Args)]
@@ -45,7 +45,21 @@ pub enum CertCommand {
         /// The user name. Users other than root and metrics must also be created with `flotilla user create`.
         user: String,
     },
-    /// List the certificates in a directory, with their expiry times.
+    /// Add a certificate to the revocation list of its CA. It is rejected once `trust` has copied the list.
+    #[command(group = ArgGroup::new("certificate").args(["file", "node_serial", "client_serial"]).required(true))]
+    Revoke {
+        #[command(flatten)]
+        ca: CaDir,
+        /// The certificate of a node, gateway or user.
+        file: Option<PathBuf>,
+        /// Instead of a file, the serial number of a node's or gateway's certificate.
+        #[arg(long, value_name = "HEX")]
+        node_serial: Option<String>,
+        /// Instead of a file, the serial number of a user's certificate, which the audit log has for each login.
+        #[arg(long, value_name = "HEX")]
+        client_serial: Option<String>,
+    },
+    /// List the certificates and revocation lists in a directory, with their expiry times.
     #[command(alias = "ls")]
     List {
         #[command(flatten)]
@@ -64,7 +78,7 @@ pub enum CertCommand {
         #[command(flatten)]
         ca: CaDir,
     },
-    /// Copy the current CA certificates to the certificate directory of a node or client.
+    /// Copy the current CA certificates and revocation lists to the certificate directory of a node or client.
     Trust {
         #[command(flatten)]
         ca: CaDir,

@@ -82,6 +82,8 @@ pub enum Command {
     ///
     /// Exits with status 1 if it has no direct grant on any of them.
     Revoke(Revoke),
+    /// Replace the key that signs the tokens of password logins.
+    Token(Token),
     /// Show and change the cluster settings.
     Settings(Settings),
     /// Show the cluster version, and finalize an upgrade. For the release of this binary, use --version.
@@ -494,6 +496,7 @@ impl Command {
             Self::Role(role) => &role.common,
             Self::Grant(grant) => &grant.common,
             Self::Revoke(revoke) => &revoke.common,
+            Self::Token(token) => &token.common,
             Self::Version(version) => &version.common,
             Self::Jobs(jobs) => &jobs.common,
             Self::Events(events) => &events.common,

@@ -164,6 +164,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             system::users::user(&connect().await?, user.command, new_password_file.as_deref(), &mut output).await
         }
         Command::Role(role) => system::users::role(&connect().await?, role.command, &mut output).await,
+        Command::Token(token) => system::users::token(&connect().await?, token.command, &mut output).await,
         Command::Grant(grant) => {
             system::users::grant(&connect().await?, &grant.privilege, &grant.to, &mut output).await
         }

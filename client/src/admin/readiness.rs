@@ -21,7 +21,7 @@ pub enum Readiness {
 }
 
 /// Checks once whether the node or gateway at `address` is ready, within `options.timeout`. Contacts no other address,
-/// and presents no credentials: of the certificate directory, it reads only `ca.crt`.
+/// and presents no credentials: of the certificate directory, it reads only `ca.crt` and `ca.crl`.
 ///
 /// # Errors
 /// [`Error::BadEndpoint`] if the address is invalid, [`Error::Tls`] if `ca.crt` is unusable, and

@@ -2,7 +2,7 @@
 //!
 //! The certificate files are read again for every new connection, so a long-running application picks up a renewed
 //! certificate or CA bundle without a restart. If they cannot be read, for example in the middle of a renewal, the
-//! previous ones are used.
+//! previous ones are used. An established connection fails once `ca.crl` lists the certificate of its node.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,8 +29,11 @@ use tower::{Service, ServiceExt};
 use super::connection::Connection;
 use super::liveness::Liveness;
 use super::progress::{Keepalive, PING_TIMEOUT_DISABLED, Progress, limit_unsent_bytes};
+use super::revocation::Revocations;
 use crate::error::Error;
 use crate::options::Security;
+
+const NODE_REVOKED: &str = "the node's certificate is revoked by ca.crl; connect to another node";
 
 /// A byte stream to a node, with or without TLS.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -83,7 +86,8 @@ impl Connector {
         let Security::Tls { certs_dir, user } = security else { return Ok(Self::insecure(timeout)) };
         let source = Source { dir: certs_dir.clone(), user: user.clone(), protocol };
         let latest = Mutex::new(source.clone().load().await.map_err(|message| Error::Tls { message })?);
-        Ok(Self { tls: Some(Arc::new(Certificates { source, latest })), ..Self::insecure(timeout) })
+        let revocations = Revocations::follow(certs_dir.clone());
+        Ok(Self { tls: Some(Arc::new(Certificates { source, latest, revocations })), ..Self::insecure(timeout) })
     }
 
     /// Returns a connector with the same settings, for a channel of its own.
@@ -120,7 +124,10 @@ impl Connector {
         let Some(certificates) = &self.tls else { return Ok(Box::new(tcp)) };
         let handshake = TlsConnector::from(certificates.config().await).connect(tls::server_name(address)?, tcp);
         match timeout(self.timeout, handshake).await {
-            Ok(Ok(stream)) => Ok(Box::new(WatchedStream { stream, rejection: Arc::clone(&self.rejection) })),
+            Ok(Ok(stream)) => {
+                let (rejection, revocations) = (Arc::clone(&self.rejection), certificates.revocations.clone());
+                Ok(Box::new(WatchedStream { stream, rejection, revocations, is_revoked: false }))
+            }
             Ok(Err(error)) => Err(match tls_error(&error) {
                 Some(error) => explain(error).into(),
                 None => format!("TLS handshake failed: {error}").into(),
@@ -167,6 +174,7 @@ struct Certificates {
     source: Source,
     /// The configuration from the last successful load.
     latest: Mutex<Arc<ClientConfig>>,
+    revocations: Revocations,
 }
 
 impl Certificates {
@@ -193,9 +201,15 @@ fn explain(error: &rustls::Error) -> TlsFailure {
         rustls::Error::InvalidCertificate(problem @ (NotValidForName | NotValidForNameContext { .. })) => {
             format!("{problem}; connect through one of its names, or issue a node certificate that has this one")
         }
+        rustls::Error::InvalidCertificate(CertificateError::Revoked) => NODE_REVOKED.to_owned(),
         rustls::Error::InvalidCertificate(problem) => format!("the node's certificate is not valid: {problem}"),
         rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
             "the node rejected the client certificate because it has expired or is not valid yet; renew it with \
+             `flotilla cert create-client --overwrite`"
+                .to_owned()
+        }
+        rustls::Error::AlertReceived(AlertDescription::CertificateRevoked) => {
+            "the node rejected the client certificate because it is revoked; an administrator can issue a new one with \
              `flotilla cert create-client --overwrite`"
                 .to_owned()
         }
@@ -217,14 +231,25 @@ fn explain(error: &rustls::Error) -> TlsFailure {
     })
 }
 
-/// A TLS stream that records the node's rejection of the client certificate.
+/// A TLS stream that records the node's rejection of the client certificate, and fails once the node's is revoked.
 struct WatchedStream {
     stream: TlsStream<Keepalive<TcpStream>>,
     rejection: Arc<Mutex<Option<TlsFailure>>>,
+    revocations: Revocations,
+    is_revoked: bool,
+}
+
+impl WatchedStream {
+    fn check_not_revoked(&mut self) -> io::Result<()> {
+        let chain = self.stream.get_ref().1.peer_certificates().unwrap_or_default();
+        self.is_revoked |= self.revocations.newly_revoke(chain);
+        if self.is_revoked { Err(io::Error::new(io::ErrorKind::ConnectionAborted, NODE_REVOKED)) } else { Ok(()) }
+    }
 }
 
 impl AsyncRead for WatchedStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_not_revoked()?;
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, to));
         if let Some(alert @ rustls::Error::AlertReceived(_)) = result.as_ref().err().and_then(tls_error) {
             *self.rejection.lock() = Some(explain(alert));
@@ -235,6 +260,7 @@ impl AsyncRead for WatchedStream {
 
 impl AsyncWrite for WatchedStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_not_revoked()?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 

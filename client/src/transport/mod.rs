@@ -14,6 +14,8 @@
 //!
 //! `server_stream` reads the responses of a scan or a watch, and detects when it must continue on another node.
 //!
+//! `revocation` tells the connections of `connector` when `ca.crl` has changed.
+//!
 //! `discovery` adds the other nodes to the pool, unless the client was given a gateway or a load balancer.
 //!
 //! The layer reports a write as not applied only if every attempt was either not sent or rejected by a node. Any
@@ -31,6 +33,7 @@ mod login;
 pub(crate) mod pool;
 pub mod progress;
 pub(crate) mod retry;
+mod revocation;
 pub(crate) mod server_stream;
 mod stream;
 mod window;

@@ -57,6 +57,8 @@ nodes:
   backupSecret: ""
   # A ReadWriteMany PersistentVolumeClaim that every node mounts at /backups.
   backupClaim: ""
+  # A Secret whose keys every node has as files in /etc/flotilla-backup, for `flotilla backup --key-file`.
+  backupKeySecret: ""
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
@@ -105,7 +107,8 @@ tls:
 
   # Users that get a client certificate, besides root and metrics. Create the users with `flotilla user create`.
   users: []
-  # Further DNS names for the node certificate, such as that of a load balancer.
+  # Further DNS names for the node certificate, such as that of a load balancer. In the mode `insecure`, further names
+  # under which the HTTP port responds.
   extraNames: []
   lifetimeDays: 365
   generated:
@@ -119,10 +122,13 @@ tls:
     nodeIssuer: {}
     clientIssuer: {}
 
-# An idle pod with root's certificate, for `kubectl exec deploy/NAME-cli -- flotilla ...`. ../rolling-restart needs it.
-# The init Job is scheduled like this pod.
+# The temporary pods with root's certificate in which ../cli and ../rolling-restart run the command-line client. The
+# init Job and the pod NAME-ready are scheduled like them.
 cli:
-  enabled: true
+  # A temporary pod ends after this time, even if its command is still running or its script was killed.
+  lifetimeSeconds: 7200
+  # Also keeps such a pod running, for `kubectl exec deploy/NAME-cli -- flotilla ...`.
+  enabled: false
   nodeSelector: {}
   tolerations: []
 

@@ -12,9 +12,6 @@ use super::rules;
 
 /// The cookie in which the console keeps a token. Because of the prefix, browsers let no other host set it.
 pub(crate) const TOKEN_COOKIE: &str = "__Host-flotilla-token";
-/// The header that requests to the console's API must have. A page of another origin cannot send it without a CORS
-/// preflight, which this port never grants. That prevents cross-site request forgery, also with client certificates.
-const SAME_ORIGIN_HEADER: &str = "x-flotilla-console";
 
 /// Middleware that passes on only the requests that their rule permits.
 pub(crate) async fn check_http(
@@ -24,13 +21,11 @@ pub(crate) async fn check_http(
 ) -> Response {
     let path = request.uri().path();
     let rule = rules::rule(if path.starts_with("/assets/") { "/assets/*" } else { path });
-    if path.starts_with("/api/") {
-        if !request.headers().contains_key(SAME_ORIGIN_HEADER) {
-            return (StatusCode::FORBIDDEN, format!("add the header `{SAME_ORIGIN_HEADER}: 1`\n")).into_response();
-        }
-        if let Some(authorization) = take_cookie(request.headers_mut()) {
-            request.headers_mut().entry(header::AUTHORIZATION).or_insert(authorization);
-        }
+    // Only these paths are protected against cross-site request forgery (browser.rs).
+    if path.starts_with("/api/")
+        && let Some(authorization) = take_cookie(request.headers_mut())
+    {
+        request.headers_mut().entry(header::AUTHORIZATION).or_insert(authorization);
     }
     let Accepted { request, action } = match authenticator.check_rule(rule, request).await {
         Ok(accepted) => accepted,
@@ -53,7 +48,7 @@ fn take_cookie(headers: &mut HeaderMap) -> Option<HeaderValue> {
     format!("Bearer {token}").parse().ok()
 }
 
-fn rejection(denial: &Denial) -> Response {
+pub(super) fn rejection(denial: &Denial) -> Response {
     let text = format!("{denial}\n");
     match denial.reason() {
         _ if *denial == Denial::UnknownPath => (StatusCode::NOT_FOUND, text).into_response(),

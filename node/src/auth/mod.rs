@@ -20,6 +20,7 @@
 
 pub mod audit;
 mod authenticator;
+mod browser;
 mod denial;
 mod http;
 mod operation;
@@ -29,6 +30,8 @@ mod throttle;
 
 pub(crate) use self::authenticator::Accepted;
 pub use self::authenticator::Authenticator;
+pub use self::browser::AllowedHosts;
+pub(crate) use self::browser::check_site;
 pub(crate) use self::denial::Denial;
 pub(crate) use self::http::{TOKEN_COOKIE, check_http};
 pub(crate) use self::operation::Operation;

@@ -139,6 +139,7 @@ rules! {
     "/flotilla.v1.Admin/Unprotect" => Admin,
 
     "/flotilla.v1.Auth/Login" => Open,
+    "/flotilla.v1.Auth/Logout" => OwnAccount,
     "/flotilla.v1.Auth/WhoAmI" => User,
     "/flotilla.v1.Auth/ChangePassword" => OwnAccount,
     "/flotilla.v1.Auth/ListRoles" => Admin,
@@ -149,6 +150,7 @@ rules! {
     "/flotilla.v1.Auth/RevokeRole" => Admin,
     "/flotilla.v1.Auth/Grant" => Admin,
     "/flotilla.v1.Auth/Revoke" => Admin,
+    "/flotilla.v1.Auth/RotateTokenKey" => Admin,
 
     "/flotilla.v1.Backups/Schedules" => Monitor,
     // It makes the node access any URL, with the node's credentials.
@@ -204,7 +206,7 @@ rules! {
     "/" => Open,
     "/assets/*" => Open,
     "/api/login" => Open,
-    "/api/logout" => Open,
+    "/api/logout" => OwnAccount,
     "/api/cluster" => Monitor,
     "/api/charts" => Monitor,
     "/api/ranges" => Monitor,

@@ -69,6 +69,8 @@ pub struct GatewayConfig {
     pub certs_dir: Option<PathBuf>,
     /// Limits on the connections of both ports.
     pub connections: ConnectionLimits,
+    /// Further names under which the HTTP server responds without TLS.
+    pub http_allow_hosts: Vec<String>,
     /// Address to listen on for clients.
     pub listen: String,
     /// Address that the gateway reports as its own. `None` reports the bound `listen` address.
@@ -101,12 +103,14 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
     type Error = ConfigError;
 
     fn try_from(args: GatewayArgs) -> Result<Self, ConfigError> {
+        let http_allow_hosts = args.listener.http_allow_hosts.clone();
         let (certs_dir, connections) = args.listener.into_parts()?;
         let memory = args.memory.gateway_budget()?;
         let config = Self {
             join: join_addresses(&args.join),
             certs_dir,
             connections,
+            http_allow_hosts,
             listen: args.listen,
             advertise: args.advertise,
             http: Some(args.http),
@@ -135,6 +139,7 @@ impl GatewayConfig {
             join,
             certs_dir: None,
             connections: ConnectionLimits::default(),
+            http_allow_hosts: Vec::new(),
             listen: any.clone(),
             advertise: None,
             http: Some(any),

@@ -177,6 +177,8 @@ pub struct NodeConfig {
     pub certs_dir: Option<PathBuf>,
     /// Limits on the connections of all ports.
     pub connections: ConnectionLimits,
+    /// Further names under which the HTTP server responds without TLS.
+    pub http_allow_hosts: Vec<String>,
     /// Address to listen on for clients.
     pub listen: String,
     /// Address advertised to clients. `None` advertises the bound `listen` address.
@@ -334,6 +336,7 @@ impl TryFrom<StartArgs> for NodeConfig {
     type Error = ConfigError;
 
     fn try_from(args: StartArgs) -> Result<Self, ConfigError> {
+        let http_allow_hosts = args.listener.http_allow_hosts.clone();
         let (certs_dir, connections) = args.listener.into_parts()?;
         let memory = args.memory.node_budget(args.cache)?;
         let pool = ReadPoolConfig::default();
@@ -342,6 +345,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             store: args.store,
             certs_dir,
             connections,
+            http_allow_hosts,
             listen: args.listen,
             advertise: args.advertise,
             peer_listen: args.peer_listen,
@@ -395,6 +399,7 @@ impl NodeConfig {
             store,
             certs_dir: None,
             connections: ConnectionLimits::default(),
+            http_allow_hosts: Vec::new(),
             listen: any.clone(),
             advertise: None,
             peer_listen: any.clone(),

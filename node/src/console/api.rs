@@ -27,7 +27,7 @@ use super::{Console, activity, ranges};
 use crate::auth::Principal;
 use crate::rpc::{NodeView, messages};
 
-/// Timeout of a login or a prediction.
+/// Timeout of a login, a logout or a prediction.
 const RPC_TIMEOUT: Duration = Duration::from_secs(8);
 const CHART_SECONDS_DEFAULT: u64 = 600;
 

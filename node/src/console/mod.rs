@@ -12,7 +12,7 @@
 //! peer.rs carries the requests between nodes. [`crate::auth`] checks every HTTP request before it gets here.
 //!
 //! # Invariants
-//! - The console writes nothing, and its reads wake no range.
+//! - The console writes nothing except logouts, and its reads wake no range.
 //! - No page needs a quorum. Data that cannot be read is replaced by its last known value, with the age and the error.
 //! - Background work takes no admission slot, and does not count in the metrics of client requests.
 

@@ -1,28 +1,35 @@
 //! Reloads the certificate directory while the process runs, and applies changes to established connections.
 //!
 //! TLS verifies a certificate only during the handshake, but peers and clients keep their connections for months.
-//! Each connection with a certificate therefore has a [`Trust`], which is withdrawn when the certificate expires or its
-//! CA is removed from the bundle. Connections whose certificates are still valid are not affected by a rotation.
+//! Each connection with a certificate therefore has a [`Trust`], which is withdrawn when the certificate expires or is
+//! revoked, or its CA is removed from the bundle. A rotation does not affect connections whose certificates are valid.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flotilla_security::rustls::pki_types::CertificateDer;
-use flotilla_security::tls::{CertificateInfo, NodeTls, Port};
+use flotilla_security::rustls::{self, CertificateError};
+use flotilla_security::tls::{CertificateInfo, NodeTls, Port, RevocationList};
 use futures::task::AtomicWaker;
 use metrics::Counter;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 /// Interval at which the files are read, and the certificates of established connections are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of polls over which the closing of peer connections is spread. All of them lose their trust at once when
-/// a CA is retired. Closed together, they would interrupt the heartbeats of the whole cluster.
+/// a CA is retired. Closed together, they would interrupt the heartbeats of the whole cluster. A revoked
+/// certificate gets no such delay, because its key may be in the wrong hands.
 const PEER_CLOSE_POLLS: u32 = 8;
 
 const EXPIRED: &str = "node.crt has expired, so clients and peers reject this node; renew it with `flotilla cert \
                        create-node --overwrite`, which needs no restart";
+
+const REVOKED: &str = "ca.crl revokes node.crt, so peers reject this node; replace it with `flotilla cert create-node \
+                       --overwrite`, which needs no restart";
 
 /// Reports whether others can still accept this process's certificate. Cloning is cheap.
 #[derive(Clone, Default)]
@@ -32,7 +39,8 @@ impl CertificateStatus {
     /// Returns the reason why they cannot, or `None` if they can or the process runs without TLS.
     #[must_use]
     pub fn problem(&self) -> Option<&'static str> {
-        self.0.as_ref()?.expired.load(Ordering::Acquire).then_some(EXPIRED)
+        let Certificates { expired, revoked, .. } = self.0.as_deref()?;
+        expired.load(Ordering::Acquire).then_some(EXPIRED).or(revoked.load(Ordering::Acquire).then_some(REVOKED))
     }
 
     /// Makes later polls check for expiry at a time that is `ahead` of the wall clock. Handshakes are not affected.
@@ -55,6 +63,8 @@ pub(super) struct Trust {
     grace_polls: AtomicU32,
     withdrawn: AtomicBool,
     reader: AtomicWaker,
+    /// The same signal for the requests of the connection. Reads use `withdrawn`, which takes no lock.
+    pub(super) on_withdrawal: CancellationToken,
 }
 
 impl Trust {
@@ -65,6 +75,7 @@ impl Trust {
     }
 
     fn withdraw(&self) {
+        self.on_withdrawal.cancel();
         self.withdrawn.store(true, Ordering::Release);
         self.reader.wake();
     }
@@ -83,6 +94,10 @@ pub(super) struct Certificates {
     advertised: Mutex<Vec<String>>,
     /// Whether the node certificate had expired at the latest poll.
     expired: AtomicBool,
+    /// Whether the lists in use revoke the node certificate.
+    revoked: AtomicBool,
+    /// The CAs whose revocation lists were past their `nextUpdate` at the latest poll.
+    overdue_lists: Mutex<Vec<String>>,
     /// For tests: offset added to the wall clock in each poll.
     clock_skew: Mutex<Duration>,
 }
@@ -90,6 +105,7 @@ pub(super) struct Certificates {
 impl Certificates {
     pub(super) fn new(current: Arc<NodeTls>) -> Arc<Self> {
         export_expiry(&current.certificates());
+        export_revocations(&current.revocation_lists(), &[]);
         Arc::new(Self {
             current,
             generation: AtomicU64::new(0),
@@ -98,6 +114,8 @@ impl Certificates {
             reload_errors: metrics::counter!("flotilla_certificate_reload_errors_total"),
             advertised: Mutex::default(),
             expired: AtomicBool::new(false),
+            revoked: AtomicBool::new(false),
+            overdue_lists: Mutex::default(),
             clock_skew: Mutex::default(),
         })
     }
@@ -128,6 +146,20 @@ impl Certificates {
         }
     }
 
+    /// Logs each revocation list once when it has expired. It stays in force, but may lack recent revocations.
+    fn check_list_expiry(&self, now: SystemTime) {
+        let (lists, mut reported) = (self.current.revocation_lists(), self.overdue_lists.lock());
+        let overdue: Vec<_> = lists.iter().filter(|list| now > list.next_update).collect();
+        for list in overdue.iter().filter(|list| !reported.contains(&list.issuer)) {
+            tracing::error!(
+                file = list.file,
+                issuer = list.issuer,
+                "a certificate revocation list has expired; it stays in force, but replace it with the CA's latest"
+            );
+        }
+        *reported = overdue.iter().map(|list| list.issuer.clone()).collect();
+    }
+
     /// Returns the generation of the current set. Read it before fetching the configuration for a handshake, so that a
     /// change in between causes another verification.
     pub(super) fn generation(&self) -> u64 {
@@ -145,6 +177,7 @@ impl Certificates {
             grace_polls: AtomicU32::new(if port == Port::Peer { rand::random_range(0..PEER_CLOSE_POLLS) } else { 0 }),
             withdrawn: AtomicBool::new(false),
             reader: AtomicWaker::new(),
+            on_withdrawal: CancellationToken::new(),
         });
         self.connections.lock().push(Arc::downgrade(&trust));
         Some(trust)
@@ -159,6 +192,7 @@ impl Certificates {
                 certificates.reload();
                 let now = SystemTime::now() + *certificates.clock_skew.lock();
                 certificates.check_expiry(now);
+                certificates.check_list_expiry(now);
                 certificates.check_connections(now);
             };
             // After a panic, which the panic hook has reported, the next poll tries again.
@@ -167,11 +201,21 @@ impl Certificates {
     }
 
     fn reload(&self) {
+        let previous_lists = self.current.revocation_lists();
         let result = self.current.reload().map_err(|error| error.to_string());
         let previous_error = std::mem::replace(&mut *self.reload_error.lock(), result.clone().err());
+        // Even a reload that fails can have put new lists into effect.
+        let lists = self.current.revocation_lists();
+        if !Arc::ptr_eq(&lists, &previous_lists) {
+            self.generation.fetch_add(1, Ordering::Release);
+            export_revocations(&lists, &previous_lists);
+            let is_revoked = self.current.is_revoked();
+            if !self.revoked.swap(is_revoked, Ordering::AcqRel) && is_revoked {
+                tracing::error!("{REVOKED}");
+            }
+        }
         match result {
             Ok(true) => {
-                self.generation.fetch_add(1, Ordering::Release);
                 export_expiry(&self.current.certificates());
                 tracing::info!("reloaded the certificates");
                 self.warn_about_uncovered_addresses();
@@ -187,7 +231,7 @@ impl Certificates {
         }
     }
 
-    /// Withdraws the trust in every chain that has expired, or that the current CA bundles no longer verify.
+    /// Withdraws the trust in every chain that has expired or is revoked, or that the CA bundles no longer verify.
     fn check_connections(&self, now: SystemTime) {
         let open: Vec<_> = {
             let mut connections = self.connections.lock();
@@ -195,20 +239,26 @@ impl Certificates {
             connections.iter().filter_map(Weak::upgrade).collect()
         };
         let generation = self.generation();
-        let is_invalid = |trust: &&Arc<Trust>| {
+        let (mut revoked, mut invalid) = (BTreeMap::<(&str, &str), usize>::new(), 0_usize);
+        for trust in open.iter().filter(|trust| !trust.withdrawn.load(Ordering::Acquire)) {
             let is_verified = trust.generation.load(Ordering::Relaxed) == generation;
-            if now > trust.certificate.not_after || !(is_verified || self.current.accepts(trust.port, &trust.chain)) {
-                return true;
+            let verified = if is_verified { Ok(()) } else { self.current.verify(trust.port, &trust.chain) };
+            let CertificateInfo { subject, serial, not_after, .. } = &trust.certificate;
+            if verified.is_ok() && now <= *not_after {
+                trust.generation.store(generation, Ordering::Relaxed);
+            } else if matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked))) {
+                trust.withdraw();
+                *revoked.entry((subject.as_str(), serial.as_str())).or_default() += 1;
+            } else if trust.grace_polls.fetch_sub(1, Ordering::Relaxed) == 0 {
+                trust.withdraw();
+                invalid += 1;
             }
-            trust.generation.store(generation, Ordering::Relaxed);
-            false
-        };
-        let is_out_of_grace = |trust: &&Arc<Trust>| trust.grace_polls.fetch_sub(1, Ordering::Relaxed) == 0;
-        let trusted = open.iter().filter(|trust| !trust.withdrawn.load(Ordering::Acquire));
-        let invalid: Vec<_> = trusted.filter(is_invalid).filter(is_out_of_grace).collect();
-        invalid.iter().for_each(|trust| trust.withdraw());
-        if !invalid.is_empty() {
-            let connections = invalid.len();
+        }
+        for ((subject, serial), connections) in revoked {
+            tracing::warn!(subject, serial, connections, "closing the connections of a revoked certificate");
+        }
+        if invalid > 0 {
+            let connections = invalid;
             tracing::info!(connections, "closing connections whose certificates have expired or are no longer trusted");
         }
     }
@@ -223,6 +273,21 @@ fn export_expiry(certificates: &[CertificateInfo]) {
         let expiry = same_file.map(|other| other.not_after).fold(*not_after, combine);
         let seconds = expiry.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         metrics::gauge!("flotilla_certificate_expiry_timestamp_seconds", "file" => file.clone()).set(seconds);
+    }
+}
+
+/// Exports the size of each file of revocation lists, and the time at which its first list expires.
+fn export_revocations(current: &[RevocationList], previous: &[RevocationList]) {
+    for file in ["ca.crl", "client-ca.crl"] {
+        let lists: Vec<_> = current.iter().filter(|list| list.file == file).collect();
+        let revoked: usize = lists.iter().map(|list| list.revoked.len()).sum();
+        metrics::gauge!("flotilla_certificates_revoked", "file" => file).set(revoked as f64);
+        let expiry = lists.iter().map(|list| list.next_update.duration_since(UNIX_EPOCH).unwrap_or_default()).min();
+        // A gauge cannot be removed, and the expiry of a file that is gone must not cause an alert.
+        let removed = previous.iter().any(|list| list.file == file).then_some(f64::INFINITY);
+        if let Some(seconds) = expiry.as_ref().map(Duration::as_secs_f64).or(removed) {
+            metrics::gauge!("flotilla_certificate_expiry_timestamp_seconds", "file" => file).set(seconds);
+        }
     }
 }
 
@@ -254,5 +319,34 @@ mod tests {
         authority.trust(&certs).unwrap();
         let closed: Vec<_> = (0..PEER_CLOSE_POLLS).map(|_| closed_after_poll()).collect();
         assert!(closed[0] < 50 && closed.last() == Some(&100), "{closed:?}");
+    }
+
+    #[test]
+    fn peer_connections_of_a_revoked_certificate_are_closed_at_once() {
+        let (dir, day) = (tempfile::tempdir().unwrap(), Duration::from_secs(86_400));
+        let (authority, certs) = (Authority::create(&dir.path().join("ca"), day).unwrap(), dir.path().join("node"));
+        let issue = || {
+            authority.issue_node(&certs, &[], Validity::from_now(day), Existing::Replace).unwrap();
+            [CertificateDer::from_pem_file(certs.join("node.crt")).unwrap()]
+        };
+        let stolen = issue();
+        let certificates = Certificates::new(NodeTls::load(&certs).unwrap());
+        authority.revoke(&certs.join("node.crt")).unwrap();
+        let honest = certificates.track(Port::Peer, &issue(), 0).unwrap();
+        let thieves: Vec<_> = (0..20).map(|_| certificates.track(Port::Peer, &stolen, 0).unwrap()).collect();
+        certificates.reload();
+        certificates.check_connections(SystemTime::now());
+        assert!(thieves.iter().all(|trust| trust.withdrawn.load(Ordering::Acquire)));
+        assert!(!honest.withdrawn.load(Ordering::Acquire));
+
+        let status = CertificateStatus(Some(Arc::clone(&certificates)));
+        authority.revoke(&certs.join("node.crt")).unwrap();
+        std::fs::copy(dir.path().join("ca/ca.crl"), certs.join("ca.crl")).unwrap();
+        certificates.reload();
+        certificates.check_connections(SystemTime::now());
+        assert_eq!((status.problem(), honest.withdrawn.load(Ordering::Acquire)), (Some(REVOKED), true));
+        issue();
+        certificates.reload();
+        assert_eq!(status.problem(), None);
     }
 }

@@ -19,7 +19,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use super::process;
 use super::profile::{self, ProfileError};
 use super::reference::{METRICS, Metric, MetricType};
-use crate::auth::{Authenticator, check_http};
+use crate::auth::{AllowedHosts, Authenticator, check_http, check_site};
 use crate::listener::{Listener, http1};
 
 /// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
@@ -96,8 +96,15 @@ fn describe(Metric { name, metric_type, labels, help }: &'static Metric) {
     }
 }
 
-/// Serves the endpoints and the routes of the `console` on `listener` until `stop` resolves.
-pub async fn serve(listener: Listener, endpoints: Endpoints, console: Router, stop: impl Future<Output = ()>) {
+/// Serves the endpoints and the routes of the `console` on `listener` until `stop` resolves. Without TLS, requests must
+/// name one of `hosts`.
+pub async fn serve(
+    listener: Listener,
+    hosts: AllowedHosts,
+    endpoints: Endpoints,
+    console: Router,
+    stop: impl Future<Output = ()>,
+) {
     let upkeep = endpoints.metrics.clone();
     let mut routes = Router::new()
         .route("/metrics", get(get_metrics))
@@ -107,7 +114,7 @@ pub async fn serve(listener: Listener, endpoints: Endpoints, console: Router, st
         routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
     let check = from_fn_with_state(endpoints.authenticator.clone(), check_http);
-    let routes = routes.with_state(endpoints).merge(console).layer(check);
+    let routes = routes.with_state(endpoints).merge(console).layer(check).layer(from_fn_with_state(hosts, check_site));
     let served = listener.serve(move |connection| http1::serve(connection, routes), stop);
     let run_upkeep = async {
         loop {

@@ -1,6 +1,7 @@
 //! Tests of who may do what on a secure node, and of the audit log.
 
 mod audit;
+mod credentials;
 mod isolation;
 mod operations;
 mod paths;

@@ -28,8 +28,8 @@ use crate::test_node::{TIMEOUT, reason};
 
 /// What any user may call: what the SDK needs in order to connect, what concerns the user's own account, and what
 /// is subject to SQL privileges.
-const FOR_ANY_USER: [&str; 5] =
-    ["Admin/Nodes", "Admin/Status", "Auth/ChangePassword", "Auth/WhoAmI", "Watches/WatchTable"];
+const FOR_ANY_USER: [&str; 6] =
+    ["Admin/Nodes", "Admin/Status", "Auth/ChangePassword", "Auth/Logout", "Auth/WhoAmI", "Watches/WatchTable"];
 
 /// Returns every RPC of the public API except `Login`, in the form `Kv/Get`.
 fn rpcs() -> BTreeSet<String> {

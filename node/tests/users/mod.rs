@@ -51,6 +51,7 @@ async fn users_log_in_on_every_node() {
 
     changes_reach_the_other_node(&certs, &root, [&first.node, &second.node]).await;
     tokens_follow_the_password(&certs, &root, &first.node).await;
+    revoked_tokens_end_on_the_other_node(&certs, &root, [&first.node, &second.node]).await;
     failed_logins_look_alike_and_are_throttled(&certs, &root, &first.node).await;
     repeated_changes_are_harmless(&root).await;
     secrets_cannot_be_read(&root).await;
@@ -89,6 +90,28 @@ async fn changes_reach_the_other_node(certs: &Certs, root: &Client, [first, seco
     let messages: Vec<_> = events.iter().map(|event| event.message.as_str()).collect();
     assert_eq!(messages, ["role staff was created", "role staff was revoked from ann"]);
     assert!(events.iter().all(|event| event.user() == "root"), "{events:?}");
+}
+
+async fn revoked_tokens_end_on_the_other_node(certs: &Certs, root: &Client, [first, second]: [&Node; 2]) {
+    fn request<M>(message: M, token: &str) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        request
+    }
+    let mut here = AuthClient::new(certs.channel(first, None).await);
+    let there = AuthClient::new(certs.channel(second, None).await);
+    let denial = async |token: &str| there.clone().who_am_i(request(v1::WhoAmIRequest {}, token)).await.err();
+    for logs_out in [true, false] {
+        let token = here.login(login("ann", "secret")).await.unwrap().into_inner().token;
+        assert!(denial(&token).await.is_none());
+        if logs_out {
+            here.logout(request(v1::LogoutRequest {}, &token)).await.unwrap();
+        } else {
+            root.rotate_token_key(Some(Duration::ZERO)).await.unwrap();
+        }
+        eventually("a read of the users", || async { second.catalog().refresh().await.then_some(()) }).await;
+        assert_eq!(denial(&token).await.as_ref().map(reason), Some(Reason::Unauthenticated), "{logs_out}");
+    }
 }
 
 async fn tokens_follow_the_password(certs: &Certs, root: &Client, node: &Node) {

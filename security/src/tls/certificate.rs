@@ -1,6 +1,5 @@
 //! The fields of an X.509 certificate that authentication, monitoring and `flotilla cert list` need.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::SystemTime;
@@ -8,7 +7,7 @@ use std::time::SystemTime;
 use x509_parser::extensions::GeneralName;
 
 use super::TlsError;
-use super::files::PemFile;
+use super::files::{self, PemFile};
 
 /// A description of one certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +19,8 @@ pub struct CertificateInfo {
     pub subject: String,
     /// The common name of the CA that signed the certificate.
     pub issuer: String,
+    /// The serial number, by which its CA revokes it: lower-case hexadecimal without leading zeros.
+    pub serial: String,
     /// The DNS names and IP addresses for which the certificate is valid.
     pub names: Vec<String>,
     /// The start of the validity period.
@@ -42,6 +43,7 @@ impl CertificateInfo {
             file: file.to_owned(),
             subject: common_name(certificate.subject()),
             issuer: common_name(certificate.issuer()),
+            serial: certificate.serial.to_str_radix(16),
             names: names.collect(),
             not_before: certificate.validity().not_before.to_datetime().into(),
             not_after: certificate.validity().not_after.to_datetime().into(),
@@ -53,12 +55,8 @@ impl CertificateInfo {
     /// # Errors
     /// Fails if the directory or one of these files cannot be read or parsed.
     pub fn list(dir: &Path) -> Result<Vec<Self>, TlsError> {
-        let entries = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        let mut paths: Vec<_> = entries.map_err(TlsError::io("list", dir))?;
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
-        paths.sort();
         let mut certificates = Vec::new();
-        for path in paths {
+        for path in files::with_extension(dir, "crt")? {
             certificates.extend(PemFile::read(path, "it may be a broken symbolic link")?.describe()?);
         }
         Ok(certificates)
@@ -66,7 +64,7 @@ impl CertificateInfo {
 }
 
 /// Returns the only common name in `name`. With several, it would be unclear which user a certificate stands for.
-fn common_name(name: &x509_parser::x509::X509Name<'_>) -> String {
+pub(super) fn common_name(name: &x509_parser::x509::X509Name<'_>) -> String {
     match name.iter_common_name().collect::<Vec<_>>()[..] {
         [only] => only.as_str().unwrap_or_default().to_owned(),
         _ => String::new(),

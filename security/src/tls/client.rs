@@ -3,25 +3,31 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::Resumption;
+use rustls::ClientConfig;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::ServerName;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore};
 
 use super::files::{self, PemFile};
+use super::revocation::CaBundle;
 use super::{TlsError, provider};
 
 /// Loads the configuration of a client that trusts `ca.crt` in `dir` and speaks the ALPN `protocol`. The client
-/// presents the certificate of `user`, or no certificate if `user` is `None`. Blocks on disk I/O.
+/// presents the certificate of `user`, or no certificate if `user` is `None`. If `dir` has a `ca.crl`, the client
+/// rejects the nodes that it lists. Blocks on disk I/O.
 ///
 /// # Errors
 /// Fails if a file is missing or malformed, if the key does not match the certificate or is accessible to all users, or
 /// if the certificate was issued to another user.
 pub fn client_config(dir: &Path, user: Option<&str>, protocol: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
-    let roots = PemFile::read(dir.join(files::NODE_CA), "copy it from the cluster's CA directory")?.roots()?;
+    let verifier = node_bundle(dir)?.server_verifier()?;
     let identity = user.map(|user| user_certificate(dir, user)).transpose()?;
-    build(Arc::new(roots), identity.map(Arc::new), protocol)
+    build(verifier, identity.map(Arc::new), protocol)
+}
+
+pub(super) fn node_bundle(dir: &Path) -> Result<CaBundle, TlsError> {
+    CaBundle::read(dir.join(files::NODE_CA), "copy it from the cluster's CA directory")
 }
 
 fn user_certificate(dir: &Path, user: &str) -> Result<CertifiedKey, TlsError> {
@@ -37,13 +43,13 @@ fn user_certificate(dir: &Path, user: &str) -> Result<CertifiedKey, TlsError> {
 }
 
 pub(super) fn build(
-    roots: Arc<RootCertStore>,
+    verifier: Arc<WebPkiServerVerifier>,
     identity: Option<Arc<CertifiedKey>>,
     protocol: &[u8],
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_root_certificates(roots);
+        .with_webpki_verifier(verifier);
     let mut config = match identity {
         Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
         None => builder.with_no_client_auth(),

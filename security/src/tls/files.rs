@@ -26,8 +26,22 @@ pub(crate) fn client_paths(dir: &Path, user: &str) -> Result<(PathBuf, PathBuf),
     Ok((dir.join(format!("client.{user}.crt")), dir.join(format!("client.{user}.key"))))
 }
 
+/// Returns the path of the revocation lists of the CA bundle at `bundle`.
+pub(crate) fn revocation_path(bundle: &Path) -> PathBuf {
+    bundle.with_extension("crl")
+}
+
+/// Returns the paths of the files in `dir` that have `extension`, sorted.
+pub(super) fn with_extension(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, TlsError> {
+    let entries = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<_> = entries.map_err(TlsError::io("list", dir))?;
+    paths.retain(|path| path.extension().is_some_and(|found| found == extension));
+    paths.sort();
+    Ok(paths)
+}
+
 /// The contents of a PEM file. It does not implement `Debug`, because it may hold a private key.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PemFile {
     pub(crate) path: PathBuf,
     pub(crate) bytes: Vec<u8>,
@@ -43,9 +57,17 @@ impl PemFile {
         let mut bytes = Vec::new();
         file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(TlsError::io("read", &path))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(TlsError::invalid(&path, "the file is larger than 1 MiB; expected PEM certificates or a key"));
+            return Err(TlsError::invalid(&path, "the file is larger than 1 MiB, which is the limit for PEM files"));
         }
         Ok(Self { path, bytes })
+    }
+
+    /// Reads a file that need not exist. A broken symbolic link is an error, because a file was meant to be there.
+    pub(crate) fn read_optional(path: PathBuf) -> Result<Option<Self>, TlsError> {
+        match Self::read(path, "it is a broken symbolic link") {
+            Err(TlsError::Missing { path, .. }) if !path.is_symlink() => Ok(None),
+            read => read.map(Some),
+        }
     }
 
     /// Reads a private key, and rejects it if all users have access. Access for the group is allowed, because that is

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `ca.crt` | the CAs that sign node certificates | nodes and clients |
 //! | `client-ca.crt` | the CAs that sign client certificates | nodes |
+//! | `ca.crl`, `client-ca.crl` | optional: the certificates that those CAs have revoked | as the `.crt` file |
 //! | `node.crt`, `node.key` | the node's certificate, for serving and for connecting to peers | nodes |
 //! | `client.USER.crt`, `client.USER.key` | a certificate whose common name is `USER` | clients |
 //!
@@ -11,13 +12,14 @@
 //! file may hold several certificates, which lets a CA be replaced without downtime.
 //!
 //! Session resumption is off. Connections are long-lived, and a resumed session would skip the check of a certificate
-//! that has expired since.
+//! that has expired or was revoked since.
 
 mod certificate;
 mod client;
 mod error;
 pub(crate) mod files;
 mod node;
+mod revocation;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +32,7 @@ pub use self::certificate::CertificateInfo;
 pub use self::client::{client_config, server_name};
 pub use self::error::TlsError;
 pub use self::node::{NodeTls, PeerProtocol, Port};
+pub use self::revocation::{RevocationList, RevokedNodes};
 
 /// ALPN identifier of HTTP/2, which gRPC uses.
 pub const ALPN_GRPC: &[u8] = b"h2";

@@ -8,12 +8,13 @@ use humantime::format_rfc3339_seconds;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use super::files::{self, PemFile};
+use super::revocation::{CaBundle, RevocationList};
 use super::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT, ALPN_SQL, CertificateInfo, TlsError, client, provider, server_name};
 
 /// A port on which a node accepts connections.
@@ -38,7 +39,7 @@ pub enum PeerProtocol {
     Raft,
 }
 
-/// The certificates of a node. The four files are validated and replaced together, so the configurations that this type
+/// The certificates of a node. The files are validated and replaced together, so the configurations that this type
 /// returns always come from a consistent set.
 pub struct NodeTls {
     dir: PathBuf,
@@ -46,26 +47,53 @@ pub struct NodeTls {
 }
 
 impl NodeTls {
-    /// Loads `ca.crt`, `client-ca.crt`, `node.crt` and `node.key` from `dir`. Blocks on disk I/O.
+    /// Loads `ca.crt`, `client-ca.crt`, `node.crt` and `node.key` from `dir`, and `ca.crl` and `client-ca.crl` if they
+    /// exist. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if a file is missing or malformed, if the key is accessible to all users, if peers would reject the node
-    /// certificate, or if nodes and clients share a CA.
+    /// certificate, if nodes and clients share a CA, or if a revocation list is not from a CA of its bundle.
     pub fn load(dir: &Path) -> Result<Arc<Self>, TlsError> {
-        let current = ArcSwap::from_pointee(Configs::build(NodeFiles::read(dir)?)?);
-        Ok(Arc::new(Self { dir: dir.to_owned(), current }))
+        let configs = Configs::build(NodeFiles::read(dir)?)?;
+        configs.check_own()?;
+        Ok(Arc::new(Self { dir: dir.to_owned(), current: ArcSwap::from_pointee(configs) }))
     }
 
     /// Reads the files again, and returns whether they have changed. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Fails as [`NodeTls::load`] does. The previous certificates then stay in use.
+    /// Fails as [`NodeTls::load`] does, and if the files would undo a revocation, for example because a list was
+    /// deleted. The previous certificates then stay in use. Valid revocation lists take effect even so, also one that
+    /// revokes this node, because no mistake in another file may keep a stolen key working.
     pub fn reload(&self) -> Result<bool, TlsError> {
-        let files = NodeFiles::read(&self.dir)?;
-        if files == self.current.load().files {
+        self.reload_all().inspect_err(|_| {
+            // A list that is invalid too is reported by `reload_all`, at the latest once the other files are valid.
+            let _ = self.reload_lists(|files| &mut files.node_ca);
+            let _ = self.reload_lists(|files| &mut files.client_ca);
+        })
+    }
+
+    fn reload_lists(&self, bundle_of: fn(&mut NodeFiles) -> &mut CaBundle) -> Result<(), TlsError> {
+        let current = self.current.load_full();
+        let mut files = current.files.clone();
+        let bundle = bundle_of(&mut files);
+        *bundle = bundle.with_current_lists()?;
+        if files != current.files {
+            self.current.store(Arc::new(Configs::build(files)?));
+        }
+        Ok(())
+    }
+
+    fn reload_all(&self) -> Result<bool, TlsError> {
+        let (files, current) = (NodeFiles::read(&self.dir)?, self.current.load_full());
+        if files == current.files {
             return Ok(false);
         }
-        self.current.store(Arc::new(Configs::build(files)?));
+        files.node_ca.check_replaces(&current.files.node_ca)?;
+        files.client_ca.check_replaces(&current.files.client_ca)?;
+        let configs = Configs::build(files)?;
+        configs.check_own()?;
+        self.current.store(Arc::new(configs));
         Ok(true)
     }
 
@@ -97,6 +125,20 @@ impl NodeTls {
         self.current.load().certificates.clone()
     }
 
+    /// Returns the revocation lists in use: those of the node CAs, then those of the client CAs. The result is
+    /// the same `Arc` until a reload changes any file.
+    #[must_use]
+    pub fn revocation_lists(&self) -> Arc<[RevocationList]> {
+        Arc::clone(&self.current.load().revocation_lists)
+    }
+
+    /// Returns whether the lists in use revoke the node's own certificate.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        let verified = self.verify(Port::Peer, &self.current.load().identity.cert);
+        matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
+    }
+
     /// Returns whether the node's certificate is valid for the host of `address` (`host:port`).
     #[must_use]
     pub fn is_valid_for(&self, address: &str) -> bool {
@@ -106,21 +148,23 @@ impl NodeTls {
         rustls::client::verify_server_name(&certificate, &name).is_ok()
     }
 
-    /// Returns whether a handshake on `port` would accept the certificate `chain` now. An established connection can
-    /// outlive its certificate or the trust in its CA.
-    #[must_use]
-    pub fn accepts(&self, port: Port, chain: &[CertificateDer<'_>]) -> bool {
+    /// Verifies the certificate `chain` as a handshake on `port` would now. An established connection can outlive its
+    /// certificate or the trust in its CA.
+    ///
+    /// # Errors
+    /// Returns the error of such a handshake.
+    pub fn verify(&self, port: Port, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let current = self.current.load();
         let verifier = if port == Port::Peer { &current.nodes } else { &current.clients };
-        let Some((leaf, intermediates)) = chain.split_first() else { return !verifier.client_auth_mandatory() };
-        verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+        let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
     }
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct NodeFiles {
-    node_ca: PemFile,
-    client_ca: PemFile,
+    node_ca: CaBundle,
+    client_ca: CaBundle,
     certificate: PemFile,
     key: PemFile,
 }
@@ -129,8 +173,8 @@ impl NodeFiles {
     fn read(dir: &Path) -> Result<Self, TlsError> {
         let advice = "create the node's certificates with `flotilla cert create-ca` and `flotilla cert create-node`";
         Ok(Self {
-            node_ca: PemFile::read(dir.join(files::NODE_CA), advice)?,
-            client_ca: PemFile::read(dir.join(files::CLIENT_CA), advice)?,
+            node_ca: CaBundle::read(dir.join(files::NODE_CA), advice)?,
+            client_ca: CaBundle::read(dir.join(files::CLIENT_CA), advice)?,
             certificate: PemFile::read(dir.join(files::NODE_CERTIFICATE), advice)?,
             key: PemFile::read_key(dir.join(files::NODE_KEY), advice)?,
         })
@@ -141,6 +185,7 @@ impl NodeFiles {
 struct Configs {
     files: NodeFiles,
     certificates: Vec<CertificateInfo>,
+    revocation_lists: Arc<[RevocationList]>,
     identity: Arc<CertifiedKey>,
     nodes: Arc<dyn ClientCertVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
@@ -154,30 +199,34 @@ struct Configs {
 
 impl Configs {
     fn build(files: NodeFiles) -> Result<Self, TlsError> {
-        let (node_roots, client_roots) = (Arc::new(files.node_ca.roots()?), Arc::new(files.client_ca.roots()?));
-        let nodes = WebPkiClientVerifier::builder_with_provider(Arc::clone(&node_roots), provider()).build();
-        let nodes = nodes.map_err(|error| files.node_ca.invalid(error.to_string()))?;
-        let clients = WebPkiClientVerifier::builder_with_provider(client_roots, provider());
-        let clients =
-            clients.allow_unauthenticated().build().map_err(|error| files.client_ca.invalid(error.to_string()))?;
-        check_separate(&files.client_ca, &files.node_ca)?;
+        let NodeFiles { node_ca, client_ca, .. } = &files;
+        let nodes = node_ca.client_verifier()?.build().map_err(|error| node_ca.explain(&error))?;
+        let clients = client_ca.client_verifier()?.allow_unauthenticated();
+        let clients = clients.build().map_err(|error| client_ca.explain(&error))?;
+        let servers = node_ca.server_verifier()?;
+        check_separate(&client_ca.cas, &node_ca.cas)?;
         let identity = Arc::new(files.certificate.with_key(&files.key)?);
-        let certificates = [files.certificate.describe()?, files.node_ca.describe()?, files.client_ca.describe()?];
-        verify_own(&identity, &node_roots, nodes.as_ref())
-            .map_err(|error| files.certificate.invalid(explain(&error, &certificates[0][0])))?;
+        let certificates = [files.certificate.describe()?, node_ca.cas.describe()?, client_ca.cas.describe()?];
         Ok(Self {
             client_port: server_config(&identity, &clients, &[ALPN_GRPC])?,
             peer_port: server_config(&identity, &nodes, &[ALPN_GRPC, ALPN_RAFT])?,
             http_port: server_config(&identity, &clients, &[ALPN_HTTP])?,
             sql_port: server_config(&identity, &clients, &[ALPN_SQL])?,
-            to_grpc: client::build(Arc::clone(&node_roots), Some(Arc::clone(&identity)), ALPN_GRPC)?,
-            to_raft: client::build(node_roots, Some(Arc::clone(&identity)), ALPN_RAFT)?,
+            to_grpc: client::build(Arc::clone(&servers), Some(Arc::clone(&identity)), ALPN_GRPC)?,
+            to_raft: client::build(servers, Some(Arc::clone(&identity)), ALPN_RAFT)?,
             certificates: certificates.concat(),
+            revocation_lists: [node_ca.lists()?, client_ca.lists()?].concat().into(),
             files,
             identity,
             nodes,
             clients,
         })
+    }
+
+    /// Fails if peers would reject the node's certificate.
+    fn check_own(&self) -> Result<(), TlsError> {
+        verify_own(&self.identity, &self.files.node_ca.cas.roots()?, self.nodes.as_ref())
+            .map_err(|error| self.files.certificate.invalid(explain(&error, &self.certificates[0])))
     }
 }
 
@@ -217,6 +266,9 @@ fn explain(error: &rustls::Error, certificate: &CertificateInfo) -> String {
     match problem {
         Problem::Expired | Problem::ExpiredContext { .. } => {
             "the certificate has expired; renew it with `flotilla cert create-node --overwrite`".to_owned()
+        }
+        Problem::Revoked => {
+            "ca.crl revokes the certificate; replace it with `flotilla cert create-node --overwrite`".to_owned()
         }
         Problem::NotValidYet | Problem::NotValidYetContext { .. } => format!(
             "the certificate is not valid before {}; check this machine's clock",

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use rustls::{CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConnection};
+use rustls::{CertificateError, ClientConfig, ClientConnection, Connection, Error, HandshakeKind, ServerConnection};
 use tempfile::TempDir;
 
 use super::*;
-use crate::authority::{Authority, Existing, Validity};
+use crate::authority::{Authority, Existing, Holder, Validity};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -276,4 +276,205 @@ fn names_are_validated() {
     }
     let error = client_config(&cluster.path("client"), Some("root"), ALPN_GRPC).unwrap_err();
     assert!(error.to_string().contains("common name is \"alice\""), "{error}");
+}
+
+const REVOKED: Result<Option<String>, Error> = Err(Error::InvalidCertificate(CertificateError::Revoked));
+
+impl Cluster {
+    /// Revokes the certificate in a file, and returns whether that changed the list.
+    fn revoke(&self, relative: &str) -> bool {
+        self.authority.revoke(&self.path(relative)).unwrap().changed
+    }
+
+    fn update(&self, node: &NodeTls) {
+        self.authority.trust(&self.path("node")).unwrap();
+        assert!(node.reload().unwrap());
+    }
+
+    /// Returns a list of the client CA that revokes `serial`, and was due to be replaced a day ago.
+    fn expired_list(&self, serial: &str) -> String {
+        let key = rcgen::KeyPair::from_pem(&fs::read_to_string(self.path("ca/client-ca.key")).unwrap()).unwrap();
+        let ca = fs::read_to_string(self.path("ca/client-ca.crt")).unwrap();
+        let serial = x509_parser::num_bigint::BigUint::parse_bytes(serial.as_bytes(), 16).unwrap();
+        let entry = rcgen::RevokedCertParams {
+            serial_number: serial.to_bytes_be().into(),
+            revocation_time: expired().not_before.into(),
+            reason_code: Some(rcgen::RevocationReason::KeyCompromise),
+            invalidity_date: None,
+        };
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: expired().not_before.into(),
+            next_update: expired().not_after.into(),
+            crl_number: 1_u64.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![entry],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(&rcgen::Issuer::from_ca_cert_pem(&ca, key).unwrap()).unwrap().pem().unwrap()
+    }
+
+    fn alices_serial(&self) -> String {
+        let certificates = CertificateInfo::list(&self.path("client")).unwrap();
+        certificates.into_iter().find(|certificate| certificate.subject == "alice").unwrap().serial
+    }
+}
+
+#[test]
+fn revoked_client_is_rejected_on_every_port_and_cannot_resume() {
+    let cluster = Cluster::new();
+    let node = cluster.node();
+    // A thief would not turn resumption off.
+    let thief = |protocol: &[u8]| {
+        let config = client_config(&cluster.path("client"), Some("alice"), protocol).unwrap();
+        let mut config = Arc::unwrap_or_clone(config);
+        config.resumption = rustls::client::Resumption::default();
+        Arc::new(config)
+    };
+    let ports = [(Port::Client, thief(ALPN_GRPC)), (Port::Http, thief(ALPN_HTTP)), (Port::Sql, thief(ALPN_SQL))];
+    for (port, config) in ports.iter().chain(&ports) {
+        let server = connect("n1.example:1", Arc::clone(config), &node, *port).unwrap();
+        assert_eq!(server.handshake_kind(), Some(HandshakeKind::Full), "{port:?}");
+    }
+    assert!(cluster.revoke("client/client.alice.crt") && !cluster.revoke("client/client.alice.crt"));
+    cluster.update(&node);
+    for (port, config) in ports {
+        assert_eq!(handshake(config, &node, port), REVOKED, "{port:?}");
+    }
+    assert_eq!(handshake(cluster.client(None), &node, Port::Client), Ok(None));
+
+    let day = Validity::from_now(DAY);
+    let kept = cluster.authority.issue_client(&cluster.path("client"), "alice", day, Existing::Keep);
+    assert!(kept.unwrap_err().to_string().contains("is revoked"));
+    cluster.issue_client(day);
+    assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Client), Ok(Some("alice".to_owned())));
+}
+
+#[test]
+fn revoked_node_is_rejected_as_a_caller_and_as_a_server() {
+    let cluster = Cluster::new();
+    let (stolen, node) = (cluster.node(), cluster.node());
+    let chain = files::PemFile::read(cluster.path("node/node.crt"), "").unwrap().certificates().unwrap();
+    cluster.revoke("node/node.crt");
+    let error = cluster.authority.trust(&cluster.path("node")).unwrap_err().to_string();
+    assert!(error.contains("is revoked; first run"), "{error}");
+    fs::copy(cluster.path("ca/ca.crl"), cluster.path("node/ca.crl")).unwrap();
+    assert!(cluster.load_error().contains("ca.crl revokes the certificate"), "{}", cluster.load_error());
+
+    cluster.issue_node(Validity::from_now(DAY));
+    assert!(node.reload().unwrap());
+    for protocol in [PeerProtocol::Grpc, PeerProtocol::Raft] {
+        assert_eq!(handshake(stolen.peer_config(protocol), &node, Port::Peer), REVOKED);
+        assert_eq!(handshake(node.peer_config(protocol), &stolen, Port::Peer), REVOKED);
+        assert_eq!(handshake(node.peer_config(protocol), &node, Port::Peer), Ok(Some("node".to_owned())));
+    }
+    assert!(!RevokedNodes::load(&cluster.path("client")).unwrap().contains(&chain));
+    cluster.authority.trust(&cluster.path("client")).unwrap();
+    assert!(RevokedNodes::load(&cluster.path("client")).unwrap().contains(&chain));
+    assert_eq!(handshake(cluster.client(None), &stolen, Port::Client), REVOKED);
+    assert_eq!(handshake(cluster.client(None), &node, Port::Client), Ok(None));
+}
+
+#[test]
+fn bad_revocation_lists_are_explained_and_undo_no_revocation() {
+    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let (node, path) = (cluster.node(), cluster.path("node/client-ca.crl"));
+    cluster.authority.revoke_serial(Holder::Client, "0A:bc").unwrap();
+    cluster.authority.revoke_serial(Holder::Node, "1").unwrap();
+    other.revoke("client/client.alice.crt");
+    let older = fs::read(cluster.path("ca/client-ca.crl")).unwrap();
+    cluster.revoke("client/client.alice.crt");
+    cluster.update(&node);
+    let good = fs::read(&path).unwrap();
+    let mut forged = pem::parse(&good).unwrap().into_contents();
+    *forged.last_mut().unwrap() ^= 1;
+    let list = |der: Vec<u8>| pem::encode(&pem::Pem::new("X509 CRL", der)).into_bytes();
+    let cases = [
+        (Vec::new(), "expected one or more certificate revocation lists"),
+        (good[..good.len() / 2].to_vec(), "expected one or more certificate revocation lists"),
+        (list(b"junk".to_vec()), "malformed revocation list"),
+        (list(forged), "no valid signature"),
+        (fs::read(other.path("ca/client-ca.crl")).unwrap(), "no valid signature"),
+        (fs::read(cluster.path("ca/ca.crl")).unwrap(), "no valid signature"),
+        ([older.clone(), good].concat(), "several revocation lists"),
+        (older.clone(), "would undo the revocation"),
+    ];
+    let check = |expected: &str| {
+        let error = node.reload().unwrap_err().to_string();
+        assert!(error.contains("client-ca.crl") && error.contains(expected), "{expected}: {error}");
+        assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Client), REVOKED, "{expected}");
+    };
+    for (contents, expected) in cases {
+        fs::write(&path, contents).unwrap();
+        check(expected);
+    }
+    fs::remove_file(&path).unwrap();
+    check("would undo the revocation");
+
+    cluster.authority.trust(&cluster.path("node")).unwrap();
+    fs::write(cluster.path("ca/client-ca.crl"), older).unwrap();
+    let error = cluster.authority.trust(&cluster.path("node")).unwrap_err().to_string();
+    assert!(error.contains("would undo the revocation"), "{error}");
+}
+
+#[test]
+fn expired_revocation_list_stays_in_force() {
+    let cluster = Cluster::new();
+    fs::write(cluster.path("node/client-ca.crl"), cluster.expired_list(&cluster.alices_serial())).unwrap();
+    let node = cluster.node();
+    assert!(node.revocation_lists()[0].next_update < SystemTime::now());
+    assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Client), REVOKED);
+    cluster.issue_client(Validity::from_now(DAY));
+    assert!(handshake(cluster.client(Some("alice")), &node, Port::Client).is_ok());
+}
+
+#[test]
+fn revocations_last_until_their_ca_is_retired() {
+    let mut cluster = Cluster::new();
+    let (node, stolen) = (cluster.node(), cluster.client(Some("alice")));
+    cluster.authority.revoke_serial(Holder::Client, &cluster.alices_serial().to_uppercase()).unwrap();
+    cluster.authority.rotate(10 * DAY).unwrap();
+    cluster.update(&node);
+    assert_eq!(handshake(stolen, &node, Port::Client), REVOKED);
+    let other = Cluster::new();
+    for (path, expected) in [
+        (cluster.path("node/node.crt"), "finish the rotation"),
+        (cluster.path("ca/ca.crt"), "a CA cannot be revoked"),
+        (other.path("node/node.crt"), "unknown CA"),
+    ] {
+        let error = cluster.authority.revoke(&path).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    for serial in ["", "xyz", "1".repeat(41).as_str()] {
+        assert!(matches!(cluster.authority.revoke_serial(Holder::Node, serial), Err(TlsError::Argument(_))));
+    }
+
+    cluster.issue_node(Validity::from_now(DAY));
+    cluster.issue_client(Validity::from_now(DAY));
+    cluster.authority.retire().unwrap();
+    cluster.update(&node);
+    assert!(handshake(cluster.client(Some("alice")), &node, Port::Client).is_ok());
+    let lists = RevocationList::list(&cluster.path("node")).unwrap();
+    assert!(matches!(&lists[..], [only] if only.revoked.is_empty()), "{lists:?}");
+}
+
+#[test]
+fn revocations_take_effect_although_the_reload_fails() {
+    let cluster = Cluster::new();
+    let (node, peer) = (cluster.node(), cluster.node());
+    let install = |file: &str| fs::copy(cluster.path("ca").join(file), cluster.path("node").join(file)).unwrap();
+    cluster.revoke("node/node.crt");
+    install("ca.crl");
+    assert!(node.reload().unwrap_err().to_string().contains("ca.crl revokes the certificate"));
+    assert!(node.is_revoked() && !peer.is_revoked());
+    assert_eq!(handshake(peer.peer_config(PeerProtocol::Raft), &node, Port::Peer), REVOKED);
+
+    fs::remove_file(cluster.path("node/node.key")).unwrap();
+    fs::write(cluster.path("node/ca.crl"), "junk").unwrap();
+    cluster.revoke("client/client.alice.crt");
+    install("client-ca.crl");
+    node.reload().unwrap_err();
+    assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Client), REVOKED);
+
+    cluster.issue_node(Validity::from_now(DAY));
+    assert!(node.reload().unwrap() && !node.is_revoked());
 }

@@ -37,9 +37,13 @@ def login_and_roles(cluster, new_tab):
         for name in ("transactions", "statements"):
             tab.open(name)
             tab.shows("needs the role admin")
+        copied = tab.page.context.cookies()
         tab.page.get_by_role("button", name="Log out").click()
         tab.shows("Log in to Flotilla")
         require(not tab.page.context.cookies(), "the token outlasts the logout")
+        tab.page.context.add_cookies(copied)
+        status = 'fetch("api/cluster", { headers: { "x-flotilla-console": "1" } }).then((response) => response.status)'
+        require(tab.page.evaluate(status) == 401, "a copy of the token outlasts the logout")
 
 
 def ranges(cluster, new_tab):

@@ -3,7 +3,7 @@
 import base64
 import json
 
-from cluster import ROOT
+from cluster import BINARY, ROOT
 from engine import require
 
 HELM = ROOT / "deploy" / "helm"
@@ -30,7 +30,7 @@ def check_values(kubernetes):
         values_options("one-zone"),
         three_zones,
         *(values_options("regions/common", f"regions/{region}") for region in ("eu", "us", "ap")),
-        [*three_zones, "--set=tls.mode=insecure,bench.enabled=true,networkPolicy.enabled=true"],
+        [*three_zones, "--set=tls.mode=insecure,bench.enabled=true,networkPolicy.enabled=true,cli.enabled=true"],
     ]
     # A violation of the Pod Security Standard in a pod template is only a warning.
     dry_run = ["apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--filename=-"]
@@ -68,9 +68,18 @@ class Release:
         return self.kubernetes.run([HELM / "rolling-restart", *options, NAME], timeout=900, check=check)
 
     def cli(self, *arguments):
-        """Runs `flotilla` as root in the CLI pod, and returns the rows of its JSON output."""
-        done = self.kubernetes.kubectl("exec", f"deploy/{NAME}-cli", "--", "flotilla", *arguments, "--json")
+        """Runs `flotilla` as root in a temporary pod, and returns the rows of its JSON output."""
+        done = self.kubernetes.run([HELM / "cli", NAME, *arguments, "--json"], input="")
         return [json.loads(line) for line in done.stdout.splitlines()]
+
+    def revoke(self, certificate, check=True):
+        command = ["env", f"FLOTILLA={BINARY}", HELM / "revoke", NAME, certificate]
+        return self.kubernetes.run(command, check=check)
+
+    def pods_with_root_certificate(self):
+        """Returns the names of the pods that mount root's certificate and have not finished."""
+        pods = self.kubernetes.get("pods", "--field-selector=status.phase!=Succeeded")["items"]
+        return [pod["metadata"]["name"] for pod in pods if f"{NAME}-client-root" in str(pod["spec"]["volumes"])]
 
     def pods(self, component):
         """Returns the pods of a component that are not being deleted, by name."""

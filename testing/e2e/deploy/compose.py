@@ -191,6 +191,17 @@ class Scenario:
             run([*get, self.certs])
             require(run([*get, old_client], check=False).returncode > 1, f"{address} accepts the old client CA")
 
+    def revoke_certificate(self):
+        """Revokes a second certificate of the workload's user, whose first one must keep working."""
+        stolen = self.directory / "stolen-app"
+        self.project.export_certificate("app", stolen)
+        whoami = [BINARY, "user", "whoami", "--user", "app", "--timeout", "5s", "--certs-dir"]
+        self.project.job("certs", "revoke", input=(stolen / "client.app.crt").read_text())
+        for address in self.workload.addresses:
+            command = [*whoami, stolen, "--host", address]
+            wait_for(f"{address} to reject it", lambda: "is revoked" in run(command, check=False).stderr, 60, 1)
+            run([*whoami, self.certs, "--host", address])
+
     def kill_node(self):
         node = max(self.project.rows("node", "ls"), key=lambda node: node["leaders"])
         name = node["address"].split(":")[0]
@@ -258,6 +269,7 @@ def run_all(arguments, directory):
             scenario.load()
             scenario.cut_off_datacenter()
             scenario.rotate_certificates()
+            scenario.revoke_certificate()
             scenario.kill_node()
             scenario.restart_all()
             targets = scenario.check_prometheus()

@@ -74,6 +74,10 @@ class Scenario:
         require(cli("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the CLI pod cannot run SQL")
         cli(*Workload.split_command(12))
         self.workload.load(self.arguments.records)
+        self.wait_until_no_pod_is_root()
+
+    def wait_until_no_pod_is_root(self):
+        wait_for("root's pods to end", lambda: not self.release.pods_with_root_certificate(), 60, 1)
 
     def wait_for_nodes(self):
         self.kubernetes.kubectl("wait", "--for=condition=Ready", "--timeout=4m", *(f"pod/{pod}" for pod in PODS))
@@ -91,6 +95,7 @@ class Scenario:
         release = self.release
         authorities, certificate = (release.secret("ca-initial"), release.bundles()), release.secret("node")["tls.crt"]
         uids = self.uids("node")
+        release.export_certificate("root", self.directory / "old-root")
         release.values["nodes"]["args"] = ["--log-format=json"]
         release.values["tls"]["generated"] = {"serial": 2}
         with self.workload.phase("helm upgrade with new certificates"):
@@ -143,6 +148,7 @@ class Scenario:
             wait_for("the old gateways to exit", lambda: uids.isdisjoint(self.all_uids()), 120, 1)
         repeated = self.release.rolling_restart().stdout
         require("evicted" not in repeated, f"a second run restarted nodes again: {repeated}")
+        self.wait_until_no_pod_is_root()
 
         failed = sum(int(result[field]) for result in results for field in ("errors", "refused", "unsent"))
         slowest = max(float(result[f"{kind}_max_ms"]) for result in results for kind in ("get", "put"))
@@ -182,6 +188,20 @@ class Scenario:
             self.kubernetes.connect(ZONES[0])
             self.wait_for_nodes()
 
+    def revoke(self):
+        """Revokes a certificate of root that the upgrade has replaced. The one in use cannot be revoked."""
+        print("revoke a certificate ...", flush=True)
+        old, current = self.directory / "old-root", self.directory / "root"
+        self.release.export_certificate("root", current)
+        refused = self.release.revoke(current / "client.root.crt", check=False)
+        require("still uses" in refused.stderr, f"the certificate in use was revoked: {refused.stderr}")
+        whoami = [*self.kubernetes.client, BINARY, "user", "whoami", "--certs-dir", old, "--host"]
+        run([*whoami, NODES])
+        self.release.revoke(old / "client.root.crt")
+        for pod in PODS:
+            command = [*whoami, address(pod)]
+            wait_for(f"{pod} to reject it", lambda: "is revoked" in run(command, check=False).stderr, 180, 1)
+
     def run_bench_job(self):
         print("bench Job ...", flush=True)
         options = ["kv", "--load", "--keys=500", "--rate=200", "--warm-up=1s", "--duration=5s"]
@@ -218,6 +238,7 @@ def run_all(arguments, directory):
             failed = scenario.restart()
             scenario.evict_two()
             scenario.cut_off_zone()
+            scenario.revoke()
             scenario.run_bench_job()
             verified = scenario.verify()
         except Failed:

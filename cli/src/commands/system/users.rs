@@ -1,4 +1,4 @@
-//! `flotilla user`, `role`, `grant` and `revoke`: manage users, roles and their access to keys.
+//! `flotilla user`, `role`, `grant`, `revoke` and `token`: manage users, roles and their access to keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,7 @@ use flotilla_types::{KeySpan, keys};
 use serde_json::{Value, json};
 
 use super::{list, show};
-use crate::args::{Privilege, RoleCommand, UserCommand};
+use crate::args::{Privilege, RoleCommand, TokenCommand, UserCommand};
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 
@@ -110,6 +110,19 @@ pub(crate) async fn role(client: &Client, command: RoleCommand, output: &mut Out
             return Ok(if changed { Outcome::Done } else { Outcome::Negative });
         }
     }
+    Ok(Outcome::Done)
+}
+
+/// Runs `flotilla token`.
+pub(crate) async fn token(client: &Client, command: TokenCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let TokenCommand::RotateKey { grace } = command;
+    client.rotate_token_key(grace).await?;
+    let effect = match grace {
+        None => "stay valid until they expire".to_owned(),
+        Some(grace) if grace.as_secs() == 0 => "are revoked".to_owned(),
+        Some(grace) => format!("stay valid for at most {}", humantime::format_duration(grace)),
+    };
+    output.result(&json!({ "changed": true }), || format!("replaced the token key; earlier tokens {effect}"))?;
     Ok(Outcome::Done)
 }
 

@@ -64,6 +64,18 @@ are fewer than three zones. Adding nodes rarely changes them, and so rarely make
 {{- $addresses | uniq | join "," }}
 {{- end }}
 
+{{/* Without TLS, the HTTP port responds only to names that it knows, besides IP addresses. */}}
+{{- define "flotilla.httpHostsEnv" -}}
+{{- if eq .Values.tls.mode "insecure" }}
+{{- $service := printf "%s-nodes" (include "flotilla.name" .) }}
+{{- $short := printf "%s.%s" $service .Release.Namespace }}
+{{- $names := list $service $short (printf "%s.svc" $short) (include "flotilla.headlessDomain" .) }}
+{{- /* A pattern for one of the short names could match a public domain. */}}
+{{- $hosts := concat $names (list (printf "*.%s" (last $names))) .Values.tls.extraNames }}
+- {name: FLOTILLA_HTTP_ALLOW_HOSTS, value: {{ join "," $hosts | quote }}}
+{{- end }}
+{{- end }}
+
 {{/* The fields that all pods share. They satisfy the Pod Security Standard `restricted`. */}}
 {{- define "flotilla.pod" -}}
 automountServiceAccountToken: false

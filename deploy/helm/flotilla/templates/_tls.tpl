@@ -39,8 +39,9 @@ The certificates to issue, as a JSON object that maps the name of each Secret to
 {{- end }}
 
 {{/*
-The volume `certs`, with the CA bundles and one certificate. Takes a list of the root context and `node` or `root`.
-Kubernetes updates the files when the objects change, and nodes reload them without a restart.
+The volume `certs`, with the CA bundles, their revocation lists, and at most one certificate. Takes a list of the root
+context and `node`, `root` or `none`. Kubernetes updates the files when the objects change, and nodes reload them
+without a restart.
 */}}
 {{- define "flotilla.certsVolume" -}}
 {{- $root := first . }}
@@ -58,9 +59,16 @@ Kubernetes updates the files when the objects change, and nodes reload them with
       - configMap:
           name: {{ include "flotilla.caConfigMap" $root }}
           items: [{key: ca.crt, path: ca.crt}, {key: client-ca.crt, path: client-ca.crt}]
+      # No chart renders this ConfigMap, so that `helm rollback` cannot undo a revocation.
+      - configMap:
+          name: {{ include "flotilla.name" $root }}-crl
+          optional: true
+          items: [{key: ca.crl, path: ca.crl}, {key: client-ca.crl, path: client-ca.crl}]
+      {{- if ne (last .) "none" }}
       - secret:
           name: {{ ternary (include "flotilla.nodeSecret" $root) $rootSecret $isNode }}
           items: [{key: tls.crt, path: {{ $file }}.crt}, {key: tls.key, path: {{ $file }}.key}]
+      {{- end }}
   {{- end }}
 {{- end }}
 

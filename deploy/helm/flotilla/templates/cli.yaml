@@ -1,4 +1,59 @@
+{{/* An idle pod with root's certificate. Takes a list of the root context and the argument of `sleep`. */}}
+{{- define "flotilla.cliPod" -}}
+{{- $duration := last . }}
+{{- with first . -}}
+metadata:
+  labels:
+    {{- include "flotilla.selector" . | nindent 4 }}
+    app.kubernetes.io/component: {{ ternary "cli" "temporary-cli" (eq $duration "infinity") }}
+spec:
+  {{- include "flotilla.pod" . | nindent 2 }}
+  {{- include "flotilla.scheduling" .Values.cli | indent 2 }}
+  restartPolicy: {{ ternary "Always" "Never" (eq $duration "infinity") }}
+  # As the first process of its container, `sleep` ignores SIGTERM.
+  terminationGracePeriodSeconds: 1
+  containers:
+    - name: cli
+      {{- include "flotilla.container" . | nindent 6 }}
+      command: [sleep, {{ quote $duration }}]
+      env:
+        {{- include "flotilla.securityEnv" . | nindent 8 }}
+        - {name: FLOTILLA_HOST, value: {{ include "flotilla.clientAddress" . | quote }}}
+        # Some commands query every node.
+        - {name: FLOTILLA_DISCOVERY, value: always}
+        # For the history of `flotilla sql`.
+        - {name: HOME, value: /tmp}
+      {{- include "flotilla.resources" (dict "cpu" "10m" "memory" "256Mi") | nindent 6 }}
+      workingDir: /tmp
+      volumeMounts:
+        - {name: tmp, mountPath: /tmp}
+        {{- include "flotilla.certsMount" . | nindent 8 }}
+  volumes:
+    - {name: tmp, emptyDir: {}}
+    {{- include "flotilla.certsVolume" (list . "root") | nindent 4 }}
+{{- end }}
+{{- end }}
+---
+# Never runs by itself. The scripts next to the chart create a Job from it, and delete that Job when they exit.
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ include "flotilla.name" . }}-cli
+  labels:
+    {{- include "flotilla.labels" . | nindent 4 }}
+    app.kubernetes.io/component: cli
+spec:
+  suspend: true
+  schedule: "@yearly"
+  jobTemplate:
+    spec:
+      backoffLimit: 0
+      # Removes the Job of a script that was killed.
+      ttlSecondsAfterFinished: 0
+      template:
+        {{- include "flotilla.cliPod" (list . (int .Values.cli.lifetimeSeconds | toString)) | nindent 8 }}
 {{- if .Values.cli.enabled }}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -12,38 +67,5 @@ spec:
       {{- include "flotilla.selector" . | nindent 6 }}
       app.kubernetes.io/component: cli
   template:
-    metadata:
-      labels:
-        {{- include "flotilla.selector" . | nindent 8 }}
-        app.kubernetes.io/component: cli
-    spec:
-      {{- include "flotilla.pod" . | nindent 6 }}
-      {{- include "flotilla.scheduling" .Values.cli | indent 6 }}
-      # As the first process of its container, `sleep` ignores SIGTERM.
-      terminationGracePeriodSeconds: 1
-      containers:
-        - name: cli
-          {{- include "flotilla.container" . | nindent 10 }}
-          command: [sleep, infinity]
-          env:
-            {{- include "flotilla.securityEnv" . | nindent 12 }}
-            - {name: FLOTILLA_HOST, value: {{ include "flotilla.clientAddress" . | quote }}}
-            # Some commands query every node.
-            - {name: FLOTILLA_DISCOVERY, value: always}
-            # For the history of `flotilla sql`.
-            - {name: HOME, value: /tmp}
-          # Helm does not wait for a StatefulSet with the strategy OnDelete. With this probe, `helm install --wait`
-          # returns only when the cluster serves requests. `kubectl exec` also works while the pod is not ready.
-          readinessProbe:
-            exec: {command: [flotilla, ready]}
-            periodSeconds: 5
-            timeoutSeconds: 10
-          {{- include "flotilla.resources" (dict "cpu" "10m" "memory" "256Mi") | nindent 10 }}
-          workingDir: /tmp
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}
-            {{- include "flotilla.certsMount" . | nindent 12 }}
-      volumes:
-        - {name: tmp, emptyDir: {}}
-        {{- include "flotilla.certsVolume" (list . "root") | nindent 8 }}
+    {{- include "flotilla.cliPod" (list . "infinity") | nindent 4 }}
 {{- end }}

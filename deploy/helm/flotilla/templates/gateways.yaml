@@ -48,6 +48,7 @@ spec:
             {{- end }}
           env:
             {{- include "flotilla.securityEnv" . | nindent 12 }}
+            {{- include "flotilla.httpHostsEnv" . | indent 12 }}
             - {name: FLOTILLA_LOCALITY, value: "region={{ .Values.region }}"}
             - {name: FLOTILLA_JOIN, value: {{ include "flotilla.join" . | quote }}}
             - {name: FLOTILLA_LISTEN, value: "0.0.0.0:26257"}

@@ -66,6 +66,7 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- include "flotilla.securityEnv" $ | nindent 12 }}
+            {{- include "flotilla.httpHostsEnv" $ | indent 12 }}
             - {name: FLOTILLA_STORE, value: /var/lib/flotilla/store}
             - {name: FLOTILLA_LOCALITY, value: "region={{ $.Values.region }},dc={{ $zone.name }}"}
             - {name: FLOTILLA_JOIN, value: {{ include "flotilla.join" $ | quote }}}
@@ -103,11 +104,17 @@ spec:
             {{- if $.Values.nodes.backupClaim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
+            {{- if $.Values.nodes.backupKeySecret }}
+            - {name: backup-keys, mountPath: /etc/flotilla-backup, readOnly: true}
+            {{- end }}
             {{- include "flotilla.certsMount" $ | nindent 12 }}
       volumes:
         - {name: fault-marker, emptyDir: {}}
         {{- with $.Values.nodes.backupClaim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+        {{- end }}
+        {{- with $.Values.nodes.backupKeySecret }}
+        - {name: backup-keys, secret: {secretName: {{ quote . }}, defaultMode: 288}}
         {{- end }}
         {{- include "flotilla.certsVolume" (list $ "node") | nindent 8 }}
   volumeClaimTemplates:

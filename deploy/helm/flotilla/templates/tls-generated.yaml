@@ -40,6 +40,15 @@ data:
   {{- toYaml $data | nindent 2 }}
 {{- end }}
 
+{{- /* Nodes reject the revocation list of a CA that is not in their bundle. The script `revoke` records its CA. */}}
+{{- $lists := printf "%s-crl" (include "flotilla.name" .) }}
+{{- with (lookup "v1" "ConfigMap" .Release.Namespace $lists).data }}
+{{- if and .authority (not (has .authority $options.authorities)) }}
+{{- $message := "the ConfigMap %s belongs to the CA '%s', which is being removed: delete it first" }}
+{{- fail (printf $message $lists .authority) }}
+{{- end }}
+{{- end }}
+
 {{- with (lookup "v1" "ConfigMap" .Release.Namespace $configMap).data }}
 {{- if not (contains $signers.node.Cert (get . "ca.crt")) }}
 {{- $message := "the running nodes do not trust the CA '%s': add it at the end of tls.generated.authorities first" }}

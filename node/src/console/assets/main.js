@@ -93,7 +93,11 @@ function togglePause() {
 
 async function logOut() {
   isPaused = false;
-  await post("logout").finally(refresh);
+  await post("logout").catch(({ status, message }) => {
+    // With 401, the token was not valid any more.
+    if (status !== 401) alert(`Your session could not be revoked, and lasts for up to an hour. ${message}`);
+  });
+  await refresh();
 }
 
 function render() {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_security::password::Password;
-use flotilla_system::auth::{Catalog, NAME_BYTES_MAX};
+use flotilla_system::auth::{Catalog, NAME_BYTES_MAX, TOKEN_LIFETIME};
 use flotilla_types::milliseconds;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -20,8 +20,6 @@ use crate::auth::{Source, Throttle, audit};
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, retryable_status};
 
-/// HAZARD: expiry is checked on the wall clock of each node, so a token's lifetime varies by the offset between clocks.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum time that a login waits for the latest catalog before it uses the cached one.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 

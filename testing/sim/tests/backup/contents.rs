@@ -55,7 +55,7 @@ fn back_up_everything() -> Files {
     sim.write(&["empty"], "");
     sim.sql("CREATE TABLE ships (id serial PRIMARY KEY, name text UNIQUE); INSERT INTO ships (name) VALUES ('Fram')");
     create_user(sim, "alice", Some(VERIFIER));
-    sim.ok(sim.coordinator().subscribe(&name("news"), &name("reader"), sim.deadline()));
+    sim.ok(sim.coordinator().subscribe(sim.id(), &name("news"), &name("reader"), sim.deadline()));
     let owned = WriteConditions { session: Some(sim.session(HOUR)), fences: Vec::new() };
     sim.ok(sim.coordinator().transact_if(sim.id(), &puts(&["detached", "owned"], "old"), &owned, sim.deadline()));
     sim.full_backup();
@@ -83,7 +83,7 @@ fn check_everything(files: Files) {
     assert_eq!(verifier(sim, "alice").as_deref(), Some(VERIFIER));
     assert_eq!(policy(sim, "kept").replicas, 5);
     let (coordinator, until) = (sim.coordinator(), sim.deadline());
-    assert_eq!(sim.ok(coordinator.claim(&name("work"), 1, HOUR, until, until + HOUR))[0].payload, "task");
+    assert_eq!(sim.ok(coordinator.claim(sim.id(), &name("work"), 1, HOUR, until, until + HOUR))[0].payload, "task");
     assert_eq!(sim.ok(coordinator.pull(&name("news"), &name("reader"), 1, until, until + HOUR))[0].payload, "message");
 }
 
@@ -107,7 +107,7 @@ fn read_files(root: &Path, directory: &Path) -> Files {
 /// `golden/` has one collection per cluster version. `UPDATE=1` adds that of a new version, and changes no other.
 #[test]
 fn backups_of_all_cluster_versions_stay_readable() {
-    let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/backup/golden");
+    let golden = PathBuf::from("tests/backup/golden");
     let current = golden.join(format!("v{}", VersionRange::BINARY.max.0));
     if !current.exists() {
         assert!(std::env::var_os("UPDATE").is_some(), "{} is missing: run this test with UPDATE=1", current.display());
@@ -144,7 +144,7 @@ fn no_file_has_the_key_that_signs_tokens() {
     sim.incremental_backup();
 
     let record = sim.ok(sim.router().get(auth::catalog_key(), sim.deadline())).row.unwrap().value;
-    let secret = &str::from_utf8(&record).unwrap().split_once(r#""token_key":"#).unwrap().1[..32];
+    let secret = &str::from_utf8(&record).unwrap().split_once(r#""signing_key":"#).unwrap().1[..32];
     let unpack = |file: bytes::Bytes| lz4_flex::block::decompress(&file[HEADER_BYTES..], 1 << 20).unwrap();
     let payloads: Vec<_> = sim.storage.files().into_values().flat_map(unpack).collect();
     let text = String::from_utf8_lossy(&payloads);

@@ -10,6 +10,10 @@
 //!    client.
 //! 2. All certificates are issued again.
 //! 3. [`Authority::retire`] removes the old CAs, and [`Authority::trust`] copies the bundles again.
+//!
+//! The first [`Authority::revoke`] of a CA creates `ca.crl` or `client-ca.crl`, which is then copied with its bundle.
+
+mod revoke;
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write;
@@ -25,6 +29,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, DnsName};
 
+pub use self::revoke::{Holder, Revocation};
 use crate::atomic_file::AtomicFile;
 use crate::tls::files::{self, PemFile};
 use crate::tls::{CertificateInfo, TlsError};
@@ -64,7 +69,8 @@ impl Validity {
 pub enum Existing {
     /// Return [`TlsError::Exists`].
     Fail,
-    /// Succeed without changing any file, unless the certificate has expired or its key is missing.
+    /// Succeed without changing any file, unless the certificate has expired or its key is missing. A revoked
+    /// certificate is an error, so that a script does not replace it without anybody deciding to.
     Keep,
     /// Replace the certificate and its key.
     Replace,
@@ -132,7 +138,7 @@ impl Authority {
         let mut params = parameters("node", names, validity)?;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
         let paths = (certs_dir.join(files::NODE_CERTIFICATE), certs_dir.join(files::NODE_KEY));
-        if !should_issue(&paths, existing)? {
+        if !should_issue(&self.nodes, &paths, existing)? {
             return Ok(false);
         }
         let issued = self.nodes.sign(params)?;
@@ -156,7 +162,7 @@ impl Authority {
         let paths = files::client_paths(certs_dir, user)?;
         let mut params = parameters(user, Vec::new(), validity)?;
         params.extended_key_usages = vec![ClientAuth];
-        if !should_issue(&paths, existing)? {
+        if !should_issue(&self.clients, &paths, existing)? {
             return Ok(false);
         }
         let issued = self.clients.sign(params)?;
@@ -165,12 +171,16 @@ impl Authority {
     }
 
     /// Copies the current CA bundles to `certs_dir`: `ca.crt`, and also `client-ca.crt` if the directory has one.
+    /// Their revocation lists are copied too.
     ///
     /// # Errors
     /// Fails if a file cannot be written, or if the directory's owner would be locked out: because the new bundles do
-    /// not trust its `node.crt`, or have no CA in common with its `ca.crt`.
+    /// not trust its `node.crt`, or have no CA in common with its `ca.crt`. Also fails if the copy would undo a
+    /// revocation.
     pub fn trust(&self, certs_dir: &Path) -> Result<(), TlsError> {
         self.nodes.check_trusts(&certs_dir.join(files::NODE_CERTIFICATE))?;
+        let advice = "first run `flotilla cert create-node --overwrite`";
+        self.nodes.check_not_revoked(&certs_dir.join(files::NODE_CERTIFICATE), advice)?;
         self.nodes.check_overlaps(&certs_dir.join(files::NODE_CA))?;
         self.nodes.copy_bundle(certs_dir)?;
         if certs_dir.join(files::CLIENT_CA).exists() {
@@ -201,6 +211,11 @@ impl Authority {
             removed += ca.bundle.len() - 1;
             ca.bundle = vec![ca.certificate.clone()];
             write_file(&ca.files.bundle, to_pem(&ca.bundle).as_bytes(), PUBLIC)?;
+            // The lists of the removed CAs must go too. The file stays, with an empty list if need be, because copying
+            // a directory would not remove it elsewhere.
+            if files::revocation_path(&ca.files.bundle).exists() {
+                ca.update_list(None)?;
+            }
         }
         Ok(removed)
     }
@@ -315,8 +330,11 @@ impl Ca {
 
     fn copy_bundle(&self, dir: &Path) -> Result<(), TlsError> {
         fs::create_dir_all(dir).map_err(TlsError::io("create", dir))?;
-        let name = self.files.bundle.file_name().unwrap_or_default();
-        write_file(&dir.join(name), to_pem(&self.bundle).as_bytes(), PUBLIC)
+        let bundle = dir.join(self.files.bundle.file_name().unwrap_or_default());
+        let lists_path = files::revocation_path(&bundle);
+        let lists = self.lists_for(&lists_path)?;
+        write_file(&bundle, to_pem(&self.bundle).as_bytes(), PUBLIC)?;
+        lists.map_or(Ok(()), |lists| write_file(&lists_path, lists.as_bytes(), PUBLIC))
     }
 }
 
@@ -336,12 +354,13 @@ impl Issued {
 }
 
 /// Applies `existing`. The certificate is written last, so a key without it is left from an interrupted attempt.
-fn should_issue((certificate, key): &(PathBuf, PathBuf), existing: Existing) -> Result<bool, TlsError> {
+fn should_issue(ca: &Ca, (certificate, key): &(PathBuf, PathBuf), existing: Existing) -> Result<bool, TlsError> {
     match existing {
         Existing::Fail if certificate.exists() => {
             Err(TlsError::Exists { path: certificate.clone(), advice: "pass --overwrite to replace it" })
         }
         Existing::Keep if certificate.exists() && key.exists() => {
+            ca.check_not_revoked(certificate, "pass --overwrite to replace it")?;
             let found = PemFile::read(certificate.clone(), "retry")?.describe()?;
             Ok(found[0].not_after <= SystemTime::now())
         }
@@ -366,8 +385,12 @@ fn check_host(host: &str) -> Result<(), TlsError> {
 }
 
 fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
+    to_pem_blocks("CERTIFICATE", certificates.iter().map(|der| der.to_vec()))
+}
+
+fn to_pem_blocks(label: &str, contents: impl Iterator<Item = Vec<u8>>) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    let blocks: Vec<_> = certificates.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec())).collect();
+    let blocks: Vec<_> = contents.map(|der| pem::Pem::new(label, der)).collect();
     pem::encode_many_config(&blocks, config)
 }
 
