@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/internal/v1/peer.proto",
                 "proto/flotilla/internal/v1/recovery.proto",
                 "proto/flotilla/internal/v1/console.proto",
+                "proto/flotilla/internal/v1/backup.proto",
             ],
             &["proto"],
         )?;

@@ -59,6 +59,8 @@ services:
       - /var/lib/flotilla-faults
       # A directory of the host for backups. The user 65532 must own it.
       #- /mnt/backups:/backups
+      # The key of encrypted backups. The user 65532 must own it.
+      #- /etc/flotilla/backup.key:/backup.key:ro
     # The node derives its memory budget from this limit. There is no CPU limit, because throttling delays heartbeats.
     mem_limit: ${NODE_MEMORY:-1g}
     memswap_limit: ${NODE_MEMORY:-1g}

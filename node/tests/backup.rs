@@ -1,6 +1,7 @@
 //! The commands `backup` and `restore` on real nodes, with a directory as the storage.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use flotilla_node::config::GatewayConfig;
@@ -9,7 +10,9 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::sql::connect;
-use crate::test_node::{BINARY, enable_sql, eventually, ready_gateway, single_node_client, soon, start_initialized};
+use crate::test_node::{
+    BINARY, Cluster, enable_sql, eventually, ready_gateway, single_node_client, soon, start_initialized,
+};
 
 /// Runs client commands against `host`, with `dir` in place of `DIR`.
 struct Cli<'a> {
@@ -61,6 +64,8 @@ async fn keys_and_tables_are_restored_to_a_point_in_time() {
     assert_eq!(sql.query_one("SELECT sum(n) FROM u", &[]).await.unwrap().get::<_, i64>(0), 3);
     assert_eq!(connect(&new).await.query_one("SELECT n FROM t", &[]).await.unwrap().get::<_, i32>(0), 2);
 
+    new_cli.check("backup create DIR", 2, "belongs to cluster").await;
+
     let listing = cli.check("backup ls DIR --json", 0, r#""kind":"incremental""#).await;
     let full: Value = serde_json::from_str(listing.lines().next().unwrap()).unwrap();
     std::fs::remove_file(dir.path().join("manifests").join(full["backup"].as_str().unwrap())).unwrap();
@@ -69,12 +74,38 @@ async fn keys_and_tables_are_restored_to_a_point_in_time() {
     tokio::try_join!(old.node.stop(), new.node.stop()).unwrap();
 }
 
+#[tokio::test]
+async fn encrypted_backups_reach_a_shared_directory_and_that_of_each_node() {
+    let (cluster, dir) = (Cluster::builder(2).start().await, tempfile::tempdir().unwrap());
+    let (client, key) = (cluster.client().await, dir.path().join("key"));
+    std::fs::write(&key, "5e".repeat(32)).unwrap();
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
+    client.put("a/1", "first").await.unwrap();
+    let shared = dir.path().join("0").display().to_string();
+    let remote = format!("nodelocal://2{shared}");
+    eventually("the nodes to connect", async || client.backups(remote.as_str()).await.ok()).await;
+
+    let cli = &Cli { host: cluster.running[&1].client_address(), dir: dir.path() };
+    let check = |number: usize, url: &'static str| async move {
+        cli.check(&format!("backup create {url} --key-file DIR/key"), 0, "encrypted with key").await;
+        cli.check(&format!("backup ls {url}"), 2, "is encrypted").await;
+        cli.check(&format!("restore {url} --key-file DIR/key --prefix a/ --into {number}/"), 0, "succeeded").await;
+        cli.check(&format!("kv get {number}/1"), 0, "first").await;
+    };
+    tokio::join!(check(0, "DIR/0"), check(1, "nodelocal://1DIR/1"), check(2, "nodelocal://2DIR/2"));
+    cluster.shut_down().await;
+}
+
 /// A command line, its exit code, and a part of its output. `DIR/link` points into the store of the node.
 const MISTAKES: &[(&str, i32, &str)] = &[
     ("backup create backups", 2, "expected an absolute directory"),
     ("backup create s3://id:key@bucket", 2, "must contain no credentials"),
     ("backup create DIR/link/new", 2, "inside the store"),
-    ("backup create /proc/backups", 1, "cannot write data/"),
+    ("backup create /proc/backups", 2, "cannot write probes/"),
+    ("backup create nodelocal://9DIR/b", 2, "has no node 9"),
+    ("backup create DIR/k --key-file 5ec2e7", 2, "expected the absolute path"),
+    ("backup create DIR/k --key-file DIR/k/key", 2, "must not be in the directory"),
+    ("backup create DIR/k --key-file DIR/key", 2, "put the file on every node"),
     ("backup verify DIR/none", 2, "there is no backup"),
     ("backup schedule set s DIR/s --every 1s --retain 1d", 2, "between 10s and 90d"),
     ("backup schedule rm none", 1, "does not exist"),
@@ -104,7 +135,11 @@ async fn gateway_forwards_requests_and_their_errors() {
     let mut stub = BackupsClient::connect(format!("http://{}", cli.host)).await.unwrap();
     let mut start_job = async |request_id| {
         let url = dir.path().join("b").display().to_string();
-        stub.verify(v1::VerifyBackupsRequest { request_id, url, as_of: None }).await.unwrap().into_inner().job_id
+        stub.verify(v1::VerifyBackupsRequest { request_id, url, as_of: None, key_file: None })
+            .await
+            .unwrap()
+            .into_inner()
+            .job_id
     };
     assert_eq!(start_job(Some(vec![7; 16].into())).await, start_job(Some(vec![7; 16].into())).await);
     assert_ne!(start_job(None).await, start_job(None).await);

@@ -284,6 +284,101 @@ def checked_schedule(cluster):
     cluster.figures.update(expired=len(jobs) - len(cluster.query("backup", "ls", url)))
 
 
+def check_foreign_cluster(source, target):
+    """Checks that the restored cluster cannot add to the original's backups, and that one of the two wins a race."""
+    schedule = ("backup", "schedule", "set", "foreign", source.url, "--every", "1h", "--retain", "1d")
+    for command in (("backup", "create", source.url), ("backup", "create", source.url, "--incremental"), schedule):
+        target.require_failure("belongs to cluster", *command)
+    url = source.storage.url("contested")
+
+    def race(cluster):
+        return cluster.cli("backup", "create", url, "--host", ",".join(cluster.addresses), check=False)
+
+    results = [racer.result(source.timeout) for racer in [in_background(race, each) for each in (source, target)]]
+    require([done.returncode for done in results].count(0) == 1, f"not exactly one cluster won the race: {results}")
+    require(len(source.query("backup", "ls", url)) == 1, f"{url} does not have exactly one backup")
+    say("a second cluster cannot back up to the same URL")
+    source.figures.update(foreign_rejected=4)
+
+
+def check_encryption(cluster):
+    storage, url, marker = cluster.storage, cluster.storage.url("encrypted"), "a confidential value"
+    keys = {cluster.stores / name: os.urandom(32).hex() for name in ("backup.key", "wrong.key")}
+    for path, secret in keys.items():
+        path.touch(0o600)
+        path.write_text(secret)
+    key, wrong_key = (("--key-file", str(path)) for path in keys)
+    cluster.query("kv", "put", "secret/1", marker)
+    with cluster.interrupted_job("backup", "create", url, *key):
+        cluster.query("kv", "put", "secret/2", marker)
+    cluster.command("backup", "create", url, "--incremental", *key)
+    full, incremental = (backup["backup"] for backup in cluster.query("backup", "ls", url, *key))
+    directories = ("manifests", f"data/{full}", f"data/{incremental}")
+    paths = [path for directory in directories for path in storage.files(f"encrypted/{directory}")]
+    for path in paths:
+        content = storage.read(path)
+        for text in (marker, "secret/", "cluster_version", *keys.values()):
+            require(text.encode() not in content, f"{path} contains '{text}'")
+
+    restore, verify = ("restore", url, "--prefix", "secret/", "--into", "decrypted/"), ("backup", "verify", url)
+    for command in (("backup", "create", url), ("backup", "ls", url), verify, restore):
+        cluster.require_failure("is encrypted; pass the key", *command)
+        cluster.require_failure("but the key file holds key", *command, *wrong_key)
+    manifest = f"encrypted/manifests/{incremental}"
+    intact = storage.read(manifest)
+    substitutes = {
+        "is corrupt": intact[:-1],
+        "fails authentication": storage.read(f"encrypted/manifests/{full}"),
+        "is not encrypted": storage.read(storage.files("bank/manifests")[-1]),
+    }
+    for expected, content in substitutes.items():
+        storage.write(manifest, content)
+        for command in (verify, restore):
+            cluster.require_failure(f"manifests/{incremental} in .* {expected}", *command, *key)
+    require(not cluster.keys("decrypted/"), "a rejected restore left keys")
+    storage.write(manifest, intact)
+    cluster.command(*verify, *key)
+    cluster.command(*restore, *key)
+    require(cluster.keys("decrypted/") == cluster.keys("secret/"), "the encrypted backup has other data")
+
+    records = [cluster.jobs(), cluster.query("events")]
+    texts = [json.dumps(records), *(node.log.read_text() for node in cluster.nodes)]
+    require(not any(secret in text for secret in keys.values() for text in texts), "a job, event or log has a key")
+    say(f"{len(paths)} encrypted files reveal nothing, and a wrong key or a substituted file is rejected")
+    cluster.figures.update(damages_found=len(substitutes), encrypted_files=len(paths))
+
+
+def check_local_directories(cluster):
+    """Gives each node its own working directory, so that one path names another directory on each of them."""
+    path, previous = "/proc/self/cwd/backups", os.getcwd()
+    for node in cluster.nodes:
+        directory = cluster.stores / f"local{node.number}"
+        directory.mkdir()
+        cluster.crash(node)
+        os.chdir(directory)
+        try:
+            node.start()
+        finally:
+            os.chdir(previous)
+        cluster.wait_for_sql(node)
+    schedule = ("backup", "schedule", "set", "local", path, "--every", "1h", "--retain", "1d")
+    for command in (("backup", "create", path), schedule):
+        cluster.require_failure("is not shared by all nodes.*nodelocal://", *command)
+
+    number, node = max(cluster.nodes_by_id().items())
+    url, restore = f"nodelocal://{number}{path}", ("--prefix", "bank/", "--into", "local/")
+    cluster.command("backup", "create", url)
+    holders = [manifests.parents[1].name for manifests in cluster.stores.glob("local*/backups/manifests")]
+    require(holders == [f"local{node.number}"], f"the backup is in {holders}")
+    for command in (("backup", "ls", path), ("backup", "verify", path), ("restore", path, *restore)):
+        cluster.require_failure("is not shared by all nodes", *command)
+    cluster.command("backup", "verify", url)
+    cluster.command("restore", url, *restore)
+    require(cluster.keys("local/") == cluster.keys("bank/"), f"{url} has other data")
+    say(f"a directory that the nodes do not share is rejected, and {url} works")
+    cluster.figures.update(unshared_rejected=5)
+
+
 def restart_with(cluster, **variables):
     for node in cluster.nodes:
         node.kill()
@@ -326,10 +421,14 @@ def check_storage(storage, root, timeout, figures):
         with checked_schedule(source), BackupCluster(root / "target", timeout, storage, figures) as target:
             check_restores(source, target, between, end)
             check_damage(target)
+            check_foreign_cluster(source, target)
             figures.update(checksums=len(target.checksums()))
             target.check_alive()
             check_login(target)
         check_dropped_table(source)
+        check_encryption(source)
+        if not storage.credentials:
+            check_local_directories(source)
         source.check_alive()
         if storage.credentials:
             check_wrong_credentials(source)

@@ -14,7 +14,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Takes a full backup into the new directory `destination`. Returns the size of its files in bytes.
 pub(crate) async fn create(client: &Client, destination: &Path) -> Result<u64, BenchError> {
-    let job = client.create_backup(&destination.to_string_lossy(), BackupKind::Full).await?;
+    let job = client.create_backup(&*destination.to_string_lossy(), BackupKind::Full).await?;
     wait_for_success(client, job.job_id).await?;
     Ok(size(destination).await?)
 }

@@ -3,13 +3,30 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgGroup, Args, Subcommand};
+use flotilla_client::BackupLocation;
 use flotilla_types::Timestamp;
 
 use super::{Common, Encoding, SpanArgs};
 
-const URL_HELP: &str = "An absolute directory that all nodes share, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
 /// The options that select what to restore.
 const TARGETS: [&str; 5] = ["cluster", "table", "prefix", "from", "to"];
+
+// Where the backups are. A doc comment would replace the help of the commands that include these arguments.
+#[derive(Debug, Clone, Args)]
+pub struct LocationArgs {
+    /// An absolute directory that all nodes share, nodelocal://NODE_ID/DIRECTORY for a directory of one node, or
+    /// s3://BUCKET/PREFIX with the optional parameters endpoint=URL and region=REGION.
+    pub url: String,
+    /// The file on every node that holds the encryption key, as from `openssl rand -hex 32`. Default: no encryption.
+    #[arg(long, value_name = "PATH")]
+    pub key_file: Option<String>,
+}
+
+impl From<LocationArgs> for BackupLocation {
+    fn from(LocationArgs { url, key_file }: LocationArgs) -> Self {
+        Self { url, key_file }
+    }
+}
 
 /// The arguments of `flotilla backup`.
 #[derive(Debug, Clone, Args)]
@@ -25,8 +42,8 @@ pub struct Backup {
 pub enum BackupCommand {
     /// Back up the cluster, and wait until that is done. Exits with status 1 if the job fails.
     Create {
-        #[arg(help = URL_HELP)]
-        url: String,
+        #[command(flatten)]
+        location: LocationArgs,
         /// Store only the changes since the newest backup at URL.
         #[arg(long)]
         incremental: bool,
@@ -36,13 +53,13 @@ pub enum BackupCommand {
     },
     /// List the backups with the times that they can restore. Exits with status 1 if a manifest is damaged.
     Ls {
-        #[arg(help = URL_HELP)]
-        url: String,
+        #[command(flatten)]
+        location: LocationArgs,
     },
     /// Read and check every file of the backups. Exits with status 1 if one is damaged or missing.
     Verify {
-        #[arg(help = URL_HELP)]
-        url: String,
+        #[command(flatten)]
+        location: LocationArgs,
         /// Check only the backups that `flotilla restore --as-of` needs for this time. Default: all backups.
         #[arg(long, value_name = "WHEN", value_parser = parse_time)]
         as_of: Option<Timestamp>,
@@ -62,8 +79,8 @@ pub enum ScheduleCommand {
     Set {
         /// The name of the schedule: letters, digits, '-' and '_'.
         name: String,
-        #[arg(help = URL_HELP)]
-        url: String,
+        #[command(flatten)]
+        location: LocationArgs,
         /// Time between two backups, from 10s to 90d.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         every: Duration,
@@ -87,8 +104,8 @@ pub enum ScheduleCommand {
 #[derive(Debug, Clone, Args)]
 #[command(group = ArgGroup::new("target").required(true).multiple(true).args(TARGETS))]
 pub struct Restore {
-    #[arg(help = URL_HELP)]
-    pub url: String,
+    #[command(flatten)]
+    pub location: LocationArgs,
     /// Restore all keys, SQL databases, queues, topics, users and policies into a cluster that has no data.
     #[arg(long, conflicts_with_all = ["table", "prefix", "from", "to"])]
     pub cluster: bool,

@@ -1,7 +1,7 @@
 //! Backup and restore (docs/guides/backup.md).
 //!
-//! A `url` is an absolute directory that all nodes share, or `s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]`. The
-//! nodes access it, not the client. A method that starts a job does so once, however often the request is retried.
+//! The nodes access the storage and the key, not the client. A method that starts a job does so once, however often the
+//! request is retried.
 
 use std::time::Duration;
 
@@ -17,6 +17,23 @@ use crate::request_id::bytes_of;
 use crate::scan::Span;
 use crate::transport::progress::Channel;
 use crate::transport::retry::RetrySafety::{self, Deduplicated, Idempotent};
+
+/// Where the nodes find a collection of backups, and its key. A `&str` converts to the location of unencrypted backups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupLocation {
+    /// An absolute directory that all nodes share, `nodelocal://NODE_ID/DIRECTORY` for a directory of one node, or
+    /// `s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]`.
+    pub url: String,
+    /// The absolute path of a file on every node that holds the encryption key, as 64 hexadecimal digits. The first
+    /// backup at a URL determines the key, or that there is none.
+    pub key_file: Option<String>,
+}
+
+impl From<&str> for BackupLocation {
+    fn from(url: &str) -> Self {
+        Self { url: url.to_owned(), key_file: None }
+    }
+}
 
 /// The kind of backup that [`Client::create_backup`] takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +84,7 @@ impl From<RestoreTarget> for wire::Target {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScheduleOptions {
     /// Where the backups are stored.
-    pub url: String,
+    pub location: BackupLocation,
     /// The time between two backups, from 10 seconds to 90 days.
     pub interval: Duration,
     /// The time between two full backups. The others are incremental. At least `interval`.
@@ -80,20 +97,24 @@ impl Client {
     /// Starts a backup that includes all writes acknowledged so far. Returns its job, for [`Client::wait_for_job`].
     ///
     /// # Errors
-    /// `WRONG_STATE` if another backup to `url` has not finished. See also [`Client::backups`].
-    pub async fn create_backup(&self, url: &str, kind: BackupKind) -> Result<v1::Job, Error> {
+    /// `WRONG_STATE` if the URL belongs to another cluster, or another backup to it has not finished. See also
+    /// [`Client::backups`].
+    pub async fn create_backup(&self, location: impl Into<BackupLocation>, kind: BackupKind) -> Result<v1::Job, Error> {
+        let BackupLocation { url, key_file } = location.into();
         let (id, incremental) = (self.request_id().await?, kind == BackupKind::Incremental);
-        let request = v1::CreateBackupRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), incremental };
+        let request = v1::CreateBackupRequest { request_id: Some(bytes_of(id)), url, incremental, key_file };
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.create(r).await }).await
     }
 
-    /// Lists the backups at `url`, oldest first.
+    /// Lists the backups at `location`, oldest first.
     ///
     /// # Errors
-    /// `INVALID` if the URL is malformed or contains credentials, `WRONG_STATE` if the storage rejects the access, and
-    /// `STORAGE_UNAVAILABLE` if it cannot be reached. See also [`Error`].
-    pub async fn backups(&self, url: &str) -> Result<Vec<v1::Backup>, Error> {
-        let request = v1::ListBackupsRequest { url: url.to_owned() };
+    /// `INVALID` if the URL is malformed or contains credentials, and `STORAGE_UNAVAILABLE` if the storage cannot be
+    /// reached. `WRONG_STATE` if it rejects the access, if the nodes do not share the storage or the key, or if the key
+    /// does not fit the backups. See also [`Error`].
+    pub async fn backups(&self, location: impl Into<BackupLocation>) -> Result<Vec<v1::Backup>, Error> {
+        let BackupLocation { url, key_file } = location.into();
+        let request = v1::ListBackupsRequest { url, key_file };
         Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.list(r).await }).await?.backups)
     }
 
@@ -102,9 +123,14 @@ impl Client {
     ///
     /// # Errors
     /// `WRONG_STATE` if there is no such backup. See also [`Client::backups`].
-    pub async fn verify_backups(&self, url: &str, as_of: Option<Timestamp>) -> Result<v1::Job, Error> {
+    pub async fn verify_backups(
+        &self,
+        location: impl Into<BackupLocation>,
+        as_of: Option<Timestamp>,
+    ) -> Result<v1::Job, Error> {
+        let BackupLocation { url, key_file } = location.into();
         let (id, as_of) = (self.request_id().await?, as_of.map(Into::into));
-        let request = v1::VerifyBackupsRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), as_of };
+        let request = v1::VerifyBackupsRequest { request_id: Some(bytes_of(id)), url, as_of, key_file };
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.verify(r).await }).await
     }
 
@@ -113,21 +139,28 @@ impl Client {
     ///
     /// # Errors
     /// `WRONG_STATE` if no backup covers that time. See also [`Client::backups`].
-    pub async fn restore(&self, url: &str, target: RestoreTarget, as_of: Option<Timestamp>) -> Result<v1::Job, Error> {
+    pub async fn restore(
+        &self,
+        location: impl Into<BackupLocation>,
+        target: RestoreTarget,
+        as_of: Option<Timestamp>,
+    ) -> Result<v1::Job, Error> {
+        let BackupLocation { url, key_file } = location.into();
         let (id, target, as_of) = (self.request_id().await?, Some(target.into()), as_of.map(Into::into));
-        let request = v1::RestoreBackupRequest { request_id: Some(bytes_of(id)), url: url.to_owned(), as_of, target };
+        let request = v1::RestoreBackupRequest { request_id: Some(bytes_of(id)), url, as_of, target, key_file };
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.restore(r).await }).await
     }
 
     /// Creates or changes a schedule, whose next backup is then due at once. The same options again have no effect.
     ///
     /// # Errors
-    /// `INVALID` for a bad name or interval, and `WRONG_STATE` if another schedule has the same URL. See also
+    /// `INVALID` for a bad name or interval, and `WRONG_STATE` if another cluster or schedule has the URL. See also
     /// [`Client::backups`].
     pub async fn set_backup_schedule(&self, name: &str, options: ScheduleOptions) -> Result<v1::BackupSchedule, Error> {
         let request = v1::SetScheduleRequest {
             name: name.to_owned(),
-            url: options.url,
+            url: options.location.url,
+            key_file: options.location.key_file,
             interval_ms: milliseconds(options.interval),
             full_interval_ms: milliseconds(options.full_interval),
             retention_ms: milliseconds(options.retention),

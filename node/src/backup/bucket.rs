@@ -4,15 +4,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{Storage, StorageError, StorageFuture};
+use flotilla_backup::{FileSizes, Storage, StorageError, StorageFuture};
 use flotilla_security::rustls;
 use futures::TryStreamExt as _;
+use hyper::StatusCode;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::ReqwestConnector;
 use object_store::path::Path;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig};
 
-use super::http::{Checked, found};
+use super::http::{Checked, found, status_of};
 use super::location::{BucketLocation, parse_endpoint};
 use super::{Failure, bounded, check_file_count, check_file_size};
 
@@ -115,10 +116,30 @@ impl Storage for Bucket {
         })
     }
 
-    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, Vec<String>> {
+    fn put_if_absent<'a>(&'a self, path: &'a str, content: Bytes) -> StorageFuture<'a, ()> {
+        self.run(format!("create {path}"), async move {
+            let key = self.key(path);
+            let Err(error) = self.client.put_opts(&key, content.clone().into(), PutMode::Create.into()).await else {
+                return Ok(());
+            };
+            match status_of(&error) {
+                Some(StatusCode::PRECONDITION_FAILED | StatusCode::NOT_MODIFIED) => Ok(()),
+                // The server has no conditional writes. A backup checks again before it commits.
+                Some(StatusCode::NOT_IMPLEMENTED) => {
+                    if found(self.client.get(&key).await)?.is_none() {
+                        self.client.put(&key, content.into()).await?;
+                    }
+                    Ok(())
+                }
+                _ => Err(error.into()),
+            }
+        })
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, FileSizes> {
         Box::pin(async move {
             let (action, directory) = (format!("list {directory}"), self.key(directory));
-            let (mut objects, mut names) = (self.client.list(Some(&directory)), Vec::new());
+            let (mut objects, mut files) = (self.client.list(Some(&directory)), FileSizes::new());
             for count in 0.. {
                 // The time limit applies to each step, because a long listing takes many requests.
                 let next = async {
@@ -127,10 +148,10 @@ impl Storage for Bucket {
                 };
                 let Some(object) = bounded(&action, &self.url, next).await? else { break };
                 if object.location.parent().as_ref() == Some(&directory) {
-                    names.extend(object.location.filename().map(str::to_owned));
+                    files.extend(object.location.filename().map(|name| (name.to_owned(), object.size)));
                 }
             }
-            Ok(names)
+            Ok(files)
         })
     }
 
@@ -193,6 +214,13 @@ mod tests {
                 assert!(error.to_string().contains(code) && !error.to_string().contains("secret"), "{error}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn conditional_write_that_loses_a_race_is_no_error() {
+        assert_eq!(bucket(FailingServer(412, "PreconditionFailed")).put_if_absent("f", "x".into()).await, Ok(()));
+        let undecided = bucket(FailingServer(409, "ConditionalRequestConflict")).put_if_absent("f", "x".into()).await;
+        assert!(matches!(undecided, Err(StorageError::Transient(_))), "{undecided:?}");
     }
 
     #[tokio::test]

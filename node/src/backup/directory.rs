@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_backup::{Storage, StorageError, StorageFuture};
+use flotilla_backup::{FileSizes, Storage, StorageError, StorageFuture};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
-use super::{Failure, bounded, check_file_count, check_file_size};
+use super::{Failure, bounded, check_file_count, check_file_size, on_disk_thread};
 use crate::store::StoreDir;
 
 /// The errors of a network file system that is unreachable, and of a temporary lack of resources.
@@ -38,8 +38,8 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) async fn open(root: PathBuf, threads: Arc<Semaphore>) -> Result<Self, StorageError> {
-        let directory = Self { url: root.display().to_string(), root, threads };
+    pub(super) async fn open(root: PathBuf, url: String, threads: Arc<Semaphore>) -> Result<Self, StorageError> {
+        let directory = Self { root, url, threads };
         directory.run("keep backups".to_owned(), "", |root, _| reject_store(root)).await?;
         Ok(directory)
     }
@@ -58,15 +58,22 @@ impl Directory {
             if is_outside {
                 return Err(Failure::permanent("the path is outside the directory"));
             }
-            let permit = Arc::clone(&self.threads).acquire_owned().await.expect("the semaphore is never closed");
-            let task = tokio::task::spawn_blocking(move || {
-                // The thread holds the permit, because it continues after a timeout.
-                let _permit = permit;
-                work(&root, &path)
-            });
-            task.await.map_err(|error| Failure::transient(error.to_string()))?
+            on_disk_thread(&self.threads, move || work(&root, &path)).await
         };
         Box::pin(async move { bounded(&action, &self.url, request).await })
+    }
+
+    fn write_file(&self, path: &str, content: Bytes, overwrite: bool) -> StorageFuture<'_, ()> {
+        self.run(format!("write {path}"), path, move |root, path| {
+            check_file_size(content.len() as u64)?;
+            // The root is outside all stores, but one of its subdirectories may be a store.
+            reject_store(path)?;
+            // A concurrent deletion can remove a directory that is still empty.
+            if found(write(root, path, &content, overwrite))?.is_none() {
+                write(root, path, &content, overwrite)?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -80,19 +87,14 @@ impl Storage for Directory {
     }
 
     fn put<'a>(&'a self, path: &'a str, content: Bytes) -> StorageFuture<'a, ()> {
-        self.run(format!("write {path}"), path, move |root, path| {
-            check_file_size(content.len() as u64)?;
-            // The root is outside all stores, but one of its subdirectories may be a store.
-            reject_store(path)?;
-            // A concurrent deletion can remove a directory that is still empty.
-            if found(write(root, path, &content))?.is_none() {
-                write(root, path, &content)?;
-            }
-            Ok(())
-        })
+        self.write_file(path, content, true)
     }
 
-    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, Vec<String>> {
+    fn put_if_absent<'a>(&'a self, path: &'a str, content: Bytes) -> StorageFuture<'a, ()> {
+        self.write_file(path, content, false)
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, FileSizes> {
         self.run(format!("list {directory}"), directory, |_, directory| list(directory))
     }
 
@@ -125,8 +127,8 @@ fn read(path: &Path) -> Result<Option<Bytes>, Failure> {
     Ok(Some(content.into()))
 }
 
-/// Replaces a file atomically and durably. The file gets the mode 0600, and new directories get 0700.
-fn write(root: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+/// Writes a file atomically and durably. The file gets the mode 0600, and new directories get 0700.
+fn write(root: &Path, path: &Path, content: &[u8], overwrite: bool) -> io::Result<()> {
     let directory = path.parent().unwrap_or(root);
     // Directories below the root are synced even if they exist: a concurrent write may have only just created them.
     let unsynced = directory.ancestors().take_while(|dir| (dir.starts_with(root) && *dir != root) || !dir.exists());
@@ -137,20 +139,31 @@ fn write(root: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = tempfile::Builder::new().make_in(directory, create)?;
     temporary.as_file().write_all(content)?;
     temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
+    if overwrite {
+        temporary.persist(path)?;
+    } else if let Err(failed) = temporary.persist_noclobber(path) {
+        match Errno::from_io_error(&failed.error) {
+            Some(Errno::EXIST) => {}
+            // The file system has neither an exclusive rename nor hard links. A backup checks again before it commits.
+            Some(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) if path.exists() => {}
+            Some(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) => drop(failed.file.persist(path)?),
+            _ => return Err(failed.error),
+        }
+    }
     directory.ancestors().take(unsynced + 1).try_for_each(|directory| File::open(directory)?.sync_all())
 }
 
-fn list(directory: &Path) -> Result<Vec<String>, Failure> {
-    let mut names = Vec::new();
+fn list(directory: &Path) -> Result<FileSizes, Failure> {
+    let mut files = FileSizes::new();
     for entry in found(fs::read_dir(directory))?.into_iter().flatten() {
         let entry = entry?;
-        if found(entry.file_type())?.is_some_and(|kind| !kind.is_dir()) {
-            names.extend(entry.file_name().into_string());
-            check_file_count(names.len())?;
+        // This follows symbolic links, as reading the file does.
+        if let Some(metadata) = found(fs::metadata(entry.path()))?.filter(|metadata| !metadata.is_dir()) {
+            files.extend(entry.file_name().into_string().map(|name| (name, metadata.len())));
+            check_file_count(files.len())?;
         }
     }
-    Ok(names)
+    Ok(files)
 }
 
 /// Converts the error for a missing file to `None`.
@@ -181,7 +194,7 @@ mod tests {
     use crate::backup::FILE_BYTES_MAX;
 
     async fn open(root: &Path) -> Directory {
-        Directory::open(root.to_owned(), Arc::new(Semaphore::new(1))).await.unwrap()
+        Directory::open(root.to_owned(), String::new(), Arc::new(Semaphore::new(1))).await.unwrap()
     }
 
     #[tokio::test]
@@ -189,19 +202,31 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let root = parent.path().join("new/backups");
         let storage = open(&root).await;
-        assert_eq!((storage.get("a/b/c").await, storage.list("a/b").await), (Ok(None), Ok(Vec::new())));
+        assert_eq!((storage.get("a/b/c").await, storage.list("a/b").await), (Ok(None), Ok(FileSizes::new())));
         assert!(!root.exists());
         for content in ["first", "2nd"] {
             storage.put("a/b/c", content.into()).await.unwrap();
             assert_eq!(storage.get("a/b/c").await, Ok(Some(content.into())));
         }
-        assert_eq!((storage.list("a").await, storage.list("a/b").await), (Ok(Vec::new()), Ok(vec!["c".to_owned()])));
+        assert_eq!(storage.list("a").await, Ok(FileSizes::new()));
+        assert_eq!(storage.list("a/b").await, Ok(FileSizes::from([("c".to_owned(), 3)])));
         let modes = ["", "a/b", "a/b/c"].map(|path| root.join(path).metadata().unwrap().mode() & 0o777);
         assert_eq!(modes, [0o700, 0o700, 0o600]);
         for _ in 0..2 {
             storage.delete("a/b/c").await.unwrap();
             assert_eq!(root.read_dir().unwrap().count(), 0);
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_first_conditional_write_takes_effect() {
+        let root = tempfile::tempdir().unwrap();
+        let storage = open(root.path()).await;
+        for content in ["first", "second"] {
+            storage.put_if_absent("a", content.into()).await.unwrap();
+        }
+        assert_eq!(storage.get("a").await, Ok(Some("first".into())));
+        assert_eq!(root.path().read_dir().unwrap().count(), 1, "a temporary file remains");
     }
 
     #[tokio::test]

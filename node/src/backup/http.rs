@@ -47,6 +47,7 @@ impl ErrorResponse {
             (408 | 429 | 500 | 502.., _) | (_, "RequestTimeout" | "IncompleteBody" | "OperationAborted") => {
                 return None;
             }
+            (_, "ConditionalRequestConflict") => return None,
             _ => "check the bucket, the region and the endpoint",
         })
     }
@@ -89,6 +90,11 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 fn find_cause<T: Error + 'static>(error: &object_store::Error) -> Option<&T> {
     causes(error).find_map(|cause| cause.downcast_ref())
+}
+
+/// Returns the status of the response that caused `error`, if there was one.
+pub(super) fn status_of(error: &object_store::Error) -> Option<StatusCode> {
+    find_cause::<ErrorResponse>(error).map(|response| response.status)
 }
 
 /// Converts the error for a missing file to `None`.

@@ -4,12 +4,15 @@ use std::fmt;
 use std::path::{Component, Path, PathBuf};
 
 use flotilla_backup::StorageError;
+use flotilla_types::NodeId;
 use url::Url;
 
 /// The reason why a URL is rejected. It is a constant, so it cannot quote credentials.
 type Rejection = &'static str;
 
-const UNSUPPORTED: Rejection = "expected an absolute directory, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
+const UNSUPPORTED: Rejection =
+    "expected an absolute directory, nodelocal://NODE_ID/DIRECTORY, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
+const NODE_LOCAL: &str = "nodelocal://";
 const CREDENTIALS: Rejection = "it must contain no credentials, and no parameters other than one `endpoint` and one \
                                 `region`; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY on every node instead";
 
@@ -18,6 +21,8 @@ const CREDENTIALS: Rejection = "it must contain no credentials, and no parameter
 pub(crate) enum Location {
     /// An absolute path. Symbolic links are kept, because they may differ between nodes.
     Directory(PathBuf),
+    /// A directory of one node, through which the others access it.
+    NodeLocal(NodeId, PathBuf),
     Bucket(BucketLocation),
 }
 
@@ -33,9 +38,31 @@ pub(crate) struct BucketLocation {
 
 impl Location {
     pub(crate) fn parse(text: &str) -> Result<Self, StorageError> {
-        let location = if text.starts_with('/') { directory(Path::new(text)) } else { parse_url(text) };
+        let location = match text.strip_prefix(NODE_LOCAL) {
+            Some(rest) => node_local(rest),
+            None if text.starts_with('/') => directory(Path::new(text)).map(Self::Directory),
+            None => parse_url(text),
+        };
         location.map_err(|reason| StorageError::InvalidUrl(format!("invalid backup URL: {reason}")))
     }
+
+    /// Checks the path of the key file for this location. No error quotes it, because it may be the key itself.
+    pub(crate) fn check_key_file(&self, key_file: &str) -> Result<(), StorageError> {
+        let reason = match (self, directory(Path::new(key_file)).ok().filter(|path| path.is_absolute())) {
+            (_, None) => "expected the absolute path of a file on every node, without `..`",
+            (Self::Directory(root) | Self::NodeLocal(_, root), Some(path)) if path.starts_with(root) => {
+                "it must not be in the directory of the backups, where it would protect nothing"
+            }
+            _ => return Ok(()),
+        };
+        Err(StorageError::InvalidUrl(format!("invalid key file: {reason}")))
+    }
+}
+
+/// Parses `NODE_ID/DIRECTORY`.
+fn node_local(text: &str) -> Result<Location, Rejection> {
+    let (node, path) = text.split_at(text.find('/').ok_or(UNSUPPORTED)?);
+    Ok(Location::NodeLocal(NodeId(node.parse().map_err(|_| UNSUPPORTED)?), directory(Path::new(path))?))
 }
 
 fn parse_url(text: &str) -> Result<Location, Rejection> {
@@ -45,18 +72,20 @@ fn parse_url(text: &str) -> Result<Location, Rejection> {
     }
     let url = Url::parse(text).ok().filter(|url| text.contains(":/") && url.fragment().is_none()).ok_or(UNSUPPORTED)?;
     match url.scheme() {
-        "file" if url.query().is_none() => directory(&url.to_file_path().map_err(|()| UNSUPPORTED)?),
+        "file" if url.query().is_none() => {
+            directory(&url.to_file_path().map_err(|()| UNSUPPORTED)?).map(Location::Directory)
+        }
         "s3" if url.port().is_none() => bucket(&url).map(Location::Bucket),
         _ => Err(UNSUPPORTED),
     }
 }
 
-fn directory(path: &Path) -> Result<Location, Rejection> {
+fn directory(path: &Path) -> Result<PathBuf, Rejection> {
     let is_printable = path.to_str().is_some_and(|text| !text.contains(char::is_control));
     if !is_printable || path.components().any(|part| part == Component::ParentDir) {
         return Err("a directory must be UTF-8, without `..` or control characters");
     }
-    Ok(Location::Directory(path.components().collect()))
+    Ok(path.components().collect())
 }
 
 fn bucket(url: &Url) -> Result<BucketLocation, Rejection> {
@@ -99,6 +128,7 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(path) => path.display().fmt(f),
+            Self::NodeLocal(node, path) => write!(f, "{NODE_LOCAL}{}{}", node.0, path.display()),
             Self::Bucket(bucket) => bucket.fmt(f),
         }
     }
@@ -125,6 +155,7 @@ mod tests {
         for (given, canonical) in [
             ("/mnt//backups/./a@b/", "/mnt/backups/a@b"),
             ("file:///mnt/my%20backups%2541/", "/mnt/my backups%41"),
+            ("nodelocal://02/mnt//backups/", "nodelocal://2/mnt/backups"),
             ("s3://b/", "s3://b"),
             ("s3://b//x/y/?region=eu-west-1", "s3://b/x/y?region=eu-west-1"),
             ("s3://b/x?region=r&endpoint=https%3A%2F%2FHost:443/", "s3://b/x?endpoint=https://host&region=r"),
@@ -138,6 +169,7 @@ mod tests {
     #[test]
     fn ambiguous_urls_and_credentials_are_rejected() {
         let urls = "backups file:backups file://host/x /a/../b file:///a%0A file:///a?key=secret gs://b/x s3:///x \
+                    nodelocal://1 nodelocal:///a nodelocal://secret/a nodelocal://1/a/../b \
                     s3://host:9000/b s3://b?endpoint=host:9000 s3://b?region=a&region=b s3://b?region=a/b \
                     s3://id:secret@b/x s3://id:/secret@b/x s3://b/x?AWS_SECRET_ACCESS_KEY=secret s3://b/x&key=secret \
                     s3://b/x#secret s3://b?endpoint=http://id:secret%40host s3://b?endpoint=http://host/?key=secret";

@@ -1,4 +1,5 @@
-//! Connects [`flotilla_backup`] to directories and S3 buckets, and runs its requests on the thread of the jobs.
+//! Connects [`flotilla_backup`] to directories, S3 buckets and key files, and runs its requests on the thread of the
+//! jobs.
 //!
 //! Every access to a storage is limited in time and size. A failure is [`StorageError::Transient`] if it can end
 //! without an operator, and a job then retries. No error quotes a rejected URL or the body of a response, because both
@@ -7,15 +8,24 @@
 mod bucket;
 mod directory;
 mod http;
+mod key;
 mod location;
+mod peer_service;
+mod remote;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use flotilla_backup::{BackupConfig, Backups, Storage, StorageError, StorageFuture, StorageProvider};
+use flotilla_backup::{
+    BackupConfig, BackupKey, BackupLocation, Backups, Observation, Storage, StorageError, StorageFuture,
+    StorageProvider,
+};
 use flotilla_sql_lite::Engine;
-use flotilla_types::ClusterId;
+use flotilla_types::{ClusterId, NodeId};
+use futures::future::BoxFuture;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
@@ -25,12 +35,17 @@ use tokio_util::task::AbortOnDropHandle;
 use self::bucket::Bucket;
 use self::directory::Directory;
 pub(crate) use self::location::Location;
+pub(crate) use self::peer_service::peer_service;
+use self::remote::RemoteDirectory;
+use crate::peer::Peers;
 use crate::system::System;
 
 /// Time limit for one request to a storage, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// A larger file is not read into memory. The files of a backup have a few MiB.
 const FILE_BYTES_MAX: u64 = 128 << 20;
+/// The size of a message between nodes that holds one file.
+const MESSAGE_BYTES_MAX: usize = FILE_BYTES_MAX as usize + (1 << 20);
 /// The number of files in one listing. A backup of this many files holds about 16 TiB.
 const LISTED_FILES_MAX: usize = 4 << 20;
 /// The number of threads that access directories. A hung network file system blocks no more than these.
@@ -40,16 +55,25 @@ const DISK_THREADS_MAX: usize = 64;
 #[derive(Clone)]
 pub struct NodeBackups {
     pub(crate) service: Backups,
+    provider: Arc<Provider>,
     job_runtime: Handle,
 }
 
 impl NodeBackups {
-    pub(crate) fn new(cluster: ClusterId, system: &System, sql: &Engine, job_runtime: Handle) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        system: &System,
+        sql: &Engine,
+        peers: &Arc<Peers>,
+        job_runtime: Handle,
+    ) -> Self {
         let System { router, jobs, events, .. } = system.clone();
         let disk_threads = Arc::new(Semaphore::new(DISK_THREADS_MAX));
-        let provider = Arc::new(Provider { disk_threads, had_credentials: AtomicBool::new(false) });
+        let (node, peers) = (events.node(), Arc::clone(peers));
+        let provider = Arc::new(Provider { node, peers, disk_threads, had_credentials: AtomicBool::new(false) });
         let (catalog, config) = (sql.restore_catalog(), BackupConfig::default());
-        Self { service: Backups::new(router, jobs, events, cluster, provider, catalog, config), job_runtime }
+        let service = Backups::new(router, jobs, events, cluster, Arc::clone(&provider) as _, catalog, config);
+        Self { service, provider, job_runtime }
     }
 
     /// Runs `request` on the thread of the jobs, where its TLS handshakes and its decoding delay no heartbeats.
@@ -62,6 +86,8 @@ impl NodeBackups {
 }
 
 struct Provider {
+    node: NodeId,
+    peers: Arc<Peers>,
     disk_threads: Arc<Semaphore>,
     /// Whether this node has ever obtained credentials for S3.
     had_credentials: AtomicBool,
@@ -70,13 +96,60 @@ struct Provider {
 impl StorageProvider for Provider {
     fn open<'a>(&'a self, url: &'a str) -> StorageFuture<'a, Arc<dyn Storage>> {
         Box::pin(async move {
-            let storage: Arc<dyn Storage> = match Location::parse(url)? {
-                Location::Directory(root) => Arc::new(Directory::open(root, Arc::clone(&self.disk_threads)).await?),
+            let location = Location::parse(url)?;
+            let url = location.to_string();
+            let storage: Arc<dyn Storage> = match location {
+                Location::NodeLocal(node, _) if node != self.node => {
+                    Arc::new(RemoteDirectory::open(&self.peers, node, url).await?)
+                }
+                Location::Directory(root) | Location::NodeLocal(_, root) => {
+                    Arc::new(Directory::open(root, url, Arc::clone(&self.disk_threads)).await?)
+                }
                 Location::Bucket(location) => Arc::new(Bucket::open(location, &self.had_credentials).await?),
             };
             Ok(storage)
         })
     }
+
+    fn read_key<'a>(&'a self, path: &'a str) -> StorageFuture<'a, BackupKey> {
+        let file = PathBuf::from(path);
+        Box::pin(bounded("read the key", path, on_disk_thread(&self.disk_threads, move || key::read(&file))))
+    }
+
+    fn random(&self) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        SystemRandom::new().fill(&mut bytes).expect("the operating system provides random numbers");
+        bytes
+    }
+
+    fn observe_on_peers<'a>(
+        &'a self,
+        location: &'a BackupLocation,
+        path: &'a str,
+    ) -> BoxFuture<'a, Vec<(NodeId, Result<Observation, StorageError>)>> {
+        Box::pin(async move {
+            let mut results = remote::observe_on_peers(&self.peers, self.node, location, path).await;
+            // Only a plain directory needs another node to confirm it.
+            if !matches!(Location::parse(&location.url), Ok(Location::Directory(_))) {
+                results.retain(|(_, result)| !matches!(result, Err(StorageError::Transient(_))));
+            }
+            results
+        })
+    }
+}
+
+/// Runs `work` on a thread that may block, once fewer than [`DISK_THREADS_MAX`] do.
+async fn on_disk_thread<T: Send + 'static>(
+    threads: &Arc<Semaphore>,
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let permit = Arc::clone(threads).acquire_owned().await.expect("the semaphore is never closed");
+    let task = tokio::task::spawn_blocking(move || {
+        // The thread holds the permit, because it continues after a timeout.
+        let _permit = permit;
+        work()
+    });
+    task.await.map_err(|error| Failure::transient(error.to_string()))?
 }
 
 /// The cause of a failed request to a storage.

@@ -66,7 +66,7 @@ pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Sta
     }
 }
 
-/// Opens a new gRPC connection to `peer` for a snapshot.
+/// Opens a new gRPC connection to `peer` for a snapshot or for backup files.
 pub(super) async fn bulk_channel(peers: &Peers, local_node: &LocalNode, peer: StoreId) -> Result<Channel, Status> {
     connect_as(&peers.dialer, &address(peers, peer)?, &local_node.user_agent(), Traffic::Bulk).await
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_system::RangeIds;
+use flotilla_types::NodeId;
 
-use crate::collection::Collection;
-use crate::{Result, SqlCatalog, StorageProvider};
+use crate::{SqlCatalog, StorageProvider};
 
 /// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +33,7 @@ impl Default for BackupConfig {
 pub(crate) struct Environment {
     pub(crate) router: Router,
     pub(crate) cluster: String,
+    pub(crate) node: NodeId,
     pub(crate) storage: Arc<dyn StorageProvider>,
     pub(crate) sql: Arc<dyn SqlCatalog>,
     pub(crate) range_ids: RangeIds,
@@ -40,10 +41,6 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    pub(crate) async fn open(&self, url: &str) -> Result<Collection> {
-        Ok(Collection(self.storage.open(url).await?))
-    }
-
     pub(crate) fn mono(&self) -> Duration {
         self.router.clock().mono()
     }

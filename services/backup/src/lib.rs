@@ -8,8 +8,12 @@
 //! |---|---|
 //! | `service` | [`Backups`], the entry point |
 //! | `create`, `restore`, `verify` | the three kinds of job; `payload` has their arguments |
+//! | `repair` | the job that repairs coordination state and interrupted restores after a recovery from a lost quorum |
 //! | `schedule` | periodic backups and their retention |
 //! | `collection` | the files at one URL, and the merging of a chain into rows |
+//! | `access` | the checks that a collection belongs to this cluster, and that all nodes see it |
+//! | `encryption` | the key of a collection, and the encryption of one file |
+//! | `loading` | the spans that a restore is writing, which a backup of that time holds only in part |
 //! | `protection`, `throttle` | what a backup keeps from garbage collection, and how fast it runs |
 //!
 //! The crate does no I/O of its own and depends on no async runtime. It reaches the cluster through a
@@ -19,11 +23,15 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod abandoned;
+mod access;
 mod collection;
 mod create;
+mod encryption;
 mod environment;
+mod loading;
 mod payload;
 mod protection;
+mod repair;
 mod restore;
 mod schedule;
 mod service;
@@ -32,12 +40,13 @@ mod storage;
 mod throttle;
 mod verify;
 
-pub use collection::{BackupId, Manifest};
+pub use collection::{BackupId, Manifest, is_collection_path, observe};
+pub use encryption::{BackupKey, KeyId};
 pub use environment::BackupConfig;
 pub use payload::RestoreTarget;
 pub use schedule::{Schedule, ScheduleOptions, Schedules};
 pub use service::Backups;
 pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};
-pub use storage::{Storage, StorageError, StorageFuture, StorageProvider};
+pub use storage::{BackupLocation, FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider};
 
 type Result<T> = std::result::Result<T, flotilla_system::SystemError>;

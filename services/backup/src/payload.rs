@@ -8,26 +8,31 @@ use flotilla_types::{KeySpan, Timestamp};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::{BackupId, PrefixRewrite, Result, TableName};
+use crate::{BackupId, BackupLocation, PrefixRewrite, Result, TableName};
 
 pub(crate) const BACKUP: &str = "backup";
 pub(crate) const RESTORE: &str = "restore";
 pub(crate) const VERIFY: &str = "verify_backup";
 
-/// The arguments of a job that works on the backups at `url`.
+/// The arguments of a job that works on the backups at `location`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Payload<T> {
-    pub(crate) url: String,
+    pub(crate) location: BackupLocation,
     pub(crate) work: T,
 }
 
-pub(crate) fn new_job(kind: &str, description: String, url: &str, work: impl Serialize) -> Result<NewJob> {
-    NewJob::new(kind, description, &Payload { url: url.to_owned(), work })
+pub(crate) fn new_job(
+    kind: &str,
+    description: String,
+    location: &BackupLocation,
+    work: impl Serialize,
+) -> Result<NewJob> {
+    NewJob::new(kind, description, &Payload { location: location.clone(), work })
 }
 
 /// Returns the first of `jobs` that is of one of `kinds` and works on `url`.
 pub(crate) fn find_job<'a>(jobs: &'a [Job], kinds: &[&str], url: &str) -> Option<&'a Job> {
-    let uses_url = |job: &Job| job.payload::<Payload<IgnoredAny>>().is_ok_and(|payload| payload.url == url);
+    let uses_url = |job: &Job| job.payload::<Payload<IgnoredAny>>().is_ok_and(|payload| payload.location.url == url);
     jobs.iter().find(|job| kinds.contains(&job.kind.as_str()) && uses_url(job))
 }
 
@@ -72,6 +77,8 @@ impl fmt::Display for RestoreTarget {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RestoreWork {
     pub(crate) target: RestoreTarget,
+    /// The id of the collection in which the request found `backup`.
+    pub(crate) collection: String,
     /// The backup that covers `as_of`.
     pub(crate) backup: BackupId,
     #[serde(with = "TimestampFields")]
@@ -85,9 +92,17 @@ struct TimestampFields {
     logical: u32,
 }
 
+/// The arguments of a verification.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct VerifyWork {
+    /// The id of the collection in which the request found the backups.
+    pub(crate) collection: String,
+    pub(crate) scope: VerifyScope,
+}
+
 /// The backups to verify.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum VerifyWork {
+pub(crate) enum VerifyScope {
     /// This backup and all older ones.
     UpTo(BackupId),
     /// This backup and those that it builds on.

@@ -10,7 +10,7 @@ use flotilla_system::{auth, policies};
 use flotilla_types::{KeySpan, Protection, RequestId, Timestamp, keys, milliseconds};
 
 use crate::environment::Environment;
-use crate::{BackupId, Result};
+use crate::{BackupId, Result, loading};
 
 const JOB_OWNER_PREFIX: &str = "backup job ";
 
@@ -19,6 +19,7 @@ pub(crate) fn backup_spans() -> Vec<KeySpan> {
     let mut spans = vec![KeySpan::point(auth::catalog_key()), KeySpan::point(policies::key())];
     spans.extend([KeySpan::prefix(keys::SQL), flotilla_coordination::ownership_span(), keys::user_span()]);
     spans.extend(flotilla_coordination::message_spans());
+    spans.push(loading::span());
     spans
 }
 

@@ -18,7 +18,7 @@ use crate::collection::Collection;
 use crate::environment::Environment;
 use crate::payload::{BACKUP, BackupMode, RESTORE, VERIFY, find_job, new_job};
 use crate::protection::Owner;
-use crate::{BackupId, Manifest, Result};
+use crate::{BackupId, BackupLocation, Manifest, Result};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(10)..=DAY.saturating_mul(90);
@@ -32,12 +32,20 @@ const NAME_BYTES_MAX: usize = 63;
 pub struct ScheduleOptions {
     /// Where the backups are stored.
     pub url: String,
+    /// The path of the key file on every node, or `None` if the backups are not encrypted.
+    pub key_file: Option<String>,
     /// The time between two backups, from 10 seconds to 90 days.
     pub interval: Duration,
     /// The time between two full backups. The others are incremental. At least `interval`.
     pub full_interval: Duration,
     /// A chain is deleted when its last backup is this old, unless it is the newest chain. At least `interval`.
     pub retention: Duration,
+}
+
+impl ScheduleOptions {
+    pub(crate) fn location(&self) -> BackupLocation {
+        BackupLocation { url: self.url.clone(), key_file: self.key_file.clone() }
+    }
 }
 
 /// A schedule and its state. Times are in nanoseconds since the Unix epoch.
@@ -75,7 +83,7 @@ pub(crate) async fn read(env: &Environment, deadline: Duration) -> Result<Schedu
     Ok(records::get(&env.router, &key(), deadline).await?.unwrap_or_default())
 }
 
-fn validate(name: &str, options: &ScheduleOptions) -> Result<()> {
+pub(crate) fn validate(name: &str, options: &ScheduleOptions) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     let interval = format_duration(options.interval);
     let message = if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
@@ -104,6 +112,7 @@ fn check_conflicts(schedules: &Schedules, name: &str, url: &str) -> Result<()> {
     }
 }
 
+/// Stores a schedule whose options have passed [`validate`].
 pub(crate) async fn set(
     env: &Environment,
     events: &EventLog,
@@ -111,7 +120,6 @@ pub(crate) async fn set(
     options: &ScheduleOptions,
     deadline: Duration,
 ) -> Result<Schedule> {
-    validate(name, options)?;
     records::transact(&env.router, deadline, |txn| async move {
         let mut schedules: Schedules = txn.get_for_update(&key()).await?.unwrap_or_default();
         if let Some(unchanged) = schedules.get(name).filter(|schedule| schedule.options == *options) {
@@ -167,7 +175,7 @@ async fn start(env: &Environment, jobs: &Jobs, name: &str, now: u64) -> Result<(
         }
         // Jobs start with varying delays. Without the margin, full backups would often come one interval late.
         let mode = BackupMode::Scheduled { name: name.to_owned(), full_after: full_interval - interval / 2 };
-        let job = new_job(BACKUP, format!("backup to {url} for schedule {name}"), url, mode)?;
+        let job = new_job(BACKUP, format!("backup to {url} for schedule {name}"), &schedule.options.location(), mode)?;
         schedule.last_job = Some(jobs.create_in(&txn, job).await?.id);
         // Missed runs are skipped, and the later ones keep their times.
         let interval = nanoseconds(interval);
@@ -233,8 +241,9 @@ pub(crate) async fn after_backup(
     })
 }
 
-/// Deletes the chains that end before `cutoff` and have the same schedule and cluster as `newest`. Does nothing while a
-/// job of this cluster reads the collection. Returns the number of deleted backups.
+/// Deletes the chains that end before `cutoff` and have the same schedule as `newest`. Keeps a backup whose manifest is
+/// damaged or from another collection. Does nothing while a job of this cluster reads the collection. Returns the
+/// number of deleted backups.
 async fn delete_expired(
     env: &Environment,
     jobs: &Jobs,
@@ -250,7 +259,7 @@ async fn delete_expired(
         let is_recent = std::mem::take(&mut keeps_previous) || id.timestamp() >= cutoff;
         match manifest {
             Err(_) => keeps_previous = is_recent,
-            Ok(other) if is_recent || other.schedule != newest.schedule || other.cluster != newest.cluster => {
+            Ok(other) if is_recent || other.schedule != newest.schedule => {
                 needed_chains.insert(other.full);
             }
             Ok(other) => expired.extend((!needed_chains.contains(&other.full)).then_some(id)),

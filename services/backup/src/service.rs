@@ -8,18 +8,20 @@ use std::time::Duration;
 use flotilla_kv::{KvError, Router};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{Job, JobId, JobRunner, Jobs, NewJob};
+use flotilla_system::repair::REPAIR_SERVICES;
 use flotilla_system::{RangeIds, SystemError, records};
 use flotilla_types::{ClusterId, ClusterVersion, KeySpan, Limits, RequestId, Timestamp, keys};
 
 use crate::collection::{Collection, format_time};
 use crate::create::BackupJob;
 use crate::environment::Environment;
-use crate::payload::{BACKUP, BackupMode, RESTORE, RestoreWork, VERIFY, VerifyWork, find_job, new_job};
+use crate::payload::{BACKUP, BackupMode, RESTORE, RestoreWork, VERIFY, VerifyScope, VerifyWork, find_job, new_job};
+use crate::repair::RepairJob;
 use crate::restore::RestoreJob;
 use crate::verify::VerifyJob;
 use crate::{
-    BackupConfig, BackupId, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions, Schedules, SqlCatalog,
-    StorageProvider, schedule,
+    BackupConfig, BackupId, BackupLocation, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions, Schedules,
+    SqlCatalog, StorageProvider, access, schedule,
 };
 
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,8 +32,9 @@ const NAME_BYTES_MAX: usize = 1024;
 
 /// One node's handle to backups, restores and schedules. Cloning is cheap.
 ///
-/// All methods fail if the system range is unavailable. Those that take a URL also fail with the errors of the
-/// storage. A method that starts a job does so at most once per `request`.
+/// All methods fail if the system range is unavailable. Those that take a location also fail with the errors of the
+/// storage, and with `Rejected` if the nodes do not share the storage or the key, or if the key does not fit the
+/// backups. A method that starts a job does so at most once per `request`.
 #[derive(Clone)]
 pub struct Backups {
     env: Arc<Environment>,
@@ -51,8 +54,8 @@ impl Backups {
         sql: Arc<dyn SqlCatalog>,
         config: BackupConfig,
     ) -> Self {
-        let (cluster, range_ids) = (cluster.to_string(), RangeIds::default());
-        Self { env: Arc::new(Environment { router, cluster, storage, sql, range_ids, config }), jobs, events }
+        let (cluster, node, range_ids) = (cluster.to_string(), events.node(), RangeIds::default());
+        Self { env: Arc::new(Environment { router, cluster, node, storage, sql, range_ids, config }), jobs, events }
     }
 
     /// Returns a handle whose events name `user` as their cause.
@@ -61,35 +64,46 @@ impl Backups {
         Self { env: Arc::clone(&self.env), jobs: self.jobs.for_user(user), events: self.events.for_user(user) }
     }
 
-    /// Lets this node run the jobs `backup`, `restore` and `verify_backup`.
+    /// Lets this node run the jobs `backup`, `restore`, `verify_backup` and `repair_services`.
     pub fn register_jobs(&self, runner: &mut JobRunner) {
         runner.register(BACKUP, BackupJob(Arc::clone(&self.env)));
         runner.register(RESTORE, RestoreJob(Arc::clone(&self.env)));
         runner.register(VERIFY, VerifyJob(Arc::clone(&self.env)));
+        runner.register(REPAIR_SERVICES, RepairJob(Arc::clone(&self.env)));
     }
 
     /// Starts a backup of the cluster. It includes all writes that were acknowledged before this call.
     ///
     /// # Errors
-    /// Returns `Rejected` if another backup to `url` has not finished.
-    pub async fn create(&self, request: RequestId, url: &str, incremental: bool, deadline: Duration) -> Result<Job> {
-        let collection = self.before(deadline, self.open(url)).await?;
-        let url = collection.url();
+    /// Returns `Rejected` if the URL belongs to another cluster, or another backup to it has not finished.
+    pub async fn create(
+        &self,
+        request: RequestId,
+        location: impl Into<BackupLocation>,
+        incremental: bool,
+        deadline: Duration,
+    ) -> Result<Job> {
+        let location = self.claim(location.into(), incremental, deadline).await?;
+        let url = location.url.as_str();
         let job = if incremental {
-            new_job(BACKUP, format!("incremental backup to {url}"), url, BackupMode::Incremental)?
+            new_job(BACKUP, format!("incremental backup to {url}"), &location, BackupMode::Incremental)?
         } else {
-            new_job(BACKUP, format!("full backup to {url}"), url, BackupMode::Full)?
+            new_job(BACKUP, format!("full backup to {url}"), &location, BackupMode::Full)?
         };
         self.start(request, &job, Some(url), deadline).await
     }
 
-    /// Lists the backups at `url`, oldest first. A missing or damaged manifest is listed with its error.
+    /// Lists the backups at `location`, oldest first. A missing or damaged manifest is listed with its error.
     ///
     /// # Errors
     /// See [`Backups`].
-    pub async fn list(&self, url: &str, deadline: Duration) -> Result<Vec<(BackupId, Result<Manifest>)>> {
+    pub async fn list(
+        &self,
+        location: impl Into<BackupLocation>,
+        deadline: Duration,
+    ) -> Result<Vec<(BackupId, Result<Manifest>)>> {
         let list = async {
-            let collection = self.open(url).await?;
+            let collection = self.open(location.into()).await?;
             let mut ids = collection.ids().await?;
             ids.extend(collection.latest().await?);
             collection.manifests(ids).await
@@ -104,17 +118,18 @@ impl Backups {
     pub async fn verify(
         &self,
         request: RequestId,
-        url: &str,
+        location: impl Into<BackupLocation>,
         as_of: Option<Timestamp>,
         deadline: Duration,
     ) -> Result<Job> {
         let describe = async {
-            let collection = self.open(url).await?;
-            let work = match as_of {
-                Some(at) => VerifyWork::Chain(collection.covering(at).await?.id),
-                None => VerifyWork::UpTo(collection.require_latest().await?),
+            let collection = self.open(location.into()).await?;
+            let scope = match as_of {
+                Some(at) => VerifyScope::Chain(collection.covering(at).await?.id),
+                None => VerifyScope::UpTo(collection.require_latest().await?),
             };
-            new_job(VERIFY, format!("verify the backups in {}", collection.url()), collection.url(), work)
+            let work = VerifyWork { collection: collection.id()?.to_owned(), scope };
+            new_job(VERIFY, format!("verify the backups in {}", collection.url()), collection.location(), work)
         };
         self.start(request, &self.before(deadline, describe).await?, None, deadline).await
     }
@@ -126,22 +141,25 @@ impl Backups {
     pub async fn restore(
         &self,
         request: RequestId,
-        url: &str,
+        location: impl Into<BackupLocation>,
         target: RestoreTarget,
         as_of: Option<Timestamp>,
         deadline: Duration,
     ) -> Result<Job> {
         validate_target(&target)?;
         let describe = async {
-            let collection = self.open(url).await?;
+            let collection = self.open(location.into()).await?;
             let manifest = match as_of {
                 Some(at) => collection.covering(at).await?,
                 None => collection.manifest(collection.require_latest().await?).await?,
             };
             self.env.router.require_version(ClusterVersion(manifest.cluster_version))?;
             let (url, as_of) = (collection.url(), as_of.unwrap_or(manifest.id.timestamp()));
-            let description = format!("restore {target} from {url} as of {}", format_time(as_of));
-            new_job(RESTORE, description, url, RestoreWork { target, backup: manifest.id, as_of })
+            let origin = (manifest.cluster != self.env.cluster).then(|| format!(" of cluster {}", manifest.cluster));
+            let (origin, time) = (origin.unwrap_or_default(), format_time(as_of));
+            let description = format!("restore {target} from {url}{origin} as of {time}");
+            let work = RestoreWork { target, collection: manifest.collection, backup: manifest.id, as_of };
+            new_job(RESTORE, description, collection.location(), work)
         };
         self.start(request, &self.before(deadline, describe).await?, None, deadline).await
     }
@@ -149,9 +167,10 @@ impl Backups {
     /// Creates or changes a schedule, whose next backup is then due at once. The same options again have no effect.
     ///
     /// # Errors
-    /// Returns `Invalid` for a bad name or interval, and `Rejected` if another schedule has the same URL.
+    /// Returns `Invalid` for a bad name or interval, and `Rejected` if another cluster or schedule has the URL.
     pub async fn set_schedule(&self, name: &str, options: ScheduleOptions, deadline: Duration) -> Result<Schedule> {
-        let url = self.before(deadline, self.open(&options.url)).await?.url().to_owned();
+        schedule::validate(name, &options)?;
+        let url = self.claim(options.location(), false, deadline).await?.url;
         schedule::set(&self.env, &self.events, name, &ScheduleOptions { url, ..options }, deadline).await
     }
 
@@ -185,12 +204,20 @@ impl Backups {
         }
     }
 
-    async fn open(&self, url: &str) -> Result<Collection> {
-        check_length("the URL", url.as_bytes(), NAME_BYTES_MAX)?;
-        self.env.open(url).await
+    async fn open(&self, location: BackupLocation) -> Result<Collection> {
+        validate_location(&location)?;
+        access::open_for_reading(&self.env, &location).await
     }
 
-    /// Limits a sequence of reads from the storage to `deadline`.
+    /// Makes the checks of a backup job, so that a mistake fails the request. Returns the canonical location.
+    async fn claim(&self, location: BackupLocation, incremental: bool, deadline: Duration) -> Result<BackupLocation> {
+        validate_location(&location)?;
+        let (collection, _) =
+            self.before(deadline, access::open_for_writing(&self.env, &location, incremental)).await?;
+        Ok(collection.location().clone())
+    }
+
+    /// Limits a sequence of requests to the storage to `deadline`.
     async fn before<T>(&self, deadline: Duration, reads: impl Future<Output = Result<T>>) -> Result<T> {
         let message = "the storage of the backups did not respond: check that the nodes can reach it".to_owned();
         self.env.router.before(deadline, reads).await.ok_or(KvError::DeadlineExceeded { message })?
@@ -233,6 +260,11 @@ fn check_length(subject: &str, value: &[u8], max: usize) -> Result<()> {
         return Err(SystemError::Invalid(format!("{subject} has {} bytes, but the limit is {max}", value.len())));
     }
     Ok(())
+}
+
+fn validate_location(location: &BackupLocation) -> Result<()> {
+    check_length("the URL", location.url.as_bytes(), NAME_BYTES_MAX)?;
+    check_length("the path of the key file", location.key_file.as_deref().unwrap_or("").as_bytes(), NAME_BYTES_MAX)
 }
 
 fn validate_target(target: &RestoreTarget) -> Result<()> {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::collection::{Collection, DataFile};
 use crate::environment::Environment;
-use crate::payload::{Payload, VerifyWork};
-use crate::{BackupId, Result};
+use crate::payload::{Payload, VerifyScope, VerifyWork};
+use crate::{BackupId, Result, access};
 
 const CONCURRENT_READS: usize = 4;
 /// The number of damaged files that the job's error names. The node's log has all of them.
@@ -61,10 +61,11 @@ impl JobKind for VerifyJob {
 }
 
 async fn run(env: &Environment, context: &JobContext) -> Result<()> {
-    let Payload { url, work } = context.job().payload()?;
-    let collection = &env.open(&url).await?;
+    let Payload::<VerifyWork> { location, work } = context.job().payload()?;
+    let collection = &access::reopen(env, &location, &work.collection).await?;
+    let unchecked = access::check_shared_if_writable(env, collection).await?;
     let mut checkpoint: Checkpoint = context.job().checkpoint()?.unwrap_or_default();
-    let (ids, mut is_checkpoint_due) = (select(collection, work).await?, env.checkpoint_timer());
+    let (ids, mut is_checkpoint_due) = (select(collection, work.scope).await?, env.checkpoint_timer());
     for (position, &id) in ids.iter().enumerate() {
         if Some(id) <= checkpoint.last_checked {
             continue;
@@ -91,14 +92,19 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         (1, _) => return Err(SystemError::Rejected(reported)),
         (count, _) => return Err(SystemError::Rejected(format!("{count} files are damaged, including:\n{reported}"))),
     };
+    let status = Vec::from_iter([status].into_iter().chain(unchecked.note())).join("; ");
     context.update(JobUpdate::default().progress(1.0, status).finish()).await
 }
 
 /// Returns the backups to check, including those that others build on but whose manifests are missing.
-async fn select(collection: &Collection, work: VerifyWork) -> Result<BTreeSet<BackupId>> {
-    match work {
-        VerifyWork::Chain(id) => Ok(collection.chain(id).await?.iter().map(|manifest| manifest.id).collect()),
-        VerifyWork::UpTo(last) => {
+async fn select(collection: &Collection, scope: VerifyScope) -> Result<BTreeSet<BackupId>> {
+    match scope {
+        VerifyScope::Chain(id) => {
+            // A restore fails on this too.
+            collection.check_unmixed().await?;
+            Ok(collection.chain(id).await?.iter().map(|manifest| manifest.id).collect())
+        }
+        VerifyScope::UpTo(last) => {
             let mut ids: BTreeSet<_> = collection.ids().await?.range(..last).copied().chain([last]).collect();
             for (_, manifest) in collection.manifests(ids.clone()).await? {
                 ids.extend(manifest.ok().filter(|manifest| !manifest.is_full()).map(|manifest| manifest.start));

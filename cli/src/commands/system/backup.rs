@@ -21,13 +21,13 @@ const SCHEDULE_COLUMNS: [&str; 9] =
 
 pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     match command {
-        BackupCommand::Create { url, incremental, no_wait } => {
+        BackupCommand::Create { location, incremental, no_wait } => {
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
-            report_job(client, &client.create_backup(&url, kind).await?, no_wait, output).await
+            report_job(client, &client.create_backup(location, kind).await?, no_wait, output).await
         }
-        BackupCommand::Ls { url } => list_backups(client.backups(&url).await?, output),
-        BackupCommand::Verify { url, as_of, no_wait } => {
-            report_job(client, &client.verify_backups(&url, as_of).await?, no_wait, output).await
+        BackupCommand::Ls { location } => list_backups(client.backups(location).await?, output),
+        BackupCommand::Verify { location, as_of, no_wait } => {
+            report_job(client, &client.verify_backups(location, as_of).await?, no_wait, output).await
         }
         BackupCommand::Schedule(command) => schedule(client, command, output).await,
     }
@@ -43,7 +43,7 @@ pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<
         },
         _ => RestoreTarget::Span(args.encoding.span(&args.span)?),
     };
-    report_job(client, &client.restore(&args.url, target, args.as_of).await?, args.no_wait, output).await
+    report_job(client, &client.restore(args.location, target, args.as_of).await?, args.no_wait, output).await
 }
 
 /// Prints a job that has just started, or waits for it and prints its result.
@@ -108,9 +108,10 @@ fn backup_object(backup: &v1::Backup) -> Value {
 
 async fn schedule(client: &Client, command: ScheduleCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let schedules = match command {
-        ScheduleCommand::Set { name, url, every, full_every, retain } => {
+        ScheduleCommand::Set { name, location, every, full_every, retain } => {
             let full_interval = full_every.unwrap_or(every.max(DAY));
-            let options = ScheduleOptions { url, interval: every, full_interval, retention: retain };
+            let options =
+                ScheduleOptions { location: location.into(), interval: every, full_interval, retention: retain };
             vec![client.set_backup_schedule(&name, options).await?]
         }
         ScheduleCommand::Ls => client.backup_schedules().await?,
@@ -129,6 +130,7 @@ fn schedule_object(schedule: &v1::BackupSchedule) -> Value {
     json!({
         "schedule": schedule.name,
         "url": schedule.url,
+        "key_file": schedule.key_file,
         "every": interval(schedule.interval_ms),
         "full_every": interval(schedule.full_interval_ms),
         "retain": interval(schedule.retention_ms),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_backup::{
-    BackupId, Backups, Manifest, PrefixRewrite, RestoreTarget, Schedule, ScheduleOptions, TableName,
+    BackupId, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreTarget, Schedule, ScheduleOptions, TableName,
 };
 use flotilla_proto::v1::backups_client::BackupsClient;
 use flotilla_proto::v1::restore_backup_request::Target;
@@ -85,9 +85,11 @@ impl BackupService {
     }
 }
 
-/// Describes a request in the audit log. Fails without doing so if `url` is invalid, as it may then hold credentials.
-fn check_and_audit<M: std::fmt::Debug>(request: &Request<M>, url: &str) -> Result<(), Status> {
-    Location::parse(url).map_err(|error| system_status(&error.into()))?;
+/// Describes a request in the audit log. Fails without doing so if `url` or `key_file` is invalid, as it may then hold
+/// a secret.
+fn check_and_audit<M: std::fmt::Debug>(request: &Request<M>, url: &str, key_file: Option<&str>) -> Result<(), Status> {
+    let checked = Location::parse(url).and_then(|url| key_file.map_or(Ok(()), |path| url.check_key_file(path)));
+    checked.map_err(|error| system_status(&error.into()))?;
     audit::describe_message(request);
     Ok(())
 }
@@ -95,48 +97,53 @@ fn check_and_audit<M: std::fmt::Debug>(request: &Request<M>, url: &str) -> Resul
 #[tonic::async_trait]
 impl backups_server::Backups for BackupService {
     async fn create(&self, mut request: Request<v1::CreateBackupRequest>) -> RpcResult<v1::Job> {
-        check_and_audit(&request, &request.get_ref().url)?;
+        check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
         let local = |backups: Backups, request: v1::CreateBackupRequest, on: OnDriver| async move {
-            backups.create(id, &request.url, request.incremental, on.deadline).await.map(job_message)
+            let location = BackupLocation { url: request.url, key_file: request.key_file };
+            backups.create(id, location, request.incremental, on.deadline).await.map(job_message)
         };
         self.run(request, local, |mut stub, r| async move { stub.create(r).await }).await
     }
 
     async fn list(&self, request: Request<v1::ListBackupsRequest>) -> RpcResult<v1::ListBackupsResponse> {
-        check_and_audit(&request, &request.get_ref().url)?;
+        check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let local = |backups: Backups, request: v1::ListBackupsRequest, on: OnDriver| async move {
-            let listed = backups.list(&request.url, on.deadline).await?.into_iter();
+            let location = BackupLocation { url: request.url, key_file: request.key_file };
+            let listed = backups.list(location, on.deadline).await?.into_iter();
             Ok(v1::ListBackupsResponse { backups: listed.map(|(id, manifest)| backup_message(id, manifest)).collect() })
         };
         self.run(request, local, |mut stub, r| async move { stub.list(r).await }).await
     }
 
     async fn verify(&self, mut request: Request<v1::VerifyBackupsRequest>) -> RpcResult<v1::Job> {
-        check_and_audit(&request, &request.get_ref().url)?;
+        check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
         let local = |backups: Backups, request: v1::VerifyBackupsRequest, on: OnDriver| async move {
-            backups.verify(id, &request.url, request.as_of.map(Into::into), on.deadline).await.map(job_message)
+            let location = BackupLocation { url: request.url, key_file: request.key_file };
+            backups.verify(id, location, request.as_of.map(Into::into), on.deadline).await.map(job_message)
         };
         self.run(request, local, |mut stub, r| async move { stub.verify(r).await }).await
     }
 
     async fn restore(&self, mut request: Request<v1::RestoreBackupRequest>) -> RpcResult<v1::Job> {
-        check_and_audit(&request, &request.get_ref().url)?;
+        check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let id = self.ensure_id(&mut request, |message| &mut message.request_id)?;
         let target = self.parse_target(request.get_ref().target.clone())?;
         let local = |backups: Backups, request: v1::RestoreBackupRequest, on: OnDriver| {
             let (target, as_of) = (target.clone(), request.as_of.map(Into::into));
-            async move { backups.restore(id, &request.url, target, as_of, on.deadline).await.map(job_message) }
+            let location = BackupLocation { url: request.url, key_file: request.key_file };
+            async move { backups.restore(id, location, target, as_of, on.deadline).await.map(job_message) }
         };
         self.run(request, local, |mut stub, r| async move { stub.restore(r).await }).await
     }
 
     async fn set_schedule(&self, request: Request<v1::SetScheduleRequest>) -> RpcResult<v1::BackupSchedule> {
-        check_and_audit(&request, &request.get_ref().url)?;
+        check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let local = |backups: Backups, request: v1::SetScheduleRequest, on: OnDriver| async move {
             let options = ScheduleOptions {
                 url: request.url,
+                key_file: request.key_file,
                 interval: Duration::from_millis(request.interval_ms),
                 full_interval: Duration::from_millis(request.full_interval_ms),
                 retention: Duration::from_millis(request.retention_ms),
@@ -190,6 +197,7 @@ fn schedule_message(name: String, schedule: Schedule, now: u64) -> v1::BackupSch
         name,
         overdue: schedule.is_overdue(now),
         url: schedule.options.url,
+        key_file: schedule.options.key_file,
         interval_ms: milliseconds(schedule.options.interval),
         full_interval_ms: milliseconds(schedule.options.full_interval),
         retention_ms: milliseconds(schedule.options.retention),

@@ -5,12 +5,21 @@
 //! ```
 //!
 //! Integers are big-endian. The payload of a data file is a list of [`Version`]s, and that of any other file is JSON.
+//!
+//! An encrypted file wraps such a file. Its own checksum tells an accident from tampering and from a wrong key.
+//!
+//! ```text
+//!  "FLOTENC1" │ CRC-32C of the rest (u32) │ the encrypted file (encryption.rs)
+//! ```
 
 use bytes::Bytes;
 use flotilla_types::{Key, RecordError, RecordReader, RecordWriter, Timestamp};
 use thiserror::Error;
 
+use crate::encryption::{BackupKey, DecryptError};
+
 const MAGIC: &[u8] = b"FLOTILLA";
+const ENCRYPTED_MAGIC: &[u8] = b"FLOTENC1";
 const FORMAT_VERSION: u8 = 1;
 /// LZ4 cannot compress by more than this factor.
 const COMPRESSION_RATIO_MAX: usize = 255;
@@ -26,8 +35,26 @@ pub(crate) enum Damage {
     Truncated { actual: u64, expected: u64 },
     #[error("is corrupt: its checksum does not match")]
     Checksum,
-    #[error("is corrupt, or was written by a newer release: {0}")]
+    #[error("is corrupt, or was written by another release: {0}")]
     Malformed(String),
+    #[error("belongs to another collection of backups")]
+    Foreign,
+    #[error("is encrypted")]
+    Encrypted,
+    #[error("is not encrypted")]
+    NotEncrypted,
+    #[error(transparent)]
+    Decrypt(#[from] DecryptError),
+}
+
+impl Damage {
+    /// Returns whether the file may be an intact one of another collection.
+    pub(super) const fn is_foreign(&self) -> bool {
+        matches!(
+            self,
+            Self::Foreign | Self::Encrypted | Self::NotEncrypted | Self::Decrypt(DecryptError::OtherKey { .. })
+        )
+    }
 }
 
 impl From<RecordError> for Damage {
@@ -56,15 +83,36 @@ impl Version {
 pub(super) fn pack(payload: &[u8]) -> Bytes {
     let length = u32::try_from(payload.len()).expect("a backup file holds a few megabytes");
     let body = RecordWriter::new(FORMAT_VERSION).u32(length).bytes(&lz4_flex::block::compress(payload)).finish();
-    [MAGIC, &crc32c::crc32c(&body).to_be_bytes(), &body].concat().into()
+    add_header(MAGIC, &body)
 }
 
-/// Checks a file and returns its payload.
-pub(super) fn unpack(file: &[u8]) -> Result<Bytes, Damage> {
-    let (checksum, body) = file.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk).ok_or(Damage::Checksum)?;
-    if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
-        return Err(Damage::Checksum);
+/// Encrypts the result of [`pack`] for `path`. `salt` must be random.
+pub(super) fn encrypt(key: &BackupKey, salt: &[u8; 32], path: &str, packed: &[u8]) -> Bytes {
+    add_header(ENCRYPTED_MAGIC, &key.encrypt(salt, path, packed))
+}
+
+fn add_header(magic: &[u8], body: &[u8]) -> Bytes {
+    [magic, &crc32c::crc32c(body).to_be_bytes(), body].concat().into()
+}
+
+fn checked_body<'a>(magic: &[u8], file: &'a [u8]) -> Result<&'a [u8], Damage> {
+    let (checksum, body) = file.strip_prefix(magic).and_then(<[u8]>::split_first_chunk).ok_or(Damage::Checksum)?;
+    if crc32c::crc32c(body) == u32::from_be_bytes(*checksum) { Ok(body) } else { Err(Damage::Checksum) }
+}
+
+/// Checks the file at `path` and returns its payload. The caller's `key` decides whether the file must be encrypted:
+/// if the file decided, anybody with write access could substitute one that is not.
+pub(super) fn decode(key: Option<&BackupKey>, path: &str, file: &[u8]) -> Result<Bytes, Damage> {
+    match key {
+        None if file.starts_with(ENCRYPTED_MAGIC) => Err(Damage::Encrypted),
+        None => unpack(file),
+        Some(_) if file.starts_with(MAGIC) => Err(Damage::NotEncrypted),
+        Some(key) => unpack(&key.decrypt(path, checked_body(ENCRYPTED_MAGIC, file)?)?),
     }
+}
+
+fn unpack(file: &[u8]) -> Result<Bytes, Damage> {
+    let body = checked_body(MAGIC, file)?;
     let mut record = RecordReader::new("backup file", FORMAT_VERSION, body)?;
     let (length, block) = (record.u32()? as usize, record.bytes()?);
     record.end()?;

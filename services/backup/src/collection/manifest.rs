@@ -56,6 +56,8 @@ pub struct Manifest {
     pub full: BackupId,
     /// The number of incremental backups in the chain, up to and including this one.
     pub incrementals: u32,
+    /// The id of the collection to which the backup was written.
+    pub collection: String,
     /// The id of the cluster that was backed up.
     pub cluster: String,
     /// The version of that cluster. An older cluster may not understand its records.

@@ -1,18 +1,22 @@
-//! A *collection* is the set of backups at one URL.
+//! A *collection* is the set of backups at one URL. They are all from one cluster, and have the same key or none.
 //!
 //! ```text
+//!  COLLECTION                the random id of the collection, and the cluster that it belongs to
 //!  LATEST                    the id of the newest backup, so that the loss of its manifest is noticed
 //!  manifests/ID              one per finished backup; refers to its last index file
 //!  data/ID/NAME.index        lists data files with their keys and checksums; refers to the previous index file
 //!  data/ID/NAME.data         MVCC versions
+//!  probes/NAME               exists briefly, to check that all nodes see the collection
 //! ```
 //!
 //! A file is written before anything refers to it. Index and data files have unique names, so two owners of a job never
-//! overwrite each other's. Every read checks the file's checksum.
+//! overwrite each other's. Every read checks the file's checksum, and authenticates it if there is a key.
 
 mod format;
+mod identity;
 mod manifest;
 mod merge;
+mod probe;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,25 +25,46 @@ use bytes::Bytes;
 use flotilla_system::SystemError;
 use flotilla_types::{KeySpan, RequestId, Timestamp};
 use futures::{StreamExt, TryStreamExt, stream};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use self::format::Damage;
 pub(crate) use self::format::Version;
+use self::identity::Identity;
 use self::manifest::IndexFile;
 pub use self::manifest::{BackupId, Manifest};
 pub(crate) use self::manifest::{DataFile, FileRef, IndexEntry, Layer, format_time};
 pub(crate) use self::merge::{BackupView, RowReader};
-use crate::{Result, Storage};
+pub use self::probe::observe;
+use crate::encryption::DecryptError;
+use crate::{BackupKey, BackupLocation, FileSizes, KeyId, Result, Storage, StorageError, StorageProvider};
 
-const LATEST: &str = "LATEST";
+const IDENTITY: &str = "COLLECTION";
+pub(crate) const LATEST: &str = "LATEST";
 const MANIFESTS: &str = "manifests";
+const PROBES: &str = "probes";
 /// Maximum number of concurrent reads of manifests, and of concurrent deletions.
 const SMALL_REQUESTS_MAX: usize = 16;
 
 /// The backups at one URL. Cloning is cheap. A missing or damaged file is reported as [`SystemError::Rejected`].
 #[derive(Clone)]
-pub(crate) struct Collection(pub(crate) Arc<dyn Storage>);
+pub(crate) struct Collection {
+    storage: Arc<dyn Storage>,
+    provider: Arc<dyn StorageProvider>,
+    /// Has the canonical URL.
+    location: BackupLocation,
+    key: Option<Arc<BackupKey>>,
+    /// `None` before [`Self::identify`], and if no cluster has claimed the URL.
+    identity: Option<Identity>,
+}
+
+/// The content of the file `LATEST`. It exists before the first manifest does, so its absence is damage.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Latest {
+    collection: String,
+    backup: Option<BackupId>,
+}
 
 /// The content of all index files of one backup.
 #[derive(Default)]
@@ -62,32 +87,71 @@ fn data_directory(id: BackupId) -> String {
     format!("data/{id}")
 }
 
-fn pack_json(value: &impl Serialize) -> Bytes {
-    format::pack(&serde_json::to_vec(value).expect("the metadata of a backup has a JSON representation"))
+/// Returns whether a collection can have a file or a directory at `path`.
+#[must_use]
+pub fn is_collection_path(path: &str) -> bool {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        [IDENTITY | LATEST | MANIFESTS | PROBES] => true,
+        [MANIFESTS | "data", id] | ["data", id, _] => BackupId::parse(id).is_some(),
+        [PROBES, name] => name.parse::<RequestId>().is_ok(),
+        _ => false,
+    }
 }
 
 /// Reading.
 impl Collection {
+    /// Reads the key and opens the storage, but reads no file of the collection. See [`Self::identify`].
+    pub(crate) async fn connect(
+        provider: &Arc<dyn StorageProvider>,
+        location: &BackupLocation,
+    ) -> std::result::Result<Self, StorageError> {
+        let key = match &location.key_file {
+            Some(path) => Some(Arc::new(provider.read_key(path).await?)),
+            None => None,
+        };
+        let storage = provider.open(&location.url).await?;
+        let location = BackupLocation { url: storage.url().to_owned(), key_file: location.key_file.clone() };
+        Ok(Self { storage, provider: Arc::clone(provider), location, key, identity: None })
+    }
+
     pub(crate) fn url(&self) -> &str {
-        self.0.url()
+        &self.location.url
+    }
+
+    pub(crate) const fn location(&self) -> &BackupLocation {
+        &self.location
+    }
+
+    pub(crate) fn key_id(&self) -> Option<KeyId> {
+        self.key.as_deref().map(BackupKey::id)
     }
 
     fn damaged(&self, path: &str, damage: &Damage) -> SystemError {
-        let advice = match damage {
-            Damage::Missing => "check that all nodes see the same files there, or use another backup",
+        let advice = match (damage, path) {
+            (Damage::Missing, _) => "check that all nodes see the same files there, or use another backup",
+            (Damage::Encrypted, IDENTITY) => "pass the key of these backups with --key-file, or use another URL",
+            (Damage::NotEncrypted, IDENTITY) => {
+                "if these backups were encrypted, somebody has replaced them; otherwise omit --key-file to use them, \
+                 and use another URL for encrypted backups"
+            }
+            (Damage::Decrypt(DecryptError::OtherKey { .. }), IDENTITY) => {
+                "pass the key of these backups with --key-file, and use another URL for a new key"
+            }
+            (_, IDENTITY) => "it holds no data: replace it with an intact copy, or delete it",
+            _ if damage.is_foreign() => "check --key-file, and remove any files that were copied from other backups",
             _ => "replace it with an intact copy, or use another backup",
         };
         SystemError::Rejected(format!("the backup file {path} in {} {damage}; {advice}", self.url()))
     }
 
     async fn read(&self, path: &str) -> Result<Bytes> {
-        let content = self.0.get(path).await?.ok_or_else(|| self.damaged(path, &Damage::Missing))?;
+        let content = self.storage.get(path).await?.ok_or_else(|| self.damaged(path, &Damage::Missing))?;
         metrics::counter!("flotilla_backup_read_bytes_total").increment(content.len() as u64);
         Ok(content)
     }
 
     /// Reads a file, and checks its size and checksum.
-    pub(crate) async fn read_checked(&self, file: &FileRef) -> Result<Bytes> {
+    async fn read_checked(&self, file: &FileRef) -> Result<Bytes> {
         let content = self.read(&file.path).await?;
         let (actual, expected) = (content.len() as u64, file.bytes);
         if actual < expected {
@@ -99,41 +163,69 @@ impl Collection {
         Ok(content)
     }
 
+    fn payload(&self, path: &str, content: &[u8]) -> std::result::Result<Bytes, Damage> {
+        let payload = format::decode(self.key.as_deref(), path, content);
+        if matches!(payload, Err(Damage::Decrypt(DecryptError::NotAuthentic))) {
+            metrics::counter!("flotilla_backup_authentication_failures_total").increment(1);
+        }
+        payload
+    }
+
+    fn parse_json<T: DeserializeOwned>(&self, path: &str, content: &[u8]) -> std::result::Result<T, Damage> {
+        serde_json::from_slice(&self.payload(path, content)?).map_err(|error| Damage::Malformed(error.to_string()))
+    }
+
     fn decode_json<T: DeserializeOwned>(&self, path: &str, content: &[u8]) -> Result<T> {
-        let parse = |json: Bytes| serde_json::from_slice(&json).map_err(|error| Damage::Malformed(error.to_string()));
-        format::unpack(content).and_then(parse).map_err(|damage| self.damaged(path, &damage))
+        self.parse_json(path, content).map_err(|damage| self.damaged(path, &damage))
     }
 
     /// Returns the ids of the manifests that exist.
     pub(crate) async fn ids(&self) -> Result<BTreeSet<BackupId>> {
-        Ok(self.0.list(MANIFESTS).await?.iter().filter_map(|name| BackupId::parse(name)).collect())
+        Ok(self.storage.list(MANIFESTS).await?.keys().filter_map(|name| BackupId::parse(name)).collect())
     }
 
     /// Returns the id of the newest backup, even if its manifest was lost, or `None` if there are no backups.
     pub(crate) async fn latest(&self) -> Result<Option<BackupId>> {
-        let recorded = self.0.get(LATEST).await?.map(|content| self.decode_json(LATEST, &content)).transpose();
-        let recorded = recorded.map_err(|_| {
-            let url = self.url();
-            SystemError::Rejected(format!("the backup file {LATEST} in {url} is corrupt; it holds no data: delete it"))
-        })?;
-        // `LATEST` is written after the manifest, so it may be behind.
-        Ok(self.ids().await?.pop_last().max(recorded))
+        let listed = self.ids().await?.pop_last();
+        let recorded = match self.storage.get(LATEST).await? {
+            Some(content) => self.parse_json::<Latest>(LATEST, &content),
+            None if listed.is_none() => return Ok(None),
+            None => Err(Damage::Missing),
+        };
+        match recorded.and_then(|latest| self.check_member(&latest.collection).map(|()| latest.backup)) {
+            // `LATEST` is written after the manifest, so it may be behind.
+            Ok(recorded) => Ok(listed.max(recorded)),
+            Err(damage) => {
+                let times = listed.map(|id| format!(", or pass --as-of {} or earlier", format_time(id.timestamp())));
+                Err(SystemError::Rejected(format!(
+                    "the backup file {LATEST} in {} {damage}, so the newest backups may be lost; replace it with an \
+                     intact copy, or take a full backup{}",
+                    self.url(),
+                    times.unwrap_or_default(),
+                )))
+            }
+        }
+    }
+
+    fn no_backup(&self) -> SystemError {
+        SystemError::Rejected(format!("there is no backup in {}: check the URL, and that it is mounted", self.url()))
     }
 
     /// Like [`Self::latest`], but fails if there are no backups.
     pub(crate) async fn require_latest(&self) -> Result<BackupId> {
-        self.latest().await?.ok_or_else(|| {
-            let advice = "check the URL, and that all nodes see the same files there";
-            SystemError::Rejected(format!("there is no backup in {}: {advice}", self.url()))
-        })
+        self.latest().await?.ok_or_else(|| self.no_backup())
     }
 
     pub(crate) async fn manifest(&self, id: BackupId) -> Result<Manifest> {
         let path = manifest_path(id);
-        let manifest: Manifest = self.decode_json(&path, &self.read(&path).await?)?;
+        self.parse_manifest(id, &self.read(&path).await?).map_err(|damage| self.damaged(&path, &damage))
+    }
+
+    fn parse_manifest(&self, id: BackupId, content: &[u8]) -> std::result::Result<Manifest, Damage> {
+        let manifest: Manifest = self.parse_json(&manifest_path(id), content)?;
+        self.check_member(&manifest.collection)?;
         if manifest.id != id || (!manifest.is_full() && manifest.start >= id) {
-            let reason = format!("it describes the time from {} to {}", manifest.start, manifest.id);
-            return Err(self.damaged(&path, &Damage::Malformed(reason)));
+            return Err(Damage::Malformed(format!("it describes the time from {} to {}", manifest.start, manifest.id)));
         }
         Ok(manifest)
     }
@@ -195,19 +287,26 @@ impl Collection {
         Ok(index)
     }
 
-    /// Checks that all files of a backup exist, without reading its data. Returns the other files in its directory.
-    pub(crate) async fn check_files_exist(&self, manifest: &Manifest) -> Result<BTreeSet<String>> {
+    /// Checks that all files of a backup exist and have their sizes, without reading its data. Returns the other files
+    /// in its directory.
+    pub(crate) async fn check_files_exist(&self, manifest: &Manifest) -> Result<Vec<String>> {
         let (index, mut unused) = (self.index(manifest).await?, self.data_paths(manifest.id).await?);
         let data_files = index.entries.iter().filter_map(|entry| Some(&entry.data.as_ref()?.file));
-        match data_files.chain(&index.index_files).find(|file| !unused.remove(&file.path)) {
-            Some(missing) => Err(self.damaged(&missing.path, &Damage::Missing)),
-            None => Ok(unused),
+        for file in data_files.chain(&index.index_files) {
+            let damage = match unused.remove(&file.path) {
+                None => Damage::Missing,
+                Some(actual) if actual < file.bytes => Damage::Truncated { actual, expected: file.bytes },
+                Some(actual) if actual > file.bytes => Damage::Checksum,
+                Some(_) => continue,
+            };
+            return Err(self.damaged(&file.path, &damage));
         }
+        Ok(unused.into_keys().collect())
     }
 
     /// Reads and decodes a data file.
     pub(crate) async fn versions(&self, data: &DataFile) -> Result<Vec<Version>> {
-        let payload = format::unpack(&self.read_checked(&data.file).await?);
+        let payload = self.payload(&data.file.path, &self.read_checked(&data.file).await?);
         let versions = payload.and_then(|payload| format::decode_versions(&payload)).and_then(|versions| {
             let matches_index = versions.len() as u64 == data.versions
                 && versions.iter().all(|version| data.keys.contains(&version.key));
@@ -219,9 +318,20 @@ impl Collection {
 
 /// Writing. Each `name` must be unique.
 impl Collection {
-    async fn write(&self, path: String, content: Bytes) -> Result<FileRef> {
+    /// Compresses `payload`, and encrypts it if there is a key.
+    fn encode(&self, path: &str, payload: &[u8]) -> Bytes {
+        let packed = format::pack(payload);
+        match &self.key {
+            Some(key) => format::encrypt(key, &self.provider.random(), path, &packed),
+            None => packed,
+        }
+    }
+
+    async fn write(&self, path: String, payload: Vec<u8>) -> Result<FileRef> {
+        let content = self.encode(&path, &payload);
+        drop(payload);
         let file = FileRef { path, bytes: content.len() as u64, crc32c: crc32c::crc32c(&content) };
-        self.0.put(&file.path, content).await?;
+        self.storage.put(&file.path, content).await?;
         metrics::counter!("flotilla_backup_written_bytes_total").increment(file.bytes);
         Ok(file)
     }
@@ -235,8 +345,7 @@ impl Collection {
     ) -> Result<Option<DataFile>> {
         let Some((first, last)) = versions.first().zip(versions.last()) else { return Ok(None) };
         let keys = KeySpan { start: first.key.detached(), end: last.key.next() };
-        let content = format::pack(&format::encode_versions(versions));
-        let file = self.write(format!("{}/{name}.data", data_directory(id)), content).await?;
+        let file = self.write(format!("{}/{name}.data", data_directory(id)), format::encode_versions(versions)).await?;
         Ok(Some(DataFile { file, keys, versions: versions.len() as u64 }))
     }
 
@@ -249,7 +358,7 @@ impl Collection {
     ) -> Result<()> {
         let index = IndexFile { previous: manifest.index.clone(), entries };
         let path = format!("{}/{name}.index", data_directory(manifest.id));
-        manifest.index = Some(self.write(path, pack_json(&index)).await?);
+        manifest.index = Some(self.write(path, to_json(&index)).await?);
         for data in index.entries.iter().filter_map(|entry| entry.data.as_ref()) {
             manifest.files += 1;
             manifest.versions += data.versions;
@@ -265,23 +374,29 @@ impl Collection {
         if let Err(error) = self.delete_all(unused).await {
             tracing::warn!(%error, "cannot delete the unused files of a backup");
         }
-        self.write(manifest_path(manifest.id), pack_json(manifest)).await?;
-        self.write(LATEST.to_owned(), pack_json(&manifest.id)).await.map(drop)
+        self.write(manifest_path(manifest.id), to_json(manifest)).await?;
+        let latest = Latest { collection: manifest.collection.clone(), backup: Some(manifest.id) };
+        self.write(LATEST.to_owned(), to_json(&latest)).await.map(drop)
     }
 
     /// Deletes a backup. The manifest goes last, so that an interrupted deletion is found and repeated.
     pub(crate) async fn delete(&self, id: BackupId) -> Result<()> {
-        self.delete_all(self.data_paths(id).await?).await?;
-        Ok(self.0.delete(&manifest_path(id)).await?)
+        self.delete_all(self.data_paths(id).await?.into_keys().collect()).await?;
+        Ok(self.storage.delete(&manifest_path(id)).await?)
     }
 
-    async fn data_paths(&self, id: BackupId) -> Result<BTreeSet<String>> {
+    async fn data_paths(&self, id: BackupId) -> Result<FileSizes> {
         let directory = data_directory(id);
-        Ok(self.0.list(&directory).await?.iter().map(|name| format!("{directory}/{name}")).collect())
+        let files = self.storage.list(&directory).await?;
+        Ok(files.into_iter().map(|(name, bytes)| (format!("{directory}/{name}"), bytes)).collect())
     }
 
-    async fn delete_all(&self, paths: BTreeSet<String>) -> Result<()> {
-        let delete = |path: String| async move { self.0.delete(&path).await };
+    async fn delete_all(&self, paths: Vec<String>) -> Result<()> {
+        let delete = |path: String| async move { self.storage.delete(&path).await };
         Ok(stream::iter(paths).map(delete).buffer_unordered(SMALL_REQUESTS_MAX).try_collect().await?)
     }
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("the metadata of a backup has a JSON representation")
 }

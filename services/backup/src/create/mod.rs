@@ -1,6 +1,6 @@
 //! The job that takes a backup.
 //!
-//! 1. It chooses the backup's start and end timestamps, and sets a protected timestamp at the start.
+//! 1. It checks the collection, chooses the backup's start and end, and sets a protected timestamp at the start.
 //! 2. It exports several ranges at a time. Its checkpoint is the manifest so far.
 //! 3. It writes the manifest. From just before this step, the job cannot be cancelled.
 //! 4. For a schedule, it protects the start of the next backup, and deletes expired ones.
@@ -27,7 +27,7 @@ use crate::environment::Environment;
 use crate::payload::{BackupMode, Payload};
 use crate::protection::{self, Owner};
 use crate::throttle::Throttle;
-use crate::{BackupId, Manifest, Result, schedule};
+use crate::{BackupId, Manifest, Result, access, loading, schedule};
 
 /// Limits how long a paused job can block MVCC garbage collection. The job fails if it is resumed too late.
 const PROTECTION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -65,38 +65,50 @@ impl JobKind for BackupJob {
 }
 
 async fn delete_unfinished(env: &Environment, context: &JobContext) -> Result<()> {
-    let Payload::<BackupMode> { url, .. } = context.job().payload()?;
+    let Payload::<BackupMode> { location, .. } = context.job().payload()?;
     match context.job().checkpoint()? {
-        Some(Checkpoint { manifest, is_exported: false, .. }) => env.open(&url).await?.delete(manifest.id).await,
+        Some(Checkpoint { manifest, is_exported: false, .. }) => {
+            access::reopen(env, &location, &manifest.collection).await?.delete(manifest.id).await
+        }
         // After the export, a former owner may still write the manifest, and the backup must then be intact.
         _ => Ok(()),
     }
 }
 
 async fn run(env: &Environment, context: &JobContext) -> Result<()> {
-    let (job, Payload { url, work: mode }) = (context.job().id, context.job().payload()?);
-    let collection = env.open(&url).await?;
-    let mut checkpoint = match context.job().checkpoint()? {
-        Some(checkpoint) => checkpoint,
+    let (job, Payload::<BackupMode> { location, work: mode }) = (context.job().id, context.job().payload()?);
+    let (collection, unchecked, mut checkpoint) = match context.job().checkpoint::<Checkpoint>()? {
+        Some(checkpoint) => {
+            let collection = access::reopen(env, &location, &checkpoint.manifest.collection).await?;
+            let unchecked = access::check_shared(env, &collection).await?;
+            (collection, unchecked, checkpoint)
+        }
         None => {
+            let is_incremental = mode == BackupMode::Incremental;
+            let (collection, unchecked) = access::open_for_writing(env, &location, is_incremental).await?;
+            loading::remove_abandoned(env, context).await?;
             let manifest = plan(env, job, &collection, &mode).await?;
             let checkpoint = Checkpoint { manifest, tasks_done: 0, is_exported: false };
             context.update(JobUpdate::default().checkpoint(&checkpoint)?.progress(0.0, "exporting")).await?;
-            checkpoint
+            (collection, unchecked, checkpoint)
         }
     };
     if !checkpoint.is_exported {
         export(env, context, &collection, &mut checkpoint).await?;
     }
     let manifest = &checkpoint.manifest;
+    // The export may have taken hours, in which the key file, the collection or the chain may have changed.
+    let collection = access::reopen(env, &location, &manifest.collection).await?;
+    access::check_lineage(env, &collection).await?;
     if !manifest.is_full() {
-        // Check that the previous backup is visible: the job may have moved to a node that does not share the files.
-        collection.manifest(manifest.start).await?;
+        collection.chain(manifest.start).await?;
     }
     collection.commit(manifest).await?;
     let (time, size) = (format_time(manifest.id.timestamp()), ByteSize(manifest.bytes));
     let versions = counted(manifest.versions, "version");
     let mut status = vec![format!("{} backup as of {time}: {versions}, {size}", manifest.kind())];
+    status.extend(collection.key_id().map(|key| format!("encrypted with key {key}")));
+    status.extend(unchecked.note());
     if let BackupMode::Scheduled { name, .. } = &mode {
         status.extend(schedule::after_backup(env, context, &collection, name, manifest).await?);
     }
@@ -110,11 +122,19 @@ async fn plan(env: &Environment, job: JobId, collection: &Collection, mode: &Bac
     let clock = env.router.clock();
     let id = BackupId::above(clock.now().map_err(KvError::Clock)?.plus(clock.max_offset()));
     env.router.wait_for(id.timestamp(), env.deadline()).await?;
+    if let Some(newest) = collection.ids().await?.pop_last().filter(|newest| *newest >= id) {
+        // A restore would take that backup for the more recent one.
+        return Err(SystemError::Rejected(format!(
+            "the backup {newest} in {} is ahead of this node's clock: correct the clock, or back up to another URL",
+            collection.url()
+        )));
+    }
     let full = Manifest {
         id,
         start: id,
         full: id,
         incrementals: 0,
+        collection: collection.id()?.to_owned(),
         cluster: env.cluster.clone(),
         cluster_version: env.router.cluster_version().0,
         schedule: if let BackupMode::Scheduled { name, .. } = mode { Some(name.clone()) } else { None },
@@ -123,7 +143,7 @@ async fn plan(env: &Environment, job: JobId, collection: &Collection, mode: &Bac
         bytes: 0,
         index: None,
     };
-    let previous = match protect_previous(env, job, collection, id).await {
+    let previous = match protect_previous(env, job, collection).await {
         Ok(previous) => previous,
         Err(error) if error.is_transient() => return Err(error),
         Err(error) if *mode == BackupMode::Incremental => return Err(needs_full_backup(&error.to_string())),
@@ -141,22 +161,16 @@ fn needs_full_backup(reason: &str) -> SystemError {
     SystemError::Rejected(format!("a full backup is needed, because {reason}"))
 }
 
-/// Returns the newest backup, and protects the changes since. Fails if backup `id` cannot continue from it.
-async fn protect_previous(env: &Environment, job: JobId, collection: &Collection, id: BackupId) -> Result<Manifest> {
+/// Returns the newest backup, and protects the changes since. Fails if no backup can continue from it.
+async fn protect_previous(env: &Environment, job: JobId, collection: &Collection) -> Result<Manifest> {
     let mut chain = collection.chain(collection.require_latest().await?).await?;
     for backup in &chain {
         collection.check_files_exist(backup).await?;
     }
     let previous = chain.swap_remove(0);
     let rejected = |reason| Err(SystemError::Rejected(format!("the newest backup, {}, {reason}", previous.id)));
-    if previous.cluster != env.cluster {
-        return rejected("is from another cluster");
-    }
     if was_recovered_since(env, previous.id).await? {
         return rejected("predates a recovery from a lost quorum");
-    }
-    if previous.id >= id {
-        return rejected("is ahead of this node's clock");
     }
     match Owner::Job(job).protect(env, job, previous.id, PROTECTION_LIFETIME).await {
         Err(SystemError::Kv(KvError::BelowGcThreshold { .. })) => {
@@ -222,7 +236,13 @@ async fn export(
         let status = format!("exporting: {} written", ByteSize(checkpoint.manifest.bytes));
         let update = JobUpdate::default().checkpoint(checkpoint)?;
         let update = update.progress(checkpoint.tasks_done as f64 / total as f64, status);
-        context.update(if checkpoint.is_exported { update.forbid_cancel() } else { update }).await?;
+        if checkpoint.is_exported {
+            let (manifest, update) = (&checkpoint.manifest, &update.forbid_cancel());
+            let record = |txn| async move { access::record_backup(&txn, manifest).await.map(|()| update.clone()) };
+            context.transact(record).await?;
+        } else {
+            context.update(update).await?;
+        }
         outcome?;
         throttle.reload_settings().await?;
     }

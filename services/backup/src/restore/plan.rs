@@ -18,6 +18,8 @@ pub(super) struct Plan {
     mappings: Vec<Mapping>,
     /// The spans of the cluster that the restore writes to.
     pub(super) destinations: Vec<KeySpan>,
+    /// Keys of the backup that are left out although they have a mapping.
+    excluded: Vec<KeySpan>,
     tables: Vec<PrefixRewrite>,
     is_cluster: bool,
 }
@@ -44,7 +46,15 @@ impl Plan {
         for pair in mappings.windows(2) {
             assert!(pair[0].source.end <= pair[1].source.start, "{} precedes {}", pair[0].source, pair[1].source);
         }
-        Self { mappings, destinations, tables: sql.tables, is_cluster: *target == RestoreTarget::Cluster }
+        let is_cluster = *target == RestoreTarget::Cluster;
+        Self { mappings, destinations, excluded: Vec::new(), tables: sql.tables, is_cluster }
+    }
+
+    /// Leaves out `spans`, which another restore was loading at the restore time. Returns a note for each that matters.
+    pub(super) fn exclude_incomplete(&mut self, spans: &[KeySpan]) -> Vec<String> {
+        self.excluded = spans.iter().filter(|span| self.reads(span)).cloned().collect();
+        let note = |span: &KeySpan| format!("{span} was left empty because it was still being restored at that time");
+        self.excluded.iter().map(note).collect()
     }
 
     /// Returns the first mapping that ends above `key`.
@@ -59,6 +69,9 @@ impl Plan {
 
     /// Returns the key in the cluster for a key of the backup, or `None` if it is not restored.
     pub(super) fn destination(&self, key: &Key) -> Option<Key> {
+        if self.excluded.iter().any(|span| span.contains(key)) {
+            return None;
+        }
         Some(match &self.mapping_from(key).filter(|mapping| mapping.source.contains(key))?.rewrite {
             Some(PrefixRewrite { from, to }) => {
                 Key::new([to.as_bytes(), &key.as_bytes()[from.as_bytes().len()..]].concat())

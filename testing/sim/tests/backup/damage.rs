@@ -24,7 +24,7 @@ fn check_each_file(damage: impl Fn(&Files, &str) -> Option<Bytes>) {
         let mut files = intact.clone();
         files.remove(path);
         files.extend(damage(&intact, path).map(|content| (path.clone(), content)));
-        let is_harmless = !files.contains_key("LATEST");
+        let is_harmless = !files.contains_key("COLLECTION");
         sim.storage.set_files(files);
         if is_harmless {
             assert_eq!(sim.restored(None), sim.content(DATA));
@@ -125,5 +125,27 @@ fn denied_write_fails_the_backup_and_leaves_nothing() {
     sim.storage.inject_after(Operation::Put, 2, Fault::Deny);
     let started = sim.start_backup(false);
     assert_contains(sim.failure(started), "is denied");
-    assert_eq!((sim.storage.files(), sim.protections()), (Files::new(), vec![]));
+    assert_eq!((sim.storage.backup_files(), sim.protections()), (Files::new(), vec![]));
+}
+
+#[test]
+fn loss_of_the_newest_manifest_together_with_latest_is_noticed() {
+    let sim = &mut with_chain();
+    let (backups, mut files) = (sim.manifests(), sim.storage.files());
+    files.retain(|path, _| path != "LATEST" && !path.contains(&backups[2].id.to_string()));
+    sim.storage.set_files(files);
+    assert_contains(sim.start_restore(copy_to("new/"), None).unwrap_err(), "the newest backups may be lost");
+    sim.assert_restores(backups[1].id.timestamp());
+    sim.full_backup();
+    assert_eq!(sim.restored(None), sim.content(DATA));
+}
+
+#[test]
+fn chain_with_a_truncated_file_is_not_continued() {
+    let (mut sim, _) = BackupCluster::with_backup(20);
+    let mut files = sim.storage.files();
+    files.iter_mut().find(|(path, _)| is_data(path)).unwrap().1.truncate(10);
+    sim.storage.set_files(files);
+    let started = sim.start_backup(true);
+    assert_contains(sim.failure(started), "is truncated");
 }

@@ -1,9 +1,13 @@
 //! A restore to any covered time equals a historical scan, whatever transactions and garbage collection were doing.
 
+use flotilla_backup::RestoreTarget;
 use flotilla_system::jobs::Control;
+use flotilla_system::records;
+use flotilla_types::{ConditionalOp, ConditionalTxn};
 
 use super::harness::{
-    BackupCluster, DATA, GATEWAY, HOUR, OTHER_GATEWAY, SECOND, SHORT_GC_TTL, assert_contains, copy_to, key,
+    BackupCluster, Content, DATA, GATEWAY, HOUR, OTHER_GATEWAY, SECOND, SHORT_GC_TTL, assert_contains, copy_to, key,
+    span,
 };
 use super::storage::{Fault, MemoryStorage, Operation};
 use crate::coordination::harness::commit_paths;
@@ -120,11 +124,48 @@ fn full_backup_is_needed_once_changes_have_been_garbage_collected() {
 }
 
 #[test]
-fn incremental_backup_needs_a_full_backup_of_the_same_cluster() {
+fn incremental_backup_needs_a_full_backup() {
     let sim = &mut BackupCluster::new(1);
-    let started = sim.start_backup(true);
-    assert_contains(sim.failure(started), "a full backup is needed");
-    sim.another().full_backup();
-    let started = sim.start_backup(true);
-    assert_contains(sim.failure(started), "is from another cluster");
+    assert_contains(sim.start_backup(true).unwrap_err(), "a full backup is needed");
+    assert!(sim.storage.files().is_empty(), "{:?}", sim.storage.files());
+}
+
+#[test]
+fn time_during_a_restore_has_none_of_its_keys() {
+    for is_cancelled in [false, true] {
+        let (mut sim, content) = BackupCluster::with_backup(400);
+        let job = sim.restore_half("new/");
+        let during = sim.write(&["other"], "value");
+        if is_cancelled {
+            sim.control(job, Control::Cancel).unwrap();
+        }
+        sim.storage.heal();
+        sim.finish(job);
+        sim.write(&["new/client"], "value");
+        sim.incremental_backup();
+
+        let target = &mut sim.another();
+        let status = target.restore(RestoreTarget::Cluster, Some(during)).progress.status;
+        assert_contains(status, "was still being restored");
+        assert_eq!((target.content("new/"), target.content(DATA)), (Content::new(), content));
+        target.restore(RestoreTarget::Span(span("new/")), None);
+        assert_eq!(target.content("new/"), sim.content("new/"));
+    }
+}
+
+#[test]
+fn record_of_a_lost_restore_job_hides_no_keys() {
+    let (mut sim, content) = BackupCluster::with_backup(400);
+    let job = sim.restore_half("new/");
+    let record = records::key("backup/loading/", &[job.0]);
+    let value = sim.ok(sim.router().get(record.clone(), sim.deadline())).row.unwrap().value;
+    sim.storage.heal();
+    sim.succeed(job);
+    let txn = ConditionalTxn { success: vec![ConditionalOp::Write(record, Some(value))], ..ConditionalTxn::default() };
+    sim.ok(sim.router().transact(sim.id(), &txn, sim.deadline()));
+    sim.incremental_backup();
+
+    let target = &mut sim.another();
+    target.restore(RestoreTarget::Span(span("new/")), None);
+    assert_eq!(target.content("new/"), content);
 }

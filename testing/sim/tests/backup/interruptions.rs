@@ -147,7 +147,7 @@ fn interrupt_backups(control: Control) {
         stages.insert((job.checkpoint.is_some(), job.cancel_forbidden));
         // This also covers any protection that the previous round's former owner created after its job had ended.
         assert_eq!(sim.protections(), [""; 0], "after {steps} steps");
-        assert_eq!(sim.storage.files().is_empty(), !succeeded, "after {steps} steps");
+        assert_eq!(sim.storage.backup_files().is_empty(), !succeeded, "after {steps} steps");
         owner.resume(sim);
         assert_eq!(sim.manifests().len(), usize::from(succeeded), "after {steps} steps");
         if succeeded {

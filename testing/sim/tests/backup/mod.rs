@@ -3,10 +3,15 @@
 mod conflicts;
 mod contents;
 mod damage;
+mod encryption;
 pub(crate) mod harness;
 mod history;
+mod identity;
 mod interruptions;
 mod random;
 mod recovery;
+mod repairs;
 mod schedules;
+mod sharing;
+mod stale_clients;
 pub(crate) mod storage;

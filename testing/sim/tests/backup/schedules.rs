@@ -7,12 +7,18 @@ use flotilla_system::{SystemError, records};
 use super::harness::{BackupCluster, DATA, SECOND, SHORT_GC_TTL, assert_contains, copy_to, key};
 use super::storage::{Fault, Operation, URL, is_data};
 
-const NAME: &str = "regular";
+pub(super) const NAME: &str = "regular";
 
 /// Sets a schedule from its interval, its interval between full backups, and its retention period.
-fn set(sim: &mut BackupCluster, name: &str, seconds: [u32; 3]) -> Result<Schedule, SystemError> {
+pub(super) fn set(sim: &mut BackupCluster, name: &str, seconds: [u32; 3]) -> Result<Schedule, SystemError> {
     let [interval, full_interval, retention] = seconds.map(|count| count * SECOND);
-    let options = ScheduleOptions { url: URL.to_owned(), interval, full_interval, retention };
+    let options = ScheduleOptions {
+        url: URL.to_owned(),
+        key_file: sim.location.key_file.clone(),
+        interval,
+        full_interval,
+        retention,
+    };
     sim.request(async |node, deadline| node.backups.set_schedule(name, options, deadline).await)
 }
 
@@ -20,11 +26,11 @@ fn delete(sim: &mut BackupCluster) -> bool {
     sim.request(async |node, deadline| node.backups.delete_schedule(NAME, deadline).await).unwrap()
 }
 
-fn schedule(sim: &mut BackupCluster) -> Schedule {
+pub(super) fn schedule(sim: &mut BackupCluster) -> Schedule {
     sim.request(async |node, deadline| node.backups.schedules(deadline).await).unwrap().remove(NAME).unwrap()
 }
 
-fn next_backup(sim: &mut BackupCluster) -> Manifest {
+pub(super) fn next_backup(sim: &mut BackupCluster) -> Manifest {
     let previous = schedule(sim).last_backup;
     sim.wait_until(|sim| schedule(sim).last_backup != previous);
     let job = schedule(sim).last_job.unwrap();
@@ -161,7 +167,8 @@ fn chain_that_has_lost_a_file_is_not_continued() {
 #[test]
 fn failed_daily_backup_is_due_again_in_ten_minutes() {
     let sim = &mut BackupCluster::new(1);
-    sim.storage.inject(|operation, _| matches!(operation, Operation::Put).then_some(Fault::Deny));
+    sim.fill(10, 0);
+    sim.storage.inject_after(Operation::Put, 0, Fault::Deny);
     set(sim, NAME, [86_400; 3]).unwrap();
     sim.wait_until(|sim| schedule(sim).last_job.is_some());
     let job = schedule(sim).last_job.unwrap();

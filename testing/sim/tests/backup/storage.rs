@@ -1,13 +1,17 @@
 //! Backup storage in memory, with fault injection. Several simulated clusters can share it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{Storage, StorageError, StorageFuture, StorageProvider};
+use flotilla_backup::{
+    BackupKey, BackupLocation, FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider, observe,
+};
 use flotilla_kv::Clock;
+use flotilla_types::NodeId;
 use futures::channel::oneshot;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 
 /// The only URL that can be opened.
@@ -40,6 +44,14 @@ type FaultRule = Box<dyn FnMut(Operation, &str) -> Option<Fault> + Send>;
 #[derive(Default)]
 struct Bucket {
     files: Files,
+    /// The files of the stores that do not see `files`.
+    local_files: BTreeMap<u64, Files>,
+    /// The content of the key file, by store. The path of the file does not matter.
+    keys: BTreeMap<u64, String>,
+    /// The stores that do not respond to their peers.
+    silent: BTreeSet<u64>,
+    /// Stands in for random numbers.
+    counter: u64,
     rule: Option<FaultRule>,
     /// Dropping a sender lets its request continue.
     blocked: Vec<oneshot::Sender<()>>,
@@ -59,13 +71,39 @@ impl MemoryStorage {
         self.0.lock()
     }
 
-    /// Returns the interface for a node that has this clock.
-    pub(crate) fn provider(&self, clock: &Arc<dyn Clock>) -> Arc<dyn StorageProvider> {
-        Arc::new(Connection { storage: self.clone(), clock: Arc::clone(clock) })
+    /// Returns the interface for `store`, which has this clock.
+    pub(crate) fn provider(&self, store: u64, clock: &Arc<dyn Clock>) -> Arc<dyn StorageProvider> {
+        Arc::new(Connection { storage: self.clone(), store, clock: Arc::clone(clock) })
     }
 
     pub(super) fn files(&self) -> Files {
         self.bucket().files.clone()
+    }
+
+    /// Returns the manifests, index files and data files.
+    pub(super) fn backup_files(&self) -> Files {
+        self.files()
+            .into_iter()
+            .filter(|(path, _)| path.starts_with("data/") || path.starts_with("manifests/"))
+            .collect()
+    }
+
+    /// Gives `store` a directory of its own with `files`, or the shared one again if that is `None`.
+    pub(super) fn set_local_files(&self, store: u64, files: Option<Files>) {
+        let mut bucket = self.bucket();
+        bucket.local_files.remove(&store);
+        bucket.local_files.extend(files.map(|files| (store, files)));
+    }
+
+    /// Replaces the key file of `store`, or deletes it if `key` is `None`.
+    pub(super) fn set_key(&self, store: u64, key: Option<&str>) {
+        let mut bucket = self.bucket();
+        bucket.keys.remove(&store);
+        bucket.keys.extend(key.map(|key| (store, key.to_owned())));
+    }
+
+    pub(super) fn set_silent(&self, stores: &[u64]) {
+        self.bucket().silent = stores.iter().copied().collect();
     }
 
     pub(super) fn set_files(&self, files: Files) {
@@ -106,6 +144,7 @@ impl MemoryStorage {
 #[derive(Clone)]
 struct Connection {
     storage: MemoryStorage,
+    store: u64,
     clock: Arc<dyn Clock>,
 }
 
@@ -132,7 +171,8 @@ impl Connection {
             }
             let mut bucket = self.storage.bucket();
             bucket.executed.push((operation, path.to_owned()));
-            let response = execute(&mut bucket.files);
+            let Bucket { files, local_files, .. } = &mut *bucket;
+            let response = execute(local_files.get_mut(&self.store).unwrap_or(files));
             if fault == Some(Fault::LoseResponse) { Err(timeout()) } else { Ok(response) }
         })
     }
@@ -144,6 +184,36 @@ impl StorageProvider for Connection {
         let result =
             if url == URL { Ok(storage) } else { Err(StorageError::InvalidUrl(format!("{url} is not {URL}"))) };
         Box::pin(std::future::ready(result))
+    }
+
+    fn read_key<'a>(&'a self, path: &'a str) -> StorageFuture<'a, BackupKey> {
+        let key = self.storage.bucket().keys.get(&self.store).and_then(|text| BackupKey::parse(text.as_bytes()));
+        Box::pin(std::future::ready(key.ok_or_else(|| StorageError::Permanent(format!("cannot read {path}")))))
+    }
+
+    fn random(&self) -> [u8; 32] {
+        let (mut bucket, mut bytes) = (self.storage.bucket(), [0; 32]);
+        bucket.counter += 1;
+        bytes[..8].copy_from_slice(&bucket.counter.to_be_bytes());
+        // Collections in different storages get different ids.
+        bytes[8..16].copy_from_slice(&self.clock.mono().as_secs().to_be_bytes());
+        bytes
+    }
+
+    fn observe_on_peers<'a>(
+        &'a self,
+        location: &'a BackupLocation,
+        path: &'a str,
+    ) -> BoxFuture<'a, Vec<(NodeId, Result<Observation, StorageError>)>> {
+        let observe_on = move |store: u64| async move {
+            let is_silent = self.storage.bucket().silent.contains(&store);
+            if is_silent {
+                return (NodeId(store), Err(StorageError::Transient("no response".to_owned())));
+            }
+            let provider = self.storage.provider(store, &self.clock);
+            (NodeId(store), observe(&provider, location, path).await)
+        };
+        Box::pin(join_all((1..=3).filter(|store| *store != self.store).map(observe_on)))
     }
 }
 
@@ -160,11 +230,17 @@ impl Storage for Connection {
         self.request(Operation::Put, path, move |files| drop(files.insert(path.to_owned(), content)))
     }
 
-    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, Vec<String>> {
+    fn put_if_absent<'a>(&'a self, path: &'a str, content: Bytes) -> StorageFuture<'a, ()> {
+        self.request(Operation::Put, path, move |files| {
+            files.entry(path.to_owned()).or_insert(content);
+        })
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> StorageFuture<'a, FileSizes> {
         self.request(Operation::List, directory, move |files| {
-            // The interface promises no order.
-            let paths = files.keys().rev().filter_map(|path| path.rsplit_once('/'));
-            paths.filter(|(parent, _)| *parent == directory).map(|(_, name)| name.to_owned()).collect()
+            let name =
+                |path: &str| Some(path.rsplit_once('/').filter(|(parent, _)| *parent == directory)?.1.to_owned());
+            files.iter().filter_map(|(path, content)| Some((name(path)?, content.len() as u64))).collect()
         })
     }
 

@@ -1,0 +1,61 @@
+//! Opens a collection for a request or a job, with the checks that its use needs.
+//!
+//! | use | checks |
+//! |---|---|
+//! | a request that reads | all nodes have the same key and the same file `LATEST` |
+//! | a backup or a schedule | this cluster wrote all backups there; all nodes have the same key, and see a new file |
+//! | a job that resumes | this node sees the collection that the job began with |
+
+mod lineage;
+mod sharing;
+
+use flotilla_system::SystemError;
+
+pub(crate) use self::lineage::{check_lineage, record_backup};
+pub(crate) use self::sharing::{Unchecked, check_shared, check_shared_if_writable};
+use crate::collection::{Collection, LATEST};
+use crate::environment::Environment;
+use crate::{BackupLocation, Result};
+
+/// Opens the backups at `location`, of any cluster. Writes nothing.
+pub(crate) async fn open_for_reading(env: &Environment, location: &BackupLocation) -> Result<Collection> {
+    let mut collection = Collection::connect(&env.storage, location).await?;
+    sharing::compare(env, &collection, LATEST).await?;
+    collection.identify().await?;
+    Ok(collection)
+}
+
+/// Opens `location` for a backup of this cluster. If the URL holds no collection, this creates one, unless the backup
+/// `is_incremental`.
+pub(crate) async fn open_for_writing(
+    env: &Environment,
+    location: &BackupLocation,
+    is_incremental: bool,
+) -> Result<(Collection, Unchecked)> {
+    let mut collection = Collection::connect(&env.storage, location).await?;
+    collection.identify().await?;
+    collection.check_owner(&env.cluster)?;
+    // This precedes the claim, so that a rejected request leaves no collection in the directory of one node.
+    let unchecked = check_shared(env, &collection).await?;
+    if is_incremental && let Err(error) = collection.id() {
+        return Err(SystemError::Rejected(format!("a full backup is needed, because {error}")));
+    }
+    collection.claim(&env.cluster).await?;
+    check_lineage(env, &collection).await?;
+    Ok((collection, unchecked))
+}
+
+/// Opens `location` for a job that works on the collection `id`.
+pub(crate) async fn reopen(env: &Environment, location: &BackupLocation, id: &str) -> Result<Collection> {
+    let mut collection = Collection::connect(&env.storage, location).await?;
+    collection.identify().await?;
+    if collection.id().is_ok_and(|found| found == id) {
+        return Ok(collection);
+    }
+    Err(SystemError::Rejected(format!(
+        "node {} does not find the backups in {} that the job began with: they were deleted or replaced, or that node \
+         has another directory there; mount the same one on every node, and repeat the command",
+        env.node.0,
+        collection.url()
+    )))
+}
