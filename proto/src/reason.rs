@@ -121,6 +121,9 @@ reasons! {
     TxnTooOld = "TXN_TOO_OLD", ResourceExhausted;
     /// The timestamp is too old: versions visible at it may have been garbage-collected.
     BelowGcThreshold = "BELOW_GC_THRESHOLD", OutOfRange;
+    /// A restore or a recovery has replaced the watched data since the cursor, or the cursor is from another cluster.
+    /// Read the data again, and watch from there.
+    HistoryReset = "HISTORY_RESET", OutOfRange;
     /// The cluster has reached its limit on protected timestamps.
     TooManyProtections = "TOO_MANY_PROTECTIONS", ResourceExhausted;
     /// The protection does not exist. It may have expired or been released.

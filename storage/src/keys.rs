@@ -79,8 +79,8 @@ pub enum RangeRecord {
     Thresholds,
     /// The successor list; see [`crate::state::encode_successors`]. A range without this record has an empty list.
     Successors,
-    /// The restore state; see [`crate::state::encode_restore_state`]. Absent unless a restore job has used the range.
-    Restore,
+    /// [`crate::state::Replacements`]. Absent unless a restore or a recovery has used the range.
+    Replacements,
     /// The id of this store's replica of the range. This record is not replicated.
     ReplicaId,
 }
@@ -91,7 +91,7 @@ impl RangeRecord {
         Self::Descriptor,
         Self::Thresholds,
         Self::Lease,
-        Self::Restore,
+        Self::Replacements,
         Self::Successors,
         Self::ReplicaId,
     ];
@@ -102,7 +102,7 @@ impl RangeRecord {
             Self::Descriptor => b"D",
             Self::Lease => b"L",
             Self::Thresholds => b"G",
-            Self::Restore => b"R",
+            Self::Replacements => b"R",
             Self::Successors => b"S",
             Self::ReplicaId => b"zi",
         }

@@ -141,6 +141,40 @@ pub fn decode_successors(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
     Ok(stores)
 }
 
+/// The latest restore and the latest recovery from a lost quorum that have replaced a range's data. The default stands
+/// for neither, and is not stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Replacements {
+    /// The latest restore job that has used the range since its last recovery.
+    pub restore: Option<RestoreState>,
+    /// The time of the last recovery, or of the last phase change of a restore if that is later. A watch cannot
+    /// continue from below it.
+    pub history_start: Timestamp,
+    /// The time of the last recovery, or zero. The range may lack successors of the versions below it.
+    pub recovered_at: Timestamp,
+}
+
+impl Replacements {
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let record = RecordWriter::new(VERSION).timestamp(self.history_start).timestamp(self.recovered_at);
+        record.bytes(&self.restore.map(encode_restore_state).unwrap_or_default()).finish().into()
+    }
+
+    /// Decodes the record.
+    ///
+    /// # Errors
+    /// Fails if the record is malformed or has an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let mut record = RecordReader::new("replacements", VERSION, bytes)?;
+        let (history_start, recovered_at) = (record.timestamp()?, record.timestamp()?);
+        let restore = Some(record.bytes()?).filter(|bytes| !bytes.is_empty()).map(decode_restore_state).transpose()?;
+        record.end()?;
+        Ok(Self { restore, history_start, recovered_at })
+    }
+}
+
 /// Encodes a range's restore state.
 #[must_use]
 pub fn encode_restore_state(state: RestoreState) -> Bytes {
@@ -259,6 +293,8 @@ mod tests {
             for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::Ended] {
                 let state = RestoreState { job: n[0], phase };
                 prop_assert_eq!(decode_restore_state(&encode_restore_state(state)), Ok(state));
+                let replacements = Replacements { restore: flag.then_some(state), history_start: t, recovered_at: u };
+                prop_assert_eq!(Replacements::decode(&replacements.encode()), Ok(replacements));
             }
             let verdict = Verdict { inconsistency: (n[0] < n[1]).then(|| t.to_string()), diverged: flag };
             prop_assert_eq!(Verdict::decode(&verdict.encode()), Ok(verdict));

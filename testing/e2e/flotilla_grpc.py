@@ -93,6 +93,8 @@ class Node:
         self.kv = Service(self.channel, pool, "flotilla.v1.Kv")
         self.admin = Service(self.channel, pool, "flotilla.v1.Admin")
         self.placement = Service(self.channel, pool, "flotilla.v1.Placement")
+        self.sessions = Service(self.channel, pool, "flotilla.v1.Sessions")
+        self.locks = Service(self.channel, pool, "flotilla.v1.Locks")
 
 
 def load_descriptors(address):
@@ -101,8 +103,8 @@ def load_descriptors(address):
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
         # The pool loads descriptors lazily, so resolve all of them before the channel closes.
-        for service in ("flotilla.v1.Kv", "flotilla.v1.Admin", "flotilla.v1.Placement"):
-            for method in pool.FindServiceByName(service).methods:
+        for service in ("Kv", "Admin", "Placement", "Sessions", "Locks"):
+            for method in pool.FindServiceByName(f"flotilla.v1.{service}").methods:
                 message_factory.GetMessageClass(method.input_type)
                 message_factory.GetMessageClass(method.output_type)
         return pool

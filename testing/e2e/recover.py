@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Destroys a majority of the nodes under load, and checks that `flotilla recover` loses only what its plan lists.
 
-One survivor is down for a while before the loss, so that acknowledged writes and a split are really missing.
+One survivor is down for a while before the loss, so that acknowledged writes and a split are really missing. Clients
+then present the watch cursor and the fencing tokens that they had, and the SQL table must be consistent.
 """
 
 import argparse
@@ -98,6 +99,8 @@ class Scenario:
         self.ids = {name: client.admin.Status().node_id for name, client in self.clients.items()}
         self.remove = "--remove=" + ",".join(str(self.ids[name]) for name in case.lost)
         self.file = pathlib.Path(cluster.stores) / "plan.json"
+        # The fences of the lock before and during the lag, and a watch cursor from during the lag.
+        self.fences, self.second_holder, self.cursor = [], None, None
 
     def cli(self, *command):
         return self.cluster.cli(*command, "--host", self.lagging.listen, check=False)
@@ -109,6 +112,19 @@ class Scenario:
 
     def query(self, *command):
         return [json.loads(line) for line in self.cli(*command, "--json").stdout.splitlines()]
+
+    def sql(self, node, statement):
+        """Returns the rows of a statement as objects."""
+        done = self.cluster.cli("sql", "--host", node.sql, "--format=json", "-e", statement)
+        return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+
+    def take_lock(self, client):
+        """Acquires the lock in a new session, and returns the session."""
+        session = client.sessions.Create(ttl_ms=3_600_000, timeout=self.timeout).session
+        acquired = client.locks.Acquire(name="lock", session=session, timeout=self.timeout)
+        require(acquired.HasField("fence"), "the lock is still held")
+        self.fences.append(acquired.fence)
+        return session
 
     def wait(self, description, condition):
         wait_for(description, condition, self.timeout, 0.5)
@@ -159,6 +175,9 @@ class Scenario:
     def destroy(self):
         """Kills the lost nodes under load, and returns the acknowledged writes."""
         gateway = self.clients[self.case.lost[0]]
+        self.sql(self.lost[0], "CREATE TABLE t (id serial PRIMARY KEY, name text UNIQUE)")
+        self.sql(self.lost[0], "INSERT INTO t (name) VALUES ('before')")
+        first_holder = self.take_lock(gateway)
         load = Load(gateway)
         with gateway.kv.Txn(timeout=3 * self.timeout) as txn:
             for step in ({"begin": {"unbuffered": True}}, {"put": {"key": HALF_COMMITTED, "value": b"x"}}):
@@ -171,6 +190,11 @@ class Scenario:
             txn.send(commit={})
             txn.receive()
         gateway.admin.Split(key=flotilla_grpc.logical(b"q/4"), timeout=self.timeout)
+        gateway.locks.Release(name="lock", session=first_holder, timeout=self.timeout)
+        self.second_holder = self.take_lock(gateway)
+        self.sql(self.lost[0], "INSERT INTO t (name) VALUES ('during')")
+        watched = self.cluster.cli("watch", "--prefix=q/", "--count=1", "--json", "--host", self.lost[0].listen)
+        self.cursor = json.loads(watched.stdout.splitlines()[-1])["cursor"]
         load.run(self.writes, self.timeout)
         for node in self.lost:
             node.kill()
@@ -235,6 +259,43 @@ class Scenario:
             require((2 if not span else 1 if span["source"] else 0) == min(left, 2), f"{left} replicas of {span}")
         return len(missing)
 
+    def check_former_clients(self, plan):
+        """Checks that nothing from before the recovery is accepted for the recovered spans."""
+        resumed = self.cli("watch", "--prefix=q/", "--count=1", f"--after={self.cursor}")
+        require("read the data again" in resumed.stderr, f"an old cursor was accepted: {resumed}")
+        client, (first, second) = self.clients["a"], self.fences
+
+        def is_valid(fence):
+            try:
+                client.locks.Proclaim(fence=fence, value=b"x", timeout=self.timeout)
+            except grpc.RpcError as error:
+                require("is not held" in error.details(), f"a fenced write failed with {flotilla_grpc.reason(error)}")
+                return False
+            return True
+
+        is_lost = any(span["start_hex"] <= "0c" < span["end_hex"] for span in plan["spans"])
+        require(not is_valid(first), "the token of a released lock is valid again")
+        require(is_valid(second) != is_lost, f"the last holder's token is {'valid' if is_lost else 'invalid'}")
+        client.sessions.Close(session=self.second_holder, timeout=self.timeout)
+        self.take_lock(client)
+        require(self.fences[-1].token.wall > second.token.wall, "a new fencing token is below an old one")
+
+    def check_repairs(self):
+        [verified] = self.query("recover", "verify")
+        require(verified["complete"] and verified["to_do"], f"the repairs are incomplete or silent: {verified}")
+        events = self.query("events", "--kind=repair.needed")
+        require(len(events) == len(verified["to_do"]), f"the event log has {events}, but verify printed {verified}")
+        self.sql(self.lagging, "INSERT INTO t (name) VALUES ('after')")
+        for index in self.sql(self.lagging, "CHECK TABLE t"):
+            require(list(index.values())[2:] == [0, 0], f"an index disagrees with its table: {index}")
+
+    def check_gateway(self, gateway):
+        """Checks that a gateway that ran during the recovery drops its caches, and then sees the same rows."""
+        self.wait("the gateway to restart", lambda: gateway.log.read_text().count("gateway is listening") == 2)
+        self.wait("the gateway to serve", gateway.is_serving)
+        query = "SELECT * FROM t ORDER BY id"
+        require(self.sql(gateway, query) == self.sql(self.lagging, query), "the gateway returns other rows")
+
     def check_writable(self):
         starts = [row["start"] for row in self.query("range", "ls")]
         for key in ["a", *(start.removeprefix("/user/") for start in starts if start.startswith("/user/"))]:
@@ -271,14 +332,19 @@ def run(arguments, stores):
     for name in arguments.case or CASES:
         case = CASES[name]
         print(f"case {name}: {len(case.lost)} of {len(case.nodes)} nodes are lost", flush=True)
-        variables, settings = layout([f"dc={node}" for node in case.nodes]), ["placement.balance_replicas=false"]
+        variables = layout([f"dc={node}" for node in case.nodes], sql=True)
+        settings = ["placement.balance_replicas=false"]
         with Cluster(f"{stores}/{name}", variables=variables, cluster_settings=settings) as cluster:
             scenario = Scenario(cluster, case, arguments)
             scenario.place()
             scenario.check_rejected_with_quorum()
+            gateway = cluster.add_gateway("dc=a")
             acknowledged = scenario.destroy()
             plan, seconds = scenario.recover()
             missing = scenario.check_losses(plan, acknowledged)
+            scenario.check_former_clients(plan)
+            scenario.check_repairs()
+            scenario.check_gateway(gateway)
             scenario.check_writable()
             scenario.replace_lost_nodes()
         counts = {"acknowledged": len(acknowledged), "missing": missing, "spans": len(plan["spans"])}

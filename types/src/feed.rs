@@ -97,6 +97,10 @@ pub struct ChangesPage {
     pub changes: Vec<Change>,
     /// The start key and the `start_up_to` of the next page, or `None` at the end of the span.
     pub resume: Option<(Key, Timestamp)>,
+    /// When a restore or a recovery last replaced the range's data, or zero if none has.
+    pub history_start: Timestamp,
+    /// When a recovery from a lost quorum last replaced the range, or zero if none has.
+    pub recovered_at: Timestamp,
 }
 
 /// A change to one subscription of a feed.
@@ -126,12 +130,16 @@ pub enum FeedMessage {
         segment: SegmentId,
         /// No version that was applied earlier is above this timestamp.
         complete_above: Timestamp,
+        /// When a restore or a recovery last replaced the range's data, or zero. A cursor below this timestamp belongs
+        /// to a history that the range does not continue.
+        history_start: Timestamp,
     },
     /// A version was applied. Changes do not arrive in timestamp order.
     Change(Change),
     /// This timestamp is resolved for all segments that have started on this feed and have not ended.
     Resolved(Timestamp),
-    /// The store no longer serves the segment: its range has split or lost the lease, or the feed's buffer was full.
+    /// The store no longer serves the segment: its range has split, lost the lease or entered a phase of a restore, or
+    /// the feed's buffer was full.
     Ended(SegmentId),
 }
 

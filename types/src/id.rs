@@ -66,6 +66,10 @@ number! {
     /// The version of a range descriptor. Every split and membership change increments it.
     Generation(u64), "g"
 }
+impl Generation {
+    /// The ranges that a recovery from a lost quorum creates, and those split off them, have at least this generation.
+    pub const RECOVERED_MIN: Self = Self(1_000_000);
+}
 number! {
     /// A Raft term.
     Term(u64), "t"

@@ -79,7 +79,8 @@ pub struct Watch {
     /// Start at a cursor that an earlier watch has printed, or after a timestamp. Default: now.
     #[arg(long, value_name = "CURSOR")]
     pub after: Option<Cursor>,
-    /// First print the existing rows, and then all changes since.
+    /// First print the existing rows, and then all changes since. If a restore or a recovery replaces them, print
+    /// `reset` and start again.
     #[arg(long, conflicts_with = "after")]
     pub initial: bool,
     /// Also print the value or row that each change replaced.

@@ -28,7 +28,7 @@ pub enum RecoverCommand {
         #[arg(long, short, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Apply a plan, and wait until every range is available. This cannot be undone.
+    /// Apply a plan, and wait until every range is available and the data is repaired. This cannot be undone.
     ///
     /// All surviving nodes restart by themselves. If the command is interrupted, run it again with the same file.
     Apply {
@@ -41,7 +41,8 @@ pub enum RecoverCommand {
         #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
         wait: Duration,
     },
-    /// Check that all nodes have applied the plan and that every range is available. Exits with status 1 if not.
+    /// Check that all nodes have applied the plan, that every range is available and that the repair jobs have
+    /// succeeded, and list their findings. Exits with status 1 if the recovery is not complete.
     Verify {
         /// Repeat the check until it succeeds, for at most this long (for example 30s, 1h). Default TIME: 10m.
         #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "10m")]

@@ -34,7 +34,8 @@ impl Client {
         self.recovery(request, |mut stub, r| async move { stub.apply(r).await }).await.map(drop)
     }
 
-    /// Checks that all nodes have applied the latest recovery plan, and that every range serves a read.
+    /// Checks that all nodes have applied the latest recovery plan, that every range serves a read, and that the data
+    /// has been repaired. The response lists the repairs, and the problems that are left to the operator.
     ///
     /// # Errors
     /// See [`Error`]. An incomplete recovery is not an error.

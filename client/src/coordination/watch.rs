@@ -22,13 +22,15 @@ use crate::options::TIMEOUT_MAX;
 use crate::scan::Span;
 
 /// A position in the history of changes. Its text form is a timestamp, followed by `/` and the key in base64url if it
-/// has one.
+/// has one, and by `@` and the cluster in hexadecimal if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor {
     /// All changes below this timestamp are before the cursor.
     pub timestamp: Timestamp,
     /// The last key whose change at `timestamp` is before the cursor. `None` if all of them are.
     pub key: Option<Bytes>,
+    /// Identifies the cluster that issued the cursor. Other clusters reject it. `None` if it was made from a timestamp.
+    pub cluster: Option<u64>,
 }
 
 impl Cursor {
@@ -41,27 +43,30 @@ impl Cursor {
 
     fn from_wire(cursor: Option<v1::WatchCursor>) -> Result<Self, Error> {
         match cursor {
-            Some(v1::WatchCursor { timestamp: Some(at), key }) => Ok(Self { timestamp: at.into(), key }),
+            Some(v1::WatchCursor { timestamp: Some(at), key, cluster }) => {
+                Ok(Self { timestamp: at.into(), key, cluster })
+            }
             _ => Err(Error::BadResponse { message: "the watch's cursor is missing" }),
         }
     }
 
     fn to_wire(&self) -> v1::WatchCursor {
-        v1::WatchCursor { timestamp: Some(self.timestamp.into()), key: self.key.clone() }
+        v1::WatchCursor { timestamp: Some(self.timestamp.into()), key: self.key.clone(), cluster: self.cluster }
     }
 }
 
 /// The position after all changes at or below a timestamp.
 impl From<Timestamp> for Cursor {
     fn from(timestamp: Timestamp) -> Self {
-        Self { timestamp, key: None }
+        Self { timestamp, key: None, cluster: None }
     }
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.timestamp)?;
-        self.key.iter().try_for_each(|key| write!(f, "/{}", URL_SAFE_NO_PAD.encode(key)))
+        self.key.iter().try_for_each(|key| write!(f, "/{}", URL_SAFE_NO_PAD.encode(key)))?;
+        self.cluster.iter().try_for_each(|cluster| write!(f, "@{cluster:016x}"))
     }
 }
 
@@ -69,9 +74,11 @@ impl FromStr for Cursor {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (at, key) = text.split_once('/').map_or((text, None), |(at, key)| (at, Some(key)));
-        match (at.parse(), key.map(|key| URL_SAFE_NO_PAD.decode(key)).transpose()) {
-            (Ok(timestamp), Ok(key)) => Ok(Self { timestamp, key: key.map(Bytes::from) }),
+        let (position, cluster) = text.split_once('@').map_or((text, None), |(rest, cluster)| (rest, Some(cluster)));
+        let (at, key) = position.split_once('/').map_or((position, None), |(at, key)| (at, Some(key)));
+        let cluster = cluster.map(|cluster| u64::from_str_radix(cluster, 16)).transpose();
+        match (at.parse(), key.map(|key| URL_SAFE_NO_PAD.decode(key)).transpose(), cluster) {
+            (Ok(timestamp), Ok(key), Ok(cluster)) => Ok(Self { timestamp, key: key.map(Bytes::from), cluster }),
             _ => Err(format!(
                 "'{text}' is not a cursor: use one that a watch has printed, or a timestamp such as \
                  1790000000.000000000,0"
@@ -189,7 +196,9 @@ impl Watch {
     ///
     /// # Errors
     /// [`Reason::BelowGcThreshold`](flotilla_proto::reason::Reason::BelowGcThreshold) if changes after the cursor may
-    /// have been garbage-collected: scan the span again, and watch from the scan's timestamp. Another [`Error`] if no
+    /// have been garbage-collected, and [`Reason::HistoryReset`](flotilla_proto::reason::Reason::HistoryReset) if a
+    /// restore or a recovery has replaced the keys since, or the client now reaches another cluster. In both cases,
+    /// discard any copy, scan the span again, and watch from the scan's timestamp. Another [`Error`] if no
     /// node accepts the watch within the client's timeout. Calling `next` again then resumes without a gap.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         self.stream.request.after = Some(self.cursor.to_wire());
@@ -240,10 +249,13 @@ mod tests {
     #[test]
     fn cursors_round_trip_through_text() {
         for key in [None, Some(&b""[..]), Some(b"a/\xff\xff\xff\0")] {
-            let cursor = Cursor { timestamp: Timestamp { wall: 7, logical: 3 }, key: key.map(Bytes::from_static) };
-            assert_eq!(cursor.to_string().parse(), Ok(cursor));
+            for cluster in [None, Some(0), Some(u64::MAX)] {
+                let timestamp = Timestamp { wall: 7, logical: 3 };
+                let cursor = Cursor { timestamp, key: key.map(Bytes::from_static), cluster };
+                assert_eq!(cursor.to_string().parse(), Ok(cursor));
+            }
         }
-        for bad in ["", "7", "/YQ", "0.000000007,3/?"] {
+        for bad in ["", "7", "/YQ", "0.000000007,3/?", "0.000000007,3@"] {
             assert!(bad.parse::<Cursor>().is_err(), "{bad}");
         }
     }

@@ -39,7 +39,10 @@ impl Txn {
         let reads: Vec<_> = self.fences.iter().map(|fence| self.router.get(fence.key.clone(), deadline)).collect();
         let reads = try_join_all(reads).await?;
         for (fence, read) in self.fences.clone().into_iter().zip(reads) {
-            if read.row.is_none_or(|row| row.timestamp != fence.token) {
+            // After a recovery, the key may be back at a version whose successor was lost.
+            if read.row.is_none_or(|row| row.timestamp != fence.token)
+                || fence.token < self.router.recovered_at(&fence.key, deadline).await?
+            {
                 return Err(KvError::Fenced(fence));
             }
             self.guard(KeySpan::point(fence.key), read.timestamp);

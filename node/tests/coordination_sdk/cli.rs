@@ -58,6 +58,11 @@ const WATCHES: &[(&str, &str)] = &[
            await resolved out; quiet sql -e 'INSERT INTO t VALUES (7)'; wait $!; grep -o '"after":[^}]*}' out"#,
         r#"0 0 "after":{"id":7}"#,
     ),
+    (
+        "quiet kv put old1 x; quiet backup create $PWD/backups; $F watch --prefix new --initial >out & await resolved out
+         quiet restore $PWD/backups --prefix old --into new; await row out; kill $!; grep -v resolved out | sort -u",
+        "0 0 0 reset row new1 x",
+    ),
     ("$F watch d | true; echo ${PIPESTATUS[0]}", "141"),
     ("quiet watch; quiet watch k --after 7; quiet watch --table missing", "2 2 2"),
 ];

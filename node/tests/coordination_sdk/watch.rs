@@ -31,7 +31,7 @@ async fn watch_selects_its_span_and_start(client: &Client) {
     let replaced = |event: &Event, value: &'static str| Event { previous_value: Some(value.into()), ..event.clone() };
     assert_eq!(found, [replaced(&all[0], "0"), replaced(&all[2], "1")]);
 
-    let within = WatchOptions::after(Cursor { timestamp: at, key: Some("a".into()) });
+    let within = WatchOptions::after(Cursor { timestamp: at, key: Some("a".into()), cluster: None });
     assert_eq!(events(&mut client.watch(Span::prefix("a"), within).await.unwrap(), 2).await, all[1..]);
 }
 

@@ -91,6 +91,8 @@ impl From<FeedReply> for wire::FeedReply {
                     changes: page.changes.into_iter().map(change_out).collect(),
                     resume_key: key.unwrap_or_default().into_bytes(),
                     resume_up_to: up_to.map(Into::into),
+                    history_start: Some(page.history_start.into()),
+                    recovered_at: Some(page.recovered_at.into()),
                 })
             }
             FeedReply::Messages { created_at, messages } => Reply::Messages(wire::FeedMessages {
@@ -110,6 +112,8 @@ impl TryFrom<wire::FeedReply> for FeedReply {
             Reply::Changes(page) => Self::Changes(ChangesPage {
                 changes: page.changes.into_iter().map(change_in).collect::<Result<_, _>>()?,
                 resume: page.resume_up_to.map(|up_to| (Key::new(page.resume_key), up_to.into())),
+                history_start: required(page.history_start, "the start of a range's history")?.into(),
+                recovered_at: required(page.recovered_at, "a range's recovery time")?.into(),
             }),
             Reply::Messages(wire::FeedMessages { created_at, messages }) => Self::Messages {
                 created_at: required(created_at, "a feed's creation time")?.into(),
@@ -121,9 +125,11 @@ impl TryFrom<wire::FeedReply> for FeedReply {
 
 fn message_out((subscription, message): (SubscriptionId, FeedMessage)) -> wire::FeedMessage {
     let content = match message {
-        FeedMessage::Started { segment, complete_above } => {
-            Content::Started(Started { segment_id: segment.0, complete_above: Some(complete_above.into()) })
-        }
+        FeedMessage::Started { segment, complete_above, history_start } => Content::Started(Started {
+            segment_id: segment.0,
+            complete_above: Some(complete_above.into()),
+            history_start: Some(history_start.into()),
+        }),
         FeedMessage::Change(change) => Content::Change(change_out(change)),
         FeedMessage::Resolved(timestamp) => Content::Resolved(timestamp.into()),
         FeedMessage::Ended(segment) => Content::EndedSegmentId(segment.0),
@@ -136,6 +142,7 @@ fn message_in(message: wire::FeedMessage) -> Result<(SubscriptionId, FeedMessage
         Content::Started(started) => FeedMessage::Started {
             segment: SegmentId(started.segment_id),
             complete_above: required(started.complete_above, "a segment's start timestamp")?.into(),
+            history_start: required(started.history_start, "the start of a segment's history")?.into(),
         },
         Content::Change(change) => FeedMessage::Change(change_in(change)?),
         Content::Resolved(timestamp) => FeedMessage::Resolved(timestamp.into()),

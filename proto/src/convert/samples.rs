@@ -105,14 +105,19 @@ fn feed_requests() -> [FeedRequest; 3] {
 fn feed_replies() -> [FeedReply; 3] {
     let change = |value| Change { key: key(1), value, timestamp: at(2), writer: RequestId([7; 16]) };
     let messages = [
-        FeedMessage::Started { segment: SegmentId(2), complete_above: at(3) },
+        FeedMessage::Started { segment: SegmentId(2), complete_above: at(3), history_start: at(1) },
         FeedMessage::Change(change(Some(Bytes::new()))),
         FeedMessage::Resolved(at(4)),
         FeedMessage::Ended(SegmentId(5)),
     ];
     [
         FeedReply::Changes(ChangesPage::default()),
-        FeedReply::Changes(ChangesPage { changes: vec![change(None)], resume: Some((key(2), at(6))) }),
+        FeedReply::Changes(ChangesPage {
+            changes: vec![change(None)],
+            resume: Some((key(2), at(6))),
+            history_start: at(2),
+            recovered_at: at(1),
+        }),
         FeedReply::Messages {
             created_at: at(1),
             messages: messages.map(|message| (SubscriptionId(1), message)).into(),
@@ -150,7 +155,8 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::RangeUnavailable { range, reason: reason.clone() },
         RangeError::StoreNotServing { store, reason: reason.clone() },
         RangeError::Overloaded { queue: "the range's latches".into(), retry_after: Duration::from_millis(3) },
-        RangeError::DiskFull { store },
+        RangeError::DiskFull { store, over_quota: false },
+        RangeError::DiskFull { store, over_quota: true },
         RangeError::Uncertain { key: key(1), read: at(1), existing: at(2) },
         RangeError::FutureTimestamp { timestamp: at(1) },
         RangeError::BelowGcThreshold { timestamp: at(1), threshold: at(2) },

@@ -105,7 +105,12 @@ pub enum Command {
         stores: Box<[StoreId]>,
     },
     /// Advances the restore state (docs/design/durability.md, "Offline ranges").
-    SetRestoreState(RestoreState),
+    SetRestoreState {
+        /// The new state.
+        state: RestoreState,
+        /// The new start of the range's history. It is above all reads and resolved timestamps so far.
+        at: Timestamp,
+    },
 }
 
 /// MVCC versions that one request writes atomically.
@@ -174,8 +179,8 @@ impl Command {
             }
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
             Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
-            Self::SetRestoreState(state) => {
-                record.u8(SET_RESTORE_STATE).bytes(&encode_restore_state(*state)).finish().into()
+            Self::SetRestoreState { state, at } => {
+                record.u8(SET_RESTORE_STATE).bytes(&encode_restore_state(*state)).timestamp(*at).finish().into()
             }
             Self::SetSuccessors { stores } => {
                 record.u8(SET_SUCCESSORS).bytes(&encode_successors(stores)).finish().into()
@@ -212,7 +217,9 @@ impl Command {
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
             SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },
-            SET_RESTORE_STATE => Self::SetRestoreState(decode_restore_state(record.bytes()?)?),
+            SET_RESTORE_STATE => {
+                Self::SetRestoreState { state: decode_restore_state(record.bytes()?)?, at: record.timestamp()? }
+            }
             _ => return record.reject("unknown command type"),
         };
         record.end()?;

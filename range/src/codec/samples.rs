@@ -48,7 +48,10 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::DedupGc { floor_ms: 7, records: vec![(keys::user(b"a"), RequestId([7; 16]))] },
         Command::Gc { threshold: timestamp, garbage: 7, tombstone_gc: true },
         Command::SetSuccessors { stores: [StoreId(3), StoreId(1)].into() },
-        Command::SetRestoreState(RestoreState { job: 7, phase: RestorePhase::Clearing }),
+        Command::SetRestoreState {
+            state: RestoreState { job: 7, phase: RestorePhase::Clearing },
+            at: Timestamp::from_wall(9),
+        },
         Command::Close { at: timestamp },
     ]
 }

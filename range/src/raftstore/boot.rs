@@ -11,7 +11,7 @@ use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{
-    Applied, LeaseState, Thresholds, decode_replica_id, decode_restore_state, decode_successors, encode_replica_id,
+    Applied, LeaseState, Replacements, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
 };
 use flotilla_types::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind,
@@ -221,9 +221,10 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let successors = engine.get(&keys::range_record(range, RangeRecord::Successors))?;
     let successors = successors.map(|bytes| decode_successors(&bytes)).transpose().map_err(failed)?;
     let (thresholds, successors) = (thresholds.unwrap_or_default(), successors.unwrap_or_default());
-    let restore = engine.get(&keys::range_record(range, RangeRecord::Restore))?;
-    let restore = restore.map(|bytes| decode_restore_state(&bytes).map(Box::new)).transpose().map_err(failed)?;
-    Ok(RangeState { descriptor, applied, lease, thresholds, successors, restore })
+    let replacements = engine.get(&keys::range_record(range, RangeRecord::Replacements))?;
+    let replacements =
+        replacements.map(|bytes| Replacements::decode(&bytes).map(Box::new)).transpose().map_err(failed)?;
+    Ok(RangeState { descriptor, applied, lease, thresholds, successors, replacements })
 }
 
 /// Reads a record that every initialized replica has.

@@ -24,7 +24,7 @@ use super::transactions::{AffectedTxn, affected};
 use crate::raftstore::boot::INITIAL_BOUNDARIES;
 
 /// [`Plan::base`] is a multiple of this, and exceeds every known number by at least half of it.
-const BASE_STEP: u64 = 1_000_000;
+const BASE_STEP: u64 = Generation::RECOVERED_MIN.0;
 
 /// What one surviving node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

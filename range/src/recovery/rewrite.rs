@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use flotilla_storage::engine::{Change, Engine, Reader, WriteBatch};
 use flotilla_storage::log::{HardState, LogBatch, LogOp, LogPos, LogStore};
-use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id};
+use flotilla_storage::state::{Applied, LeaseState, Replacements, Thresholds, encode_replica_id};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{KeySpan, LogIndex, ReplicaId, StoreId, Term, Timestamp, keys as logical};
 
@@ -172,7 +172,7 @@ impl Rewrite<'_> {
             thresholds: Thresholds { gc, dedup_floor_ms: self.at.wall / 1_000_000 },
             successors: Box::default(),
             // The job that took the source offline may have ended in the lost entries, and would never bring it back.
-            restore: None,
+            replacements: Some(Box::new(Replacements { restore: None, history_start: self.at, recovered_at: self.at })),
         };
         state.write_records(ReplicaId(self.plan.base), batch);
     }

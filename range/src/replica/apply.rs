@@ -9,9 +9,7 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{
-    Applied, LeaseState, Thresholds, encode_replica_id, encode_restore_state, encode_successors,
-};
+use flotilla_storage::state::{Applied, LeaseState, Replacements, Thresholds, encode_replica_id, encode_successors};
 use flotilla_types::{
     CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term, Timestamp,
     TxnId,
@@ -38,8 +36,8 @@ pub(crate) struct RangeState {
     pub(crate) thresholds: Thresholds,
     /// The stores that campaign first when the range loses its leader, in order.
     pub(crate) successors: Box<[StoreId]>,
-    /// The latest restore job that has used the range. Boxed, because most ranges have none.
-    pub(crate) restore: Option<Box<RestoreState>>,
+    /// Boxed, because most ranges have been neither restored nor recovered.
+    pub(crate) replacements: Option<Box<Replacements>>,
 }
 
 /// The right-hand side of a split that was just applied.
@@ -58,6 +56,8 @@ pub(crate) struct AppliedEntry {
     pub(crate) lease_changed: bool,
     pub(crate) closed_advanced: bool,
     pub(crate) successors_changed: bool,
+    /// Whether a restore has moved the start of the range's history.
+    pub(crate) history_reset: bool,
     /// The membership change to apply to the Raft group.
     pub(crate) conf_change: Option<ConfChangeV2>,
     pub(crate) split: Option<Box<SplitChild>>,
@@ -170,13 +170,17 @@ impl RangeState {
         if !self.successors.is_empty() {
             batch.put(record(RangeRecord::Successors), encode_successors(&self.successors));
         }
-        if let Some(state) = self.restore_state() {
-            batch.put(record(RangeRecord::Restore), encode_restore_state(state));
+        if let Some(replacements) = &self.replacements {
+            batch.put(record(RangeRecord::Replacements), replacements.encode());
         }
     }
 
+    pub(crate) fn replacements(&self) -> Replacements {
+        self.replacements.as_deref().copied().unwrap_or_default()
+    }
+
     pub(crate) fn restore_state(&self) -> Option<RestoreState> {
-        self.restore.as_deref().copied()
+        self.replacements.as_ref()?.restore
     }
 
     /// Returns the restore job for which the range is offline, if any.
@@ -272,7 +276,7 @@ impl RangeState {
             // This command takes no latches, so a split may have been applied since it was proposed. It would then
             // delete records of the right-hand side but raise the dedup floor only on the left.
             Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
-            Command::SetRestoreState(state) => state.may_follow(self.restore_state()),
+            Command::SetRestoreState { state, .. } => state.may_follow(self.restore_state()),
             Command::Check { .. }
             | Command::EndLease { .. }
             | Command::Gc { .. }
@@ -344,7 +348,7 @@ impl RangeState {
                     lease,
                     thresholds: self.thresholds,
                     successors: self.successors.clone(),
-                    restore: self.restore.clone(),
+                    replacements: self.replacements.clone(),
                 };
                 outcome.split = Some(Box::new(SplitChild { at: pos.index, state }));
             }
@@ -376,9 +380,12 @@ impl RangeState {
                 self.successors = stores;
                 outcome.successors_changed = true;
             }
-            Command::SetRestoreState(state) => {
-                batch.put(keys::range_record(self.descriptor.range, RangeRecord::Restore), encode_restore_state(state));
-                self.restore = Some(Box::new(state));
+            Command::SetRestoreState { state, at } => {
+                let replacements = self.replacements.get_or_insert_default();
+                replacements.restore = Some(state);
+                replacements.history_start = replacements.history_start.max(at);
+                batch.put(keys::range_record(self.descriptor.range, RangeRecord::Replacements), replacements.encode());
+                outcome.history_reset = true;
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }
@@ -419,7 +426,7 @@ mod tests {
             lease: LeaseState { term: TERM, ..LeaseState::default() },
             thresholds: Thresholds::default(),
             successors: Box::default(),
-            restore: None,
+            replacements: None,
         }
     }
 

@@ -399,6 +399,11 @@ impl Replica {
         Some(core.newest_version.get().max(core.state.thresholds.gc.next()))
     }
 
+    /// Returns when a restore or a recovery last replaced the range's data, or zero if none has.
+    pub(crate) fn history_start(&self) -> Timestamp {
+        self.core.state.replacements().history_start
+    }
+
     pub(crate) fn stop_tracking_changes(&mut self) {
         if let Some(leader) = &mut self.leader {
             leader.changes = None;
@@ -654,7 +659,7 @@ impl Replica {
     /// Returns whether this store, or a live store with a replica of the range, has a nearly full disk. Followers count
     /// because they regain space only when their leader raises the GC threshold.
     pub(crate) fn has_full_disk(&self, ctx: &Ctx<'_>, local_disk_full: bool) -> bool {
-        let is_full = |store: StoreId| ctx.support.full_disks().contains(&store) && ctx.support.supports(store);
+        let is_full = |store: StoreId| ctx.support.full_disks().contains_key(&store) && ctx.support.supports(store);
         local_disk_full || self.descriptor().replicas.iter().any(|replica| is_full(replica.store))
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc;
+use flotilla_storage::state::Replacements;
 use flotilla_types::{ChangesPage, ChangesRequest, FeedReply, RangeReply, Reply, Timestamp};
 
 use super::core::ReplicaCore;
@@ -51,8 +52,11 @@ pub(super) fn serve(
     if !core.group.usable() || !core.can_serve_current_reads(ctx) {
         return FollowerRead::NeedsLeaseholder;
     }
-    let timestamp = ctx.now;
-    let reply = move |page| Some(RangeReply { timestamp, reply: Reply::Feed(Box::new(FeedReply::Changes(page))) });
+    let (timestamp, Replacements { history_start, recovered_at, .. }) = (ctx.now, core.state.replacements());
+    let reply = move |page: ChangesPage| {
+        let page = ChangesPage { history_start, recovered_at, ..page };
+        Some(RangeReply { timestamp, reply: Reply::Feed(Box::new(FeedReply::Changes(page))) })
+    };
     if let Err(error) = core.state.check_gc_threshold(request.after) {
         return FollowerRead::Evaluated(Err(error.into()));
     }

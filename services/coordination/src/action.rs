@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Txn};
-use flotilla_types::{Fence, Key, RequestId, Timestamp};
+use flotilla_kv::Txn;
+use flotilla_types::{Fence, Key, Purpose, RequestId, Timestamp};
 
 use crate::error::check_range;
 use crate::limits::BATCH_MAX;
@@ -51,6 +51,23 @@ impl Action {
             Self::Write(key, _) => key.clone(),
         }
     }
+
+    fn purpose(&self) -> Purpose {
+        match self {
+            Self::Enqueue(..) | Self::RequeueDead(..) | Self::Publish(..) | Self::Write(_, Some(_)) => Purpose::Data,
+            Self::Complete(..)
+            | Self::Fail(..)
+            | Self::DeleteDead(..)
+            | Self::Acknowledge(..)
+            | Self::Write(_, None) => Purpose::FreeSpace,
+            Self::Extend(..) => Purpose::Liveness,
+        }
+    }
+}
+
+/// Returns the purpose of a transaction with `actions`. It is `Data` if any of them adds data.
+fn purpose_of(actions: &[Action]) -> Purpose {
+    actions.iter().map(Action::purpose).min().unwrap_or_default()
 }
 
 /// The result of [`Coordinator::execute`].
@@ -77,21 +94,13 @@ impl Coordinator {
     ) -> Result<Executed> {
         let first = actions.first().ok_or_else(|| CoordinationError::Invalid("the request is empty".to_owned()))?;
         let (anchor, tasks) = (first.anchor(), task_ids(id, actions)?);
-        let ids = &tasks;
-        let executed = self.transact_once(Some((id, &anchor)), deadline, |mut txn| async move {
+        let (ids, this) = (&tasks, self.for_purpose(purpose_of(actions)));
+        let executed = this.apply_once(id, &anchor, deadline, |mut txn| async move {
             fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
             self.run(&mut Rows::new(&mut txn, deadline), actions, ids).await?;
             Ok((txn, ()))
         });
-        let at = match executed.await {
-            Ok(((), at)) => at,
-            Err(CoordinationError::Kv(KvError::AlreadyCommitted { at, .. })) => at,
-            // An earlier attempt of this request may itself have completed the task or moved the cursor.
-            Err(error @ (CoordinationError::Fenced(_) | CoordinationError::Kv(KvError::Fenced(_)))) => {
-                self.router.committed_at(id, &anchor, deadline).await?.ok_or(error)?
-            }
-            Err(error) => return Err(error),
-        };
+        let (_, at) = executed.await?;
         Ok(Executed { tasks, at })
     }
 
@@ -104,7 +113,9 @@ impl Coordinator {
     /// Returns the error of the first action that fails. If the transaction is still usable, the step wrote nothing.
     pub async fn execute_in(&self, txn: &mut Txn, actions: &[Action], deadline: Duration) -> Result<Vec<TaskId>> {
         let (tasks, savepoint) = (task_ids(self.router.request_id()?, actions)?, txn.savepoint()?);
+        txn.set_purpose(purpose_of(actions));
         let result = self.run(&mut Rows::new(txn, deadline), actions, &tasks).await;
+        txn.set_purpose(Purpose::Data);
         if result.is_err() && txn.is_usable() {
             txn.rollback_to(savepoint)?;
         }
@@ -124,10 +135,10 @@ impl Coordinator {
                 Action::Fail(name, claim, error, retry) => queue(name).fail(rows, *claim, error, *retry).await?,
                 Action::Extend(name, claim, lease) => queue(name).extend(rows, *claim, *lease).await?,
                 Action::RequeueDead(name, tasks) => queue(name).requeue_dead(rows, tasks).await?,
-                Action::DeleteDead(name, tasks) => drop(queue(name).take_dead(rows, tasks).await?),
+                Action::DeleteDead(name, tasks) => queue(name).delete_dead(rows, tasks).await?,
                 Action::Publish(name, payloads) => topic::publish(rows, name, payloads).await?,
                 Action::Acknowledge(name, subscription, offsets) => {
-                    topic::acknowledge(rows, name, subscription, offsets).await?;
+                    topic::acknowledge(self, rows, name, subscription, offsets).await?;
                 }
                 Action::Write(key, value) => rows.write(key.clone(), value.clone()).await?,
             }

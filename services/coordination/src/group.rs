@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan, Timestamp};
+use flotilla_types::{Key, KeySpan, Purpose, RequestId, Timestamp};
 
 use crate::error::check_size;
 use crate::mirror::{MIRROR_BYTES_MAX, Mirror};
@@ -67,40 +67,57 @@ impl GroupObserver {
 }
 
 impl Coordinator {
-    /// Adds a member to a group, or replaces its value. Returns the commit timestamp.
+    /// Adds a member to a group or replaces its value, at most once per `id`. Returns the commit timestamp.
     ///
     /// # Errors
     /// Returns `MemberExists` if another session uses the member's name, and `SessionExpired`.
-    pub async fn join_group(&self, group: &Name, member: &Member, deadline: Duration) -> Result<Timestamp> {
-        let Member { name, session, value } = member;
+    pub async fn join_group(
+        &self,
+        id: RequestId,
+        group: &Name,
+        member: &Member,
+        deadline: Duration,
+    ) -> Result<Timestamp> {
+        let (Member { name, session, value }, key) = (member, &member_key(group, &member.name));
         check_size("the member's value", value, VALUE_BYTES_MAX)?;
-        let joined = self.transact(deadline, |mut txn| async move {
-            let (rows, key) = (&mut Rows::new(&mut txn, deadline), member_key(group, name));
-            let existing: Option<MemberRecord> = rows.lock(&key).await?;
+        let joined = self.apply_once_if(id, key, deadline, |mut txn| async move {
+            let rows = &mut Rows::new(&mut txn, deadline);
+            let existing: Option<MemberRecord> = rows.lock(key).await?;
             self.require_session(rows, *session).await?;
             if existing.is_some_and(|existing| existing.session != session.0) {
-                return Err(CoordinationError::MemberExists { group: group.to_string(), member: name.to_string() });
+                return Ok((txn, false));
             }
             let record = MemberRecord { name: name.to_string(), session: session.0.into(), value: value.clone() };
             rows.put(key.clone(), &record).await?;
-            Owned::Key(key).add_to(*session, rows).await?;
-            Ok((txn, ()))
+            Owned::Key(key.clone()).add_to(*session, rows).await?;
+            Ok((txn, true))
         });
-        Ok(joined.await?.1)
+        match joined.await? {
+            (true, at) => Ok(at),
+            (false, _) => Err(CoordinationError::MemberExists { group: group.to_string(), member: name.to_string() }),
+        }
     }
 
-    /// Removes a member from a group. Does nothing unless `session` has joined under that name.
+    /// Removes a member from a group, at most once per `id`. Does nothing unless `session` has joined under that name.
     ///
     /// # Errors
     /// Returns `SessionExpired` if the session has ended, which removes the member too.
-    pub async fn leave_group(&self, group: &Name, member: &Name, session: SessionId, deadline: Duration) -> Result<()> {
-        let left = self.transact(deadline, |mut txn| async move {
-            let (rows, key) = (&mut Rows::new(&mut txn, deadline), member_key(group, member));
-            let existing: Option<MemberRecord> = rows.lock(&key).await?;
+    pub async fn leave_group(
+        &self,
+        id: RequestId,
+        group: &Name,
+        member: &Name,
+        session: SessionId,
+        deadline: Duration,
+    ) -> Result<()> {
+        let (key, this) = (&member_key(group, member), self.for_purpose(Purpose::Liveness));
+        let left = this.apply_once(id, key, deadline, |mut txn| async move {
+            let rows = &mut Rows::new(&mut txn, deadline);
+            let existing: Option<MemberRecord> = rows.lock(key).await?;
             self.require_session(rows, session).await?;
             if existing.is_some_and(|existing| existing.session == session.0) {
                 rows.delete(key.clone()).await?;
-                rows.delete(Owned::Key(key).key(session)).await?;
+                rows.delete(Owned::Key(key.clone()).key(session)).await?;
             }
             Ok((txn, ()))
         });
@@ -114,4 +131,18 @@ impl Coordinator {
     pub async fn observe_group(&self, group: &Name, deadline: Duration) -> Result<GroupObserver> {
         self.mirror(KeySpan::prefix(group.key("group", &[])), MIRROR_BYTES_MAX, deadline).await.map(GroupObserver)
     }
+}
+
+/// Removes those of the members `keys` whose sessions no longer exist, which only a recovery from a lost quorum leaves
+/// behind. Returns their number.
+pub(crate) async fn repair(rows: &mut Rows<'_>, keys: &[Key]) -> Result<u64> {
+    let mut removed = 0;
+    for key in keys {
+        let Some(member) = rows.lock::<MemberRecord>(key).await? else { continue };
+        if !SessionId::from_bytes(&member.session)?.exists(rows).await? {
+            rows.delete(key.clone()).await?;
+            removed += 1;
+        }
+    }
+    Ok(removed)
 }

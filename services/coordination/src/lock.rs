@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::KvError;
-use flotilla_types::{Fence, Key, KeySpan, RequestId, Timestamp, keys};
+use flotilla_types::{Fence, Key, KeySpan, Purpose, RequestId, Timestamp, keys};
 use prost::Message as _;
 
 use crate::error::check_size;
@@ -255,15 +255,16 @@ impl Coordinator {
     pub async fn release(&self, name: &Name, candidate: Candidate, deadline: Duration) -> Result<bool> {
         // This only checks that the caller owns the session, so it need not be part of the transaction.
         self.session_fence(candidate.session, deadline).await?;
+        let this = self.for_purpose(Purpose::Liveness);
         let remove = |mut txn| async move {
             let was_candidate = remove(&mut Rows::new(&mut txn, deadline), name, candidate).await?;
             Ok((txn, was_candidate))
         };
-        let (was_candidate, _) = self.transact(deadline, remove).await?;
+        let (was_candidate, _) = this.transact(deadline, remove).await?;
         let Some(id) = candidate.id.filter(|_| !was_candidate) else { return Ok(was_candidate) };
         // The request to acquire the lock may still be in flight. Committing under its id keeps it from succeeding.
         let anchor = holder_key(name);
-        match self.transact_once(Some((id, &anchor)), deadline, remove).await {
+        match this.transact_once(Some((id, &anchor)), deadline, remove).await {
             Err(CoordinationError::Kv(KvError::AlreadyCommitted { .. })) => {}
             // Either this commit's outcome is unknown, or the id is too old, which makes the lookup ambiguous too.
             Err(error @ CoordinationError::Kv(KvError::Ambiguous { .. })) => {
@@ -275,22 +276,24 @@ impl Coordinator {
             result => return Ok(result?.0),
         }
         // The id can no longer be used, but the acquisition may have used it since the first removal.
-        Ok(self.transact(deadline, remove).await?.0)
+        Ok(this.transact(deadline, remove).await?.0)
     }
 
-    /// Replaces the value of the holder that has `token`, and returns the commit timestamp.
+    /// Replaces the value of the holder that has `token`, at most once per `id`. Returns the commit timestamp.
     ///
     /// # Errors
     /// Returns `Kv(Fenced)` if the lock is not held with that token.
     pub async fn proclaim(
         &self,
+        id: RequestId,
         name: &Name,
         token: Timestamp,
         value: &Bytes,
         deadline: Duration,
     ) -> Result<Timestamp> {
         check_size("the lock's value", value, VALUE_BYTES_MAX)?;
-        let written = self.transact(deadline, |mut txn| async move {
+        let anchor = value_key(name);
+        let written = self.apply_once(id, &anchor, deadline, |mut txn| async move {
             txn.fence(Fence::of_lock(name.as_str(), token))?;
             Rows::new(&mut txn, deadline).write(value_key(name), Some(value.clone())).await?;
             Ok((txn, ()))
@@ -337,4 +340,28 @@ pub(crate) async fn remove(rows: &mut Rows<'_>, name: &Name, candidate: Candidat
     }
     rows.delete(candidate.session_entry(name).key(candidate.session)).await?;
     Ok(true)
+}
+
+/// Removes the candidates whose sessions no longer exist, and gives a lock without a holder to its first waiter. Only a
+/// recovery from a lost quorum leaves such rows. Returns the number of changes.
+pub(crate) async fn repair(rows: &mut Rows<'_>, name: &Name) -> Result<u64> {
+    let ((holder, waiters), mut changes) = (lock_rows(rows, name).await?, 0);
+    if holder.is_none() {
+        rows.delete(value_key(name)).await?;
+        if let Some((first, others)) = waiters.queue.split_first() {
+            rows.put(holder_key(name), first).await?;
+            let others = WaitersRecord { queue: others.to_vec() };
+            rows.write(waiters_key(name), (!others.queue.is_empty()).then(|| others.encode_to_vec().into())).await?;
+            changes += 1;
+        }
+    }
+    // The waiters come first, so that the lock is not handed to one that is about to be removed.
+    for record in waiters.queue.into_iter().rev().chain(holder) {
+        let session = SessionId::from_bytes(&record.session)?;
+        if !session.exists(rows).await? {
+            let id = record.id.first_chunk().copied().map(RequestId);
+            changes += u64::from(remove(rows, name, Candidate { session, id }).await?);
+        }
+    }
+    Ok(changes)
 }

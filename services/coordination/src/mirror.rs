@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_kv::{Router, Watch, WatchBatch, WatchCursor, WatchRequest};
+use flotilla_kv::{KvError, Router, Watch, WatchBatch, WatchCursor, WatchRequest};
 use flotilla_types::{Change, Key, KeySpan, Row, Timestamp};
 use prost::Message;
 
@@ -12,6 +12,8 @@ use crate::{CoordinationError, Coordinator, Result};
 
 /// The default limit on the keys and values of a mirror.
 pub(crate) const MIRROR_BYTES_MAX: u64 = 2 << 20;
+/// Time limit for reading the rows again after a restore or a recovery.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The rows of a span as of one timestamp.
 pub(crate) struct Mirror {
@@ -109,9 +111,18 @@ impl Mirror {
         Ok(self.watch.as_mut().expect("the watch was just opened"))
     }
 
-    /// Takes one batch from the watch, and returns whether rows have changed.
+    /// Takes one batch from the watch, and returns whether rows have changed. Reads all rows again if a restore or a
+    /// recovery has replaced them.
     async fn advance(&mut self) -> Result<bool> {
-        let WatchBatch { events, cursor } = self.watch().await?.next().await?;
+        let WatchBatch { events, cursor } = match self.watch().await?.next().await {
+            Err(KvError::HistoryReset { .. }) => {
+                let coordinator = Coordinator::new(self.router.clone());
+                let deadline = coordinator.mono() + RELOAD_TIMEOUT;
+                *self = Box::pin(coordinator.mirror(self.span.clone(), self.bytes_max, deadline)).await?;
+                return Ok(true);
+            }
+            batch => batch?,
+        };
         self.partial.extend(events.into_iter().map(|event| event.change));
         if cursor.is_partial() {
             return Ok(false);

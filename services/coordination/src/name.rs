@@ -46,6 +46,14 @@ impl fmt::Display for Name {
     }
 }
 
+/// Splits a key that [`Name::key`] has built into its kind, its name and its suffix.
+pub(crate) fn split_key(key: &Key) -> Option<(&str, Name, &[u8])> {
+    let body = key.as_bytes().strip_prefix(keys::COORDINATION.as_bytes())?;
+    let end = body.iter().position(|byte| *byte == 0)?;
+    let (kind, name) = str::from_utf8(&body[..end]).ok()?.split_once('/')?;
+    Some((kind, Name::new(name).ok()?, &body[end + 1..]))
+}
+
 /// Returns the last `N` bytes of a key that ends in a field of that size.
 pub(crate) fn key_suffix<const N: usize>(key: &Key) -> Result<[u8; N]> {
     key.as_bytes().last_chunk().copied().ok_or_else(|| CoordinationError::Corrupt(key.clone()))

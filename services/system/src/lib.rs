@@ -9,6 +9,7 @@
 //! - [`registry`] lists the members and their addresses.
 //! - [`versions`] follows the cluster version and finalizes upgrades.
 //! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
+//! - [`repair`] is the frame of the jobs that repair data after a recovery from a lost quorum.
 //! - [`policies`] stores the placement policies.
 //! - [`placement`] runs the placement driver and executes its actions.
 //! - [`IdAllocator`] allocates unique IDs, and [`RangeIds`] those of ranges.
@@ -33,6 +34,7 @@ pub mod placement;
 pub mod policies;
 pub mod records;
 pub mod registry;
+pub mod repair;
 pub mod settings;
 pub mod versions;
 

@@ -25,7 +25,7 @@ use super::corrupt;
 use super::key::{self, KeyReader, Order, is_lossy};
 use super::value::{self, ValueReader};
 use crate::error::{Result, SqlError};
-use crate::schema::{Column, Index, IndexKey, KeyPart, Oid, StorageId, Table};
+use crate::schema::{Column, ColumnId, Index, IndexKey, KeyPart, Oid, StorageId, Table};
 use crate::value::{Datum, DefaultFormat, Type, from_text, hex_digits, to_text};
 
 const FORMAT_VERSION: u8 = 1;
@@ -39,6 +39,13 @@ pub(crate) fn relation_span(relation: Oid) -> KeySpan {
 pub(crate) fn relation_of(key: &Key) -> Option<Oid> {
     let ids = key.as_bytes().strip_prefix(keys::SQL.as_bytes())?;
     u32::try_from(KeyReader::new(ids).int().ok()?).ok().map(Oid)
+}
+
+/// Returns the relation and the storage whose span contains `key`, or `None` if it lies in no such span.
+pub(crate) fn storage_of(key: &Key) -> Option<(Oid, StorageId)> {
+    let mut reader = KeyReader::new(key.as_bytes().strip_prefix(keys::SQL.as_bytes())?);
+    let mut next_id = || u32::try_from(reader.int().ok()?).ok();
+    Some((Oid(next_id()?), StorageId(next_id()?)))
 }
 
 /// Returns the span of one index of a table, or of the counter of a sequence.
@@ -245,6 +252,16 @@ fn split_value(value: &[u8]) -> Result<(&[u8], ValueReader<'_>)> {
     let [FORMAT_VERSION, rest @ ..] = value else { return Err(corrupt("unknown format version")) };
     let mut reader = ValueReader(rest);
     Ok((reader.field()?, reader))
+}
+
+/// Returns the highest column id in the value of an entry, or that of the row id if it has no columns.
+pub(crate) fn last_column_id(value: &[u8]) -> Result<ColumnId> {
+    let ((_, mut columns), mut last) = (split_value(value)?, 0);
+    while !columns.is_empty() {
+        last = columns.varint()?;
+        columns.field()?;
+    }
+    u16::try_from(last).map(ColumnId).map_err(|_| corrupt("a column id is too large"))
 }
 
 /// The indexes into the requested positions that refer to one column.

@@ -13,13 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
+use flotilla_system::auth;
 use flotilla_system::jobs::JobId;
 use flotilla_types::{KeySpan, Row, counter};
 use futures::future::try_join_all;
 
 use crate::codec::{IndexCodec, storage_span};
+use crate::context::Subject;
 use crate::error::{Result, SqlError};
-use crate::schema::{Column, ColumnDefault, Descriptor, Fragment, KeyPart, Oid, Sequence, Table, quote_identifier};
+use crate::schema::{
+    Column, ColumnDefault, Descriptor, Fragment, Index, KeyPart, Oid, Privilege, Sequence, Table, quote_identifier,
+};
 use crate::value::{Datum, Type};
 
 /// Maximum number of descriptors whose data is read at the same time.
@@ -30,12 +34,13 @@ const ROW_ID_STEP: i64 = 1 << 32;
 /// Sets the row id offsets of the tables, and advances the sequences. `job` must have loaded the rows.
 pub(super) async fn advance(
     descriptors: &mut [Descriptor],
+    roles: &auth::Catalog,
     router: &Router,
     job: JobId,
     deadline: Duration,
     notes: &mut Vec<String>,
 ) -> Result<()> {
-    let reader = Reader { router, job, deadline, columns: columns_by_sequence(descriptors) };
+    let reader = Reader { router, roles, job, deadline, columns: columns_by_sequence(descriptors) };
     for chunk in descriptors.chunks_mut(CONCURRENT_READS) {
         let advanced = try_join_all(chunk.iter_mut().map(|descriptor| reader.advance(descriptor))).await?;
         notes.extend(advanced.into_iter().flatten());
@@ -60,7 +65,7 @@ fn columns_by_sequence(descriptors: &[Descriptor]) -> ColumnsBySequence {
 }
 
 /// Returns the sequence whose next value is the default of an integer column.
-fn sequence_of(column: &Column) -> Option<Oid> {
+pub(super) fn sequence_of(column: &Column) -> Option<Oid> {
     match column.default.as_ref().filter(|_| [Type::INT2, Type::INT4, Type::INT8].contains(&column.ty))? {
         ColumnDefault::Identity { sequence, .. } => Some(*sequence),
         ColumnDefault::Expression(expr) => match &expr.0[..] {
@@ -71,9 +76,25 @@ fn sequence_of(column: &Column) -> Option<Oid> {
     }
 }
 
+/// Returns whether the values in a table of `owner` may advance `sequence`. Anyone can name a sequence in a default, and
+/// could otherwise use up that of another user.
+pub(super) fn may_call(roles: &auth::Catalog, owner: &str, sequence: &Sequence) -> bool {
+    let (subject, sequence) =
+        (Subject { roles, user: owner, as_of: None }, Descriptor::Sequence(Arc::new(sequence.clone())));
+    [Privilege::Usage, Privilege::Update].into_iter().any(|privilege| subject.check(&sequence, privilege).is_ok())
+}
+
+/// Returns an index of all rows that starts with the column at `position`. Other columns are scanned once the restored
+/// ranges are online (see `repair`).
+pub(super) fn searchable_index(table: &Table, position: usize) -> Option<&Index> {
+    let column = KeyPart::Column(table.columns[position].id);
+    table.indexes.iter().find(|index| index.predicate.is_none() && index.keys[0].part == column)
+}
+
 /// Reads the restored data from the ranges that `job` has taken offline.
 struct Reader<'a> {
     router: &'a Router,
+    roles: &'a auth::Catalog,
     job: JobId,
     deadline: Duration,
     columns: ColumnsBySequence,
@@ -103,6 +124,11 @@ impl Reader<'_> {
         let limit = next.midpoint(if sequence.increment > 0 { sequence.max } else { sequence.min });
         let mut used = None;
         for (table, position) in columns {
+            // The table of a missing role is given to the administrators.
+            let owner = &table.header.owner;
+            if self.roles.roles().contains_key(owner) && !may_call(self.roles, owner, sequence) {
+                continue;
+            }
             used = self.last_value(table, *position, used.unwrap_or(next), limit).await?.or(used);
         }
         let Some(used) = used else { return Ok(None) };
@@ -140,9 +166,7 @@ impl Reader<'_> {
     /// Returns a value of an integer column between two inclusive bounds, which may be in either order. Returns `None`
     /// if there is none, or if no index of all rows starts with the column.
     async fn any_value(&self, table: &Table, position: usize, from: i64, to: i64) -> Result<Option<i64>> {
-        let column = KeyPart::Column(table.columns[position].id);
-        let index = table.indexes.iter().find(|index| index.predicate.is_none() && index.keys[0].part == column);
-        let Some(index) = index else { return Ok(None) };
+        let Some(index) = searchable_index(table, position) else { return Ok(None) };
         let (codec, low, high) = (IndexCodec::new(table, index), Datum::from(from.min(to)), Datum::from(from.max(to)));
         let Some(span) = codec.span(&[], Bound::Included(&low), Bound::Included(&high))? else { return Ok(None) };
         let Some(row) = self.first_row(span).await? else { return Ok(None) };

@@ -15,8 +15,8 @@ use flotilla_types::{
 
 use crate::keys::{self, RangeRecord};
 use crate::state::{
-    Applied, LeaseState, Thresholds, Verdict, decode_restore_state, decode_successors, encode_restore_state,
-    encode_successors,
+    Applied, LeaseState, Replacements, Thresholds, Verdict, decode_restore_state, decode_successors,
+    encode_restore_state, encode_successors,
 };
 
 const RANGE: RangeId = RangeId(7);
@@ -44,6 +44,7 @@ pub fn check(input: &[u8]) -> bool {
         | round_trip(input, Thresholds::decode, Thresholds::encode)
         | round_trip(input, decode_successors, |stores| encode_successors(stores))
         | round_trip(input, decode_restore_state, |state| encode_restore_state(*state))
+        | round_trip(input, Replacements::decode, Replacements::encode)
         | round_trip(input, Verdict::decode, Verdict::encode)
 }
 

@@ -9,11 +9,12 @@ use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router, TxnConfig, WatchConfig};
 use flotilla_placement::{ClusterSnapshot, Status};
 use flotilla_range::raftstore::RangeStatus;
+use flotilla_range::recovery::{self as quorum_recovery, NodeSurvey, Plan};
 use flotilla_sql_lite::Engine;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
-use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
+use flotilla_types::{ClusterId, Key, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
 use parking_lot::Mutex;
 
 use crate::run::final_checks::recovery;
@@ -359,9 +360,13 @@ impl Cluster {
         }
     }
 
-    /// Sets whether a store's disk usage is above the watermark.
-    pub fn fill_disk(&mut self, store: u64, is_full: bool) {
-        self.world.set_disk_full(StoreId(store), is_full);
+    /// Puts the disks of all stores below the watermark with this many bytes of headroom, or above it with `None`, and
+    /// waits until the stores have learned that from each other's heartbeats.
+    pub fn fill_disks(&mut self, headroom: Option<u64>) {
+        for store in self.world.up() {
+            self.world.set_disk_headroom(store, headroom);
+        }
+        self.run_for(Duration::from_secs(1));
     }
 
     /// Saves an image of a store's Raft log for [`Cluster::lose_log_tail`].
@@ -403,6 +408,40 @@ impl Cluster {
     pub fn crash(&mut self, store: u64, down: Duration) {
         self.world.crash(StoreId(store));
         self.world.restart(StoreId(store), down);
+    }
+
+    /// Destroys the store `lost`, and applies a recovery plan on the others, which restart. Returns the plan and the
+    /// time of the recovery. The caller records the recovery in the system range, and starts any SQL engines again.
+    ///
+    /// # Panics
+    /// Panics if no range has lost its quorum, or a store is down.
+    pub fn recover(&mut self, lost: u64) -> (Plan, Timestamp) {
+        let lost = StoreId(lost);
+        self.world.crash(lost);
+        self.world.hosts.get_mut(&lost).expect("the store exists").is_removed = true;
+        self.heal();
+        self.run_for(Duration::from_secs(3));
+        let survivors = self.world.up();
+        let survey = |store: &StoreId| {
+            let disk = &self.world.hosts[store].disk;
+            let unhealthy = self.world.node(*store).expect("the store is up").raftstore.unhealthy_replicas();
+            let contents = quorum_recovery::survey(&disk.engine, disk.log.as_ref(), &unhealthy).expect("a survey");
+            let members = self.world.hosts.keys().copied().collect();
+            (*store, NodeSurvey { store: contents, members, ..NodeSurvey::default() })
+        };
+        let surveys = survivors.iter().map(survey).collect();
+        let (plan, _) = quorum_recovery::plan(ClusterId([1; 16]), &[lost].into(), &surveys).expect("a plan");
+        let at = self.router(survivors[0].0).and_then(|router| router.clock().now().ok()).expect("a clock reading");
+        for store in &survivors {
+            let is_staged = quorum_recovery::stage(&self.world.hosts[store].disk.engine, &plan, at);
+            assert_eq!(is_staged, Ok(true), "{store} cannot stage the plan");
+            self.world.crash(*store);
+            let disk = &self.world.hosts[store].disk;
+            quorum_recovery::rewrite(*store, &disk.engine, disk.log.as_ref()).expect("a rewrite");
+            self.world.restart(*store, Duration::from_secs(1));
+        }
+        self.run_for(Duration::from_secs(10));
+        (plan, at)
     }
 
     /// Removes all network, clock and disk faults and restarts the stores that are down. Lost data is not restored.

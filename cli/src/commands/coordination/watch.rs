@@ -3,12 +3,17 @@
 //! A cursor is printed after the changes that it covers. A reader that stores the last cursor that it has seen
 //! therefore misses nothing when it resumes.
 
-use flotilla_client::{Changes, Client, Cursor, Event, ScanOptions, Span, WatchOptions};
+use std::time::Duration;
+
+use flotilla_client::{Changes, Client, Cursor, Event, Reason, ScanOptions, Span, WatchOptions};
 use serde_json::json;
 
 use crate::args::{Encoding, Watch};
 use crate::failure::{Failure, Outcome, printed};
 use crate::output::Output;
+
+/// The pause before `--initial` reads the rows again. They stay offline for as long as a restore loads them.
+const RELOAD_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(client: &Client, args: &Watch, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let options = WatchOptions { after: args.after.clone(), previous_values: args.previous, ..WatchOptions::default() };
@@ -22,25 +27,49 @@ pub(crate) async fn run(client: &Client, args: &Watch, output: &mut Output<'_>) 
 async fn watch_keys(
     client: &Client,
     args: &Watch,
-    mut options: WatchOptions,
+    options: WatchOptions,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     let span = match &args.key {
         Some(key) => Span::key(args.encoding.argument("<KEY>", key)?),
         None => args.encoding.span(&args.span)?,
     };
+    let mut left = args.count.unwrap_or(usize::MAX);
+    loop {
+        match follow_keys(client, args, span.clone(), options.clone(), &mut left, output).await {
+            // With --initial the reader keeps a copy, so it gets the rows again.
+            Err(Failure::Cluster(error)) if args.initial && error.reason() == Some(Reason::HistoryReset) => {}
+            Err(Failure::Cluster(error)) if args.initial && error.reason() == Some(Reason::RangeOffline) => {}
+            result => return result,
+        }
+        output.record(&json!({ "type": "reset" }), || "reset".to_owned())?;
+        printed(output.to.flush())?;
+        tokio::time::sleep(RELOAD_DELAY).await;
+    }
+}
+
+/// Prints the rows if requested, and then changes until `left` of them have been printed.
+async fn follow_keys(
+    client: &Client,
+    args: &Watch,
+    span: Span,
+    mut options: WatchOptions,
+    left: &mut usize,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     if args.initial {
         options.after = print_rows(client, span.clone(), args.encoding, output).await?;
     }
-    let (mut watch, mut left) = (client.watch(span, options).await?, args.count.unwrap_or(usize::MAX));
+    let mut watch = client.watch(span, options).await?;
     print_cursor(args, watch.cursor(), output)?;
-    while left > 0 {
+    while *left > 0 {
         let Changes { mut events, mut cursor } = watch.next().await?;
-        if events.len() > left {
-            events.truncate(left);
-            cursor = Cursor { timestamp: events[left - 1].timestamp, key: Some(events[left - 1].key.clone()) };
+        if events.len() > *left {
+            events.truncate(*left);
+            let last = &events[*left - 1];
+            (cursor.timestamp, cursor.key) = (last.timestamp, Some(last.key.clone()));
         }
-        left -= events.len();
+        *left -= events.len();
         events.iter().try_for_each(|event| print_event(args.encoding, event, output))?;
         print_cursor(args, &cursor, output)?;
     }

@@ -30,11 +30,11 @@ const CONSEQUENCES: [(KeySpan, &str); 3] = [
     ),
     (
         KeySpan { start: keys::SQL, end: keys::COORDINATION },
-        "SQL schemas and sequences may be outdated, and tables may disagree with their indexes and foreign keys",
+        "SQL schemas may be outdated; a job repairs indexes and sequences, and reports rows that violate constraints",
     ),
     (
         KeySpan { start: keys::COORDINATION, end: keys::USER },
-        "locks may be granted twice, and queues and topics may lose or repeat messages; restart their clients",
+        "all sessions, locks and claims end, and queues and topics may lose or repeat messages",
     ),
 ];
 

@@ -18,7 +18,7 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
 
 const NEXT_STEPS: &str = "next steps:
   1. Start the gateways again, and add new nodes. Until then, a recovered range may have only one replica.
-  2. Check the spans and transactions in the plan, and repair them or restore them from a backup.
+  2. Resolve what is listed as 'to do'. `flotilla events --kind repair` lists it again.
   3. Take a new full backup. Incremental backups cannot build on one from before the recovery.";
 
 pub(crate) async fn run(client: &Client, command: RecoverCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
@@ -40,7 +40,7 @@ pub(crate) async fn run(client: &Client, command: RecoverCommand, output: &mut O
             }
             client.apply_recovery(plan.encoded()?).await?;
             if !output.json {
-                print_stderr("the lost nodes are removed; waiting for the other nodes to restart and apply the plan");
+                print_stderr("the lost nodes are removed; waiting for the other nodes to restart and repair the data");
             }
             let outcome = verify(client, wait, output).await?;
             if outcome == Outcome::Done && !output.json {
@@ -65,7 +65,7 @@ async fn confirm(plan: &PlanDocument) -> Result<(), Failure> {
 
 async fn verify(client: &Client, wait: Duration, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let started = Instant::now();
-    let v1::VerifyRecoveryResponse { problem, ranges } = loop {
+    let v1::VerifyRecoveryResponse { problem, ranges, repairs_made, repairs_needed } = loop {
         let verified = client.verify_recovery().await.map_err(Failure::from);
         // Requests fail in many ways while the nodes restart. Only a denial will not go away.
         let is_final = verified.as_ref().map_or_else(|failure| failure.status() == 3, |state| state.problem.is_none());
@@ -74,10 +74,21 @@ async fn verify(client: &Client, wait: Duration, output: &mut Output<'_>) -> Res
         }
         tokio::time::sleep(VERIFY_INTERVAL).await;
     };
-    let result = json!({ "complete": problem.is_none(), "ranges": ranges, "problem": problem });
-    output.result(&result, || match &problem {
-        None => format!("complete: all {} are available", counted(ranges, "range")),
-        Some(problem) => format!("not complete: {problem}"),
+    let result = json!({
+        "complete": problem.is_none(),
+        "ranges": ranges,
+        "problem": problem,
+        "repaired": repairs_made,
+        "to_do": repairs_needed,
+    });
+    output.result(&result, || {
+        let summary = match &problem {
+            None => format!("complete: all {} are available", counted(ranges, "range")),
+            Some(problem) => format!("not complete: {problem}"),
+        };
+        let made = repairs_made.iter().map(|repair| format!("repaired: {repair}"));
+        let needed = repairs_needed.iter().map(|repair| format!("to do: {repair}"));
+        [summary].into_iter().chain(made).chain(needed).collect::<Vec<_>>().join("\n")
     })?;
     Ok(Outcome::of(problem.is_none()))
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use flotilla_types::{Change, Key, Timestamp};
 
 /// A position in the history of the keyspace, which is ordered by timestamp and then by key. A cursor is valid on any
-/// gateway, until its timestamp falls below the GC threshold.
+/// gateway, until its timestamp falls below the GC threshold, or a restore or a recovery replaces the watched keys.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatchCursor {
     /// All changes below this timestamp are before the cursor.

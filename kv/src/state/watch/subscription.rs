@@ -51,6 +51,8 @@ pub(crate) enum NextStep {
     ReadStored {
         up_to: Timestamp,
     },
+    /// Fail, because the cursor is below this start of the span's history.
+    Reset(Timestamp),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +131,9 @@ pub(crate) struct Subscription {
     buffer_start: Timestamp,
     /// Zero until all segments have been resolved once.
     frontier: Timestamp,
+    /// The latest time at which a restore or a recovery replaced a part of the span. The frontier cannot pass it
+    /// before the affected segment has started again and reported it.
+    history_start: Timestamp,
     /// The highest timestamp that a watcher needs to be resolved.
     wanted: Timestamp,
     watchers: BTreeMap<WatcherId, Watcher>,
@@ -169,7 +174,8 @@ impl Subscription {
     pub(crate) fn start_at_present(&mut self, id: WatcherId, now: Timestamp) -> Option<Timestamp> {
         // If the buffer overflows all the time, the frontier never reaches its start.
         let start = self.frontier;
-        let is_ready = start >= now && (start >= self.buffer_start || start >= now.plus(START_DELAY_MAX));
+        let is_ready =
+            start >= now.max(self.history_start) && (start >= self.buffer_start || start >= now.plus(START_DELAY_MAX));
         is_ready.then(|| self.watcher(id).resolved = start).map(|()| start)
     }
 
@@ -177,8 +183,15 @@ impl Subscription {
         self.watcher(id).waker = Some(waker.clone());
     }
 
+    fn wake_watchers(&mut self) {
+        self.watchers.values_mut().filter_map(|watcher| watcher.waker.take()).for_each(Waker::wake);
+    }
+
     /// Returns how the watcher can advance from `cursor`, or `None` if it must wait for the frontier.
     pub(crate) fn next_step(&mut self, id: WatcherId, cursor: &WatchCursor, bytes_max: usize) -> Option<NextStep> {
+        if cursor.resolved() < self.history_start {
+            return Some(NextStep::Reset(self.history_start));
+        }
         let watcher = self.watcher(id);
         watcher.resolved = cursor.resolved();
         watcher.backlog.take_if(|backlog| backlog.end <= *cursor);
@@ -295,7 +308,14 @@ impl Subscription {
     /// Handles the next message of the feed from `store`.
     pub(crate) fn on_message(&mut self, store: StoreId, message: &FeedMessage) {
         match message {
-            FeedMessage::Started { segment, complete_above } => self.on_started(store, *segment, *complete_above),
+            FeedMessage::Started { segment, complete_above, history_start } => {
+                if *history_start > self.history_start {
+                    self.history_start = *history_start;
+                    self.want(*history_start);
+                    self.wake_watchers();
+                }
+                self.on_started(store, *segment, *complete_above);
+            }
             FeedMessage::Change(change) => {
                 if let Some(progress) = self.stores.get_mut(&store) {
                     progress.requested = progress.requested.max(change.timestamp);
@@ -396,7 +416,7 @@ impl Subscription {
         let frontier = stores.chain(self.gaps.first().map(|(after, _)| *after)).min().unwrap_or_default();
         if frontier > self.frontier {
             self.frontier = frontier;
-            self.watchers.values_mut().filter_map(|watcher| watcher.waker.take()).for_each(Waker::wake);
+            self.wake_watchers();
         }
         for (store, progress) in &mut self.stores {
             if self.wanted > progress.requested.max(progress.resolved) {

@@ -9,7 +9,8 @@ use flotilla_range::recovery::{self, Plan, Staged, StoreSurvey};
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::LogStore;
 use flotilla_system::SystemError;
-use flotilla_types::{KeySpan, ReportCursor, StoreId, keys};
+use flotilla_system::repair::Loss;
+use flotilla_types::{KeySpan, ReportCursor, StoreId, Timestamp, keys};
 use futures::future::join_all;
 use tonic::Status;
 
@@ -88,6 +89,9 @@ impl Recovery {
     async fn stage(&self, plan: Plan) -> Result<(), Status> {
         // The node may have restarted since the coordinator surveyed it.
         self.survey().await?;
+        // HAZARD: the lost nodes' clocks were ahead of this one by at most the maximum offset. After this pause, the
+        // time of the recovery is therefore above every fencing token and watch cursor that they have issued.
+        tokio::time::sleep(self.router.clock().max_offset()).await;
         let now = self.store.clock().peek();
         match self.on_disk(move |engine, _| recovery::stage(engine, &plan, now)).await? {
             true => Ok(()),
@@ -105,13 +109,13 @@ impl Recovery {
         let Ok(Some(Staged { plan, at, applied: true })) = self.staged().await else { return };
         metrics::gauge!("flotilla_recovery_timestamp_seconds").set(Duration::from_nanos(at.wall).as_secs_f64());
         self.peers.directory.learn_removed(plan.removed.clone());
-        while let Err(error) = self.record(&plan).await {
+        while let Err(error) = self.record(&plan, at).await {
             tracing::info!(%error, "cannot record the recovery yet; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn record(&self, plan: &Plan) -> Result<(), SystemError> {
+    async fn record(&self, plan: &Plan, at: Timestamp) -> Result<(), SystemError> {
         let (id, deadline) = (plan.id(), self.router.clock().mono() + REQUEST_TIMEOUT);
         // Every new leader publishes its descriptor, but those of meta2 could queue behind all that depend on them.
         let meta2 = KeySpan { start: keys::META2, end: keys::SYSTEM };
@@ -122,7 +126,8 @@ impl Recovery {
         if self.nodes.is_recovery_recorded(&id, deadline).await? {
             return Ok(());
         }
-        self.nodes.record_recovery(&id, &plan.removed, plan.next_range_id(), deadline).await
+        let spans: Vec<_> = plan.ranges.iter().map(|range| range.span.clone()).collect();
+        self.nodes.record_recovery(&id, &plan.removed, plan.next_range_id(), &Loss::new(&spans, at), deadline).await
     }
 
     async fn staged(&self) -> Result<Option<Staged>, Status> {

@@ -1,9 +1,12 @@
-//! Checks whether a recovery is complete: first the nodes, then the system range, then every other range.
+//! Checks whether a recovery is complete: first the nodes, then the system range, then every other range, and
+//! finally the jobs that repair the data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_kv::KvError;
 use flotilla_range::recovery::PlanError;
+use flotilla_system::repair::Report;
 use flotilla_types::{Key, KeySpan, RangeDescriptor, StoreId};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -13,8 +16,9 @@ use super::{Recovery, from_wire};
 const READ_CONCURRENCY: usize = 64;
 
 impl Recovery {
-    /// Returns the number of ranges if the recovery is complete, and otherwise the first obstacle.
-    pub(crate) async fn verify(&self, deadline: Duration) -> Result<usize, String> {
+    /// Returns the number of ranges and the state of the repairs if all ranges are available, and otherwise the first
+    /// obstacle.
+    pub(crate) async fn verify(&self, deadline: Duration) -> Result<(usize, Report), String> {
         if let Some(plan) = self.applied_plan(deadline).await?
             && !self.nodes.is_recovery_recorded(&plan, deadline).await.map_err(|error| error.to_string())?
         {
@@ -28,10 +32,14 @@ impl Recovery {
         let read = |RangeDescriptor { range, span, .. }| async move {
             // The start key of meta1 is empty, which is not a valid key in a request.
             let served = self.router.get(span.start.max(Key::MIN.next()), deadline).await;
-            served.map(drop).map_err(|error| format!("{range} does not serve reads: {error}"))
+            match served {
+                // A restore that has survived the recovery is still loading the range.
+                Ok(_) | Err(KvError::Offline { .. }) => Ok(()),
+                Err(error) => Err(format!("{range} does not serve reads: {error}")),
+            }
         };
         stream::iter(ranges).map(read).buffer_unordered(READ_CONCURRENCY).try_collect::<()>().await?;
-        Ok(count)
+        Ok((count, self.nodes.repairs(deadline).await.map_err(|error| error.to_string())?))
     }
 
     /// Returns the id of the latest plan, if there is one. Fails unless all of its survivors have applied it.

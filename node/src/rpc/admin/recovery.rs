@@ -7,6 +7,7 @@ use flotilla_proto::internal::{self as wire, survivor_server::Survivor};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, affected_transaction::Record, recovery_server};
 use flotilla_range::recovery::{AffectedTxn, Plan, PlanError, PlannedRange, RecordState};
+use flotilla_system::repair::Report;
 use flotilla_types::{KeySpan, StoreId, Timestamp};
 use futures::stream::{self, BoxStream};
 use tonic::{Request, Response, Status};
@@ -70,8 +71,15 @@ impl recovery_server::Recovery for RecoveryService {
     async fn verify(&self, request: Request<v1::VerifyRecoveryRequest>) -> RpcResult<v1::VerifyRecoveryResponse> {
         let admitted = self.admission.admit_admin(&request)?;
         Ok(Response::new(match self.recovery()?.verify(admitted.deadline).await {
-            Ok(ranges) => v1::VerifyRecoveryResponse { problem: None, ranges: ranges as u64 },
-            Err(problem) => v1::VerifyRecoveryResponse { problem: Some(problem), ranges: 0 },
+            Ok((ranges, Report { obstacle, made, needed })) => v1::VerifyRecoveryResponse {
+                problem: obstacle,
+                ranges: ranges as u64,
+                repairs_made: made,
+                repairs_needed: needed,
+            },
+            Err(problem) => {
+                v1::VerifyRecoveryResponse { problem: Some(problem), ..v1::VerifyRecoveryResponse::default() }
+            }
         }))
     }
 }

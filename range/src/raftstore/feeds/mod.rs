@@ -177,7 +177,7 @@ impl Feeds {
         subscription.sent = Timestamp::ZERO;
         // The gateway can read the changes that it has missed only once they are resolved.
         self.want(subscription_key, complete_above.max(ctx.now));
-        Some(FeedMessage::Started { segment, complete_above })
+        Some(FeedMessage::Started { segment, complete_above, history_start: replica.history_start() })
     }
 
     /// Requests that a subscription be resolved up to `timestamp`.

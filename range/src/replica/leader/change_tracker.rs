@@ -169,6 +169,10 @@ impl ChangeTracker {
         let writes: Vec<(&Key, Timestamp)> = match command {
             Command::Write(versions) => versions.changes.iter().map(|(key, _)| (key, versions.timestamp)).collect(),
             Command::Edit(edits) => edits.iter().filter_map(|edit| Some((edit.key(), written_at(edit)?))).collect(),
+            // A cursor that passed `at` before this command is applied would continue through the restore.
+            Command::SetRestoreState { at, .. } => {
+                return self.evaluated.push(ProposedWrite { span: KeySpan::ALL, oldest: *at });
+            }
             _ => return,
         };
         let keys = || writes.iter().map(|(key, _)| *key);

@@ -74,7 +74,8 @@ impl Evaluator<'_> {
             let message = format!("{} extends beyond the restored span {span}: split it first", descriptor.range);
             Err(RangeError::Invalid { message }.into())
         } else if is_inside && state.may_follow(current) {
-            Ok(Evaluated::Propose(Command::SetRestoreState(state), reply))
+            let at = self.min_write_timestamp(&descriptor.span);
+            Ok(Evaluated::Propose(Command::SetRestoreState { state, at }, reply))
         } else if current == Some(state) || !state.is_offline() {
             Ok(Evaluated::Respond(reply))
         } else {

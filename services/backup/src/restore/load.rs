@@ -60,6 +60,8 @@ struct Batch {
 pub(super) struct Loader<'a> {
     pub(super) env: &'a Environment,
     pub(super) job: JobId,
+    /// When the job began its work. It is the same for all owners of the job, which must write the same values.
+    pub(super) began: Timestamp,
     pub(super) view: &'a BackupView,
     pub(super) plan: &'a Plan,
     pub(super) throttle: &'a Throttle<'a>,
@@ -102,8 +104,9 @@ impl Loader<'_> {
             if let Some(key) = self.plan.destination(&version.0).filter(|_| !self.ephemeral_versions.contains(&version))
             {
                 check_length(&version.0, &key)?;
-                batch.bytes += key.as_bytes().len() + row.value.len();
-                batch.rows.push((key, row.value));
+                let value = flotilla_coordination::restored_value(&key, row.value, self.began);
+                batch.bytes += key.as_bytes().len() + value.len();
+                batch.rows.push((key, value));
                 batch.last_source = version.0;
             }
         }

@@ -11,18 +11,21 @@
 //! none within the last second, and before a queue is reported as empty. The cost of either kind depends on the recent
 //! rate of tasks and not on their total.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, Timestamp, Wait, nanoseconds};
+use flotilla_kv::KvError;
+use flotilla_types::{KeySpan, RequestId, Timestamp, Wait, nanoseconds};
 
-use super::{
-    COMMIT_WINDOW, Claim, ClaimedTask, IndexRecord, Queue, TaskId, TaskRecord, head_key, index_time, parse_index_key,
-};
+use super::receipt::Grant;
+use super::{COMMIT_WINDOW, IndexRecord, Queue, TaskId, TaskRecord, head_key, index_time, parse_index_key};
 use crate::Result;
 use crate::rows::{Rows, decode};
 
 const HINT_LAG: Duration = Duration::from_millis(50);
 pub(super) const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of tasks in one transaction, which then still commits in one phase.
+pub(super) const CLAIMS_MAX: usize = 256;
 /// A batch ends with the task that brings its payloads to this size.
 const BATCH_BYTES: u64 = 512 << 10;
 
@@ -35,6 +38,17 @@ pub(super) struct Head {
     hint: u64,
     #[prost(fixed64, tag = "3")]
     last_full_scan: u64,
+    /// The receipts of requests that were issued up to this time, in milliseconds, may have been deleted.
+    #[prost(fixed64, tag = "4")]
+    receipt_floor_ms: u64,
+}
+
+/// One request for up to `count` tasks.
+#[derive(Clone, Copy)]
+pub(super) struct ClaimRequest {
+    pub(super) id: RequestId,
+    pub(super) count: usize,
+    pub(super) lease: Duration,
 }
 
 /// An entry of the index.
@@ -47,8 +61,10 @@ struct DueEntry {
 
 /// The result of one claim transaction.
 pub(super) struct Batch {
-    /// The claimed tasks. Each has the lease at the same position in the request.
-    pub(super) tasks: Vec<ClaimedTask>,
+    /// The claimed tasks. Each has the lease at the same position in the list of leases.
+    pub(super) tasks: Vec<(TaskId, TaskRecord)>,
+    /// The result of each request that has one. The others found no task.
+    pub(super) grants: BTreeMap<RequestId, Result<Grant>>,
     /// The number of leases that had run out.
     pub(super) expired_leases: u64,
     /// Whether the scan stopped before it reached the present.
@@ -57,21 +73,37 @@ pub(super) struct Batch {
     pub(super) scanned_at: Timestamp,
 }
 
+/// Returns the lease of each task that one transaction may claim for `requests`.
+fn leases_of(requests: &[&ClaimRequest]) -> Vec<Duration> {
+    requests.iter().flat_map(|request| std::iter::repeat_n(request.lease, request.count)).take(CLAIMS_MAX).collect()
+}
+
 impl Queue<'_> {
-    /// Claims up to one due task for each of `leases`, oldest first.
-    pub(super) async fn claim(self, rows: &mut Rows<'_>, leases: &[Duration], needs_full_scan: bool) -> Result<Batch> {
+    /// Claims due tasks for `requests` in their order, oldest first. The requests must have distinct ids.
+    pub(super) async fn claim(
+        self,
+        rows: &mut Rows<'_>,
+        requests: &[ClaimRequest],
+        needs_full_scan: bool,
+    ) -> Result<Batch> {
         let stored: Option<Head> = rows.lock(&head_key(self.name)).await?;
         if needs_full_scan {
             // Locking the head has advanced this gateway's clock past the enqueues that its range has acknowledged. If
             // the index is on another store, a task can stay invisible for as long as that store's clock is ahead.
             rows.txn.forward_to(self.coordinator.now()?, rows.deadline).await?;
         }
+        let grants = self.earlier_results(rows, requests, stored).await?;
+        let fresh: Vec<_> = requests.iter().filter(|request| !grants.contains_key(&request.id)).collect();
+        let leases = &leases_of(&fresh);
         let scanned_at = rows.txn.read_timestamp().expect("the transaction has read the head");
         let (mut head, now) = (stored.unwrap_or_default(), index_time(scanned_at));
         let was_full_scan = needs_full_scan || now >= head.last_full_scan + nanoseconds(FULL_SCAN_INTERVAL);
         let start = if was_full_scan { head.low_watermark } else { head.hint };
 
-        let mut batch = Batch { tasks: Vec::new(), expired_leases: 0, has_more: false, scanned_at };
+        let mut batch = Batch { tasks: Vec::new(), grants, expired_leases: 0, has_more: true, scanned_at };
+        if leases.is_empty() {
+            return Ok(batch);
+        }
         let (mut rest, mut oldest_skipped) = (self.index_span(start.min(now), now), u64::MAX);
         let due = loop {
             let (due, has_more) = self.scan_due(&rest, scanned_at, leases.len(), rows.deadline).await?;
@@ -86,6 +118,19 @@ impl Queue<'_> {
             }
         };
 
+        let mut unassigned = &batch.tasks[..];
+        for request in fresh {
+            let (own, rest) = unassigned.split_at(request.count.min(unassigned.len()));
+            if own.is_empty() {
+                break;
+            }
+            self.write_receipt(rows, request.id, own).await?;
+            batch.grants.insert(request.id, Ok(Grant::New(own.to_vec())));
+            unassigned = rest;
+        }
+        let has_expired =
+            stored.is_some() && self.expire_receipts(rows, &mut head.receipt_floor_ms, scanned_at).await?;
+
         let reached = due.last().filter(|_| batch.has_more).map_or(now, |entry| entry.time);
         head.hint = reached.min(scanned_at.minus(HINT_LAG).wall);
         if was_full_scan {
@@ -95,11 +140,34 @@ impl Queue<'_> {
         }
         // An idle queue's watermark is still stored now and then, to get past the tombstones of the last leases.
         if !due.is_empty()
+            || has_expired
             || stored.is_some_and(|stored| head.low_watermark > stored.low_watermark + nanoseconds(COMMIT_WINDOW))
         {
             rows.put(head_key(self.name), &head).await?;
         }
         Ok(batch)
+    }
+
+    /// Returns the results of the requests that have a receipt, or that are too old to tell.
+    async fn earlier_results(
+        self,
+        rows: &mut Rows<'_>,
+        requests: &[ClaimRequest],
+        head: Option<Head>,
+    ) -> Result<BTreeMap<RequestId, Result<Grant>>> {
+        let mut results = BTreeMap::new();
+        let Some(head) = head else { return Ok(results) };
+        let keys = requests.iter().map(|request| self.receipt_key(request.id)).collect();
+        let receipts = rows.get_rows(keys).await?;
+        for (&ClaimRequest { id, .. }, receipt) in requests.iter().zip(receipts) {
+            if let Some(receipt) = receipt {
+                results.insert(id, Ok(Grant::Earlier(receipt)));
+            } else if id.issued_ms() <= head.receipt_floor_ms {
+                let message = "the request id is too old to tell whether it has claimed tasks".to_owned();
+                results.insert(id, Err(KvError::Ambiguous { message }.into()));
+            }
+        }
+        Ok(results)
     }
 
     /// Returns up to `count` index entries of `span` as of `at`, and whether there may be more. The scan is not
@@ -151,9 +219,10 @@ impl Queue<'_> {
                 self.dead_letter(rows, id, task, "the lease of the last attempt ran out").await?;
                 continue;
             }
-            let task = TaskRecord { attempts: task.attempts + 1, claim: task.claim + 1, is_claimed: true, ..task };
-            let (claim, lease) = (Claim { task: id, number: task.claim }, leases[batch.tasks.len()]);
-            batch.tasks.push(ClaimedTask { claim, payload: task.payload.clone(), attempt: task.attempts });
+            let number = (task.claim + 1).max(now.wall / 1000);
+            let task = TaskRecord { attempts: task.attempts + 1, claim: number, is_claimed: true, ..task };
+            let lease = leases[batch.tasks.len()];
+            batch.tasks.push((id, task.clone()));
             self.schedule(rows, id, task, now, lease).await?;
         }
         Ok(skipped)

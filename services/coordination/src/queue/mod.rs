@@ -2,9 +2,11 @@
 //!
 //! | key | content |
 //! |---|---|
+//! | `queue/NAME\0claim/REQUEST` | the claims that a request has made, for its retries (see `receipt`) |
 //! | `queue/NAME\0dead/ID` | a task that has used up its attempts |
 //! | `queue/NAME\0due/TIME ID` | the index of the tasks by the time at which they can be claimed |
 //! | `queue/NAME\0head` | where a scan of the index starts. Claims lock it |
+//! | `queue/NAME\0payload/ID` | the payload of a task or dead letter, if it is large |
 //! | `queue/NAME\0task/ID` | a task |
 //!
 //! A claim moves the task's index entry to the end of its lease, like the visibility timeout of Amazon SQS. The task of
@@ -15,6 +17,8 @@
 
 mod claim;
 mod dispatcher;
+mod receipt;
+mod repair;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -24,6 +28,7 @@ use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, RequestId, Row, Timestamp, nanoseconds};
 
 pub(crate) use self::dispatcher::Dispatchers;
+pub(crate) use self::repair::without_claim;
 use crate::error::{check_range, check_size};
 use crate::limits::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::name::key_suffix;
@@ -35,6 +40,11 @@ const COMMIT_WINDOW: Duration = Duration::from_secs(5);
 const DELAY_ALLOWED: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(366 * 24 * 3600);
 const LEASE_ALLOWED: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// A larger payload has a row of its own. Each claim and extension writes a new version of the task's row, so draining
+/// a queue would otherwise take more disk space than it frees.
+const INLINE_BYTES_MAX: usize = 1 << 10;
+/// Approximate size of the payloads in one page of dead letters.
+const PAGE_BYTES: u64 = 1 << 20;
 /// Longer descriptions of errors are truncated.
 const ERROR_CHARS_MAX: usize = 1024;
 /// Maximum number of index entries that `queue_stats` counts, and maximum size of the dead letters that it counts.
@@ -84,7 +94,8 @@ pub struct NewTask {
 pub struct Claim {
     /// The task.
     pub task: TaskId,
-    /// Distinguishes the claims of one task. It only increases.
+    /// Distinguishes the claims of one task. It only increases, also across a restore or a recovery, because it is at
+    /// least the time of the claim in microseconds since the Unix epoch.
     pub number: u64,
 }
 
@@ -140,8 +151,9 @@ pub struct QueueStats {
     pub is_partial: bool,
 }
 
-#[derive(prost::Message)]
+#[derive(Clone, prost::Message)]
 pub(crate) struct TaskRecord {
+    /// Empty if the payload has its own row.
     #[prost(bytes = "bytes", tag = "1")]
     payload: Bytes,
     /// The time of the task's index entry, in nanoseconds since the Unix epoch.
@@ -160,6 +172,20 @@ pub(crate) struct TaskRecord {
     /// For a dead letter, why its last attempt failed.
     #[prost(string, tag = "7")]
     error: String,
+    /// The size of the payload if it has its own row, and otherwise zero.
+    #[prost(uint64, tag = "8")]
+    separate_bytes: u64,
+}
+
+impl TaskRecord {
+    fn payload_bytes(&self) -> u64 {
+        self.payload.len() as u64 + self.separate_bytes
+    }
+
+    /// Returns whether `load_payloads` has not found the row, which only a recovery from a lost quorum causes.
+    fn has_lost_payload(&self) -> bool {
+        self.separate_bytes > 0 && self.payload.is_empty()
+    }
 }
 
 /// The value of an index entry.
@@ -202,6 +228,25 @@ impl Queue<'_> {
         self.name.key("queue", &[b"dead/", &task.0])
     }
 
+    fn payload_key(self, task: TaskId) -> Key {
+        self.name.key("queue", &[b"payload/", &task.0])
+    }
+
+    /// Fills in the payloads that have their own rows. `tasks` must be as of the timestamp `at`.
+    async fn load_payloads(self, tasks: &mut [(TaskId, TaskRecord)], at: Timestamp, deadline: Duration) -> Result<()> {
+        let keys =
+            tasks.iter().filter(|(_, task)| task.separate_bytes > 0).map(|(id, _)| self.payload_key(*id)).collect();
+        let mut rows = self.coordinator.rows_at(keys, at, deadline).await?.into_iter();
+        for (_, task) in tasks.iter_mut().filter(|(_, task)| task.separate_bytes > 0) {
+            task.payload = rows.next().flatten().map(|row| row.value).unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    async fn delete_payload(self, rows: &mut Rows<'_>, id: TaskId, task: &TaskRecord) -> Result<()> {
+        if task.separate_bytes > 0 { rows.delete(self.payload_key(id)).await } else { Ok(()) }
+    }
+
     fn dead_span(self) -> KeySpan {
         KeySpan::prefix(self.name.key("queue", &[b"dead/"]))
     }
@@ -226,7 +271,7 @@ impl Queue<'_> {
     ) -> Result<()> {
         task.due = index_time(now) + nanoseconds(delay);
         rows.txn.lower_commit_deadline(Timestamp::from_wall(task.due).plus(COMMIT_WINDOW));
-        let entry = IndexRecord { payload_bytes: task.payload.len() as u64, is_claimed: task.is_claimed };
+        let entry = IndexRecord { payload_bytes: task.payload_bytes(), is_claimed: task.is_claimed };
         rows.put(self.index_key(task.due, id), &entry).await?;
         rows.put(self.task_key(id), &task).await
     }
@@ -244,10 +289,14 @@ impl Queue<'_> {
         let found = rows.lock_rows(claims.iter().map(|claim| self.task_key(claim.task)).collect()).await?;
         let mut tasks = Vec::new();
         for (&Claim { task: id, number }, row) in claims.iter().zip(found) {
+            // A recovery from a lost quorum may have lost the task's completion, or a later claim.
+            let recovered_at = self.coordinator.router.recovered_at(&self.task_key(id), rows.deadline).await?;
+            let row = row.filter(|row| row.timestamp >= recovered_at);
             let task: Option<TaskRecord> = row.as_ref().map(decode).transpose()?;
             let Some(task) = task.filter(|task| task.is_claimed && task.claim == number) else {
                 return Err(CoordinationError::Fenced(format!(
-                    "claim {number} of task {id} is no longer valid: the task was completed, failed or claimed again"
+                    "claim {number} of task {id} is no longer valid: the task was completed, failed or claimed again, \
+                     or the queue was restored or recovered"
                 )));
             };
             rows.delete(self.index_key(task.due, id)).await?;
@@ -263,16 +312,23 @@ impl Queue<'_> {
             check_size("a task", payload, PAYLOAD_BYTES_MAX)?;
             check_range("a task's delay", *delay, DELAY_ALLOWED)?;
             check_range("the number of attempts", *attempts_max, 1..=u32::MAX)?;
-            let task = TaskRecord { payload: payload.clone(), attempts_max: *attempts_max, ..TaskRecord::default() };
+            let mut task = TaskRecord { attempts_max: *attempts_max, ..TaskRecord::default() };
+            if payload.len() > INLINE_BYTES_MAX {
+                task.separate_bytes = payload.len() as u64;
+                rows.write(self.payload_key(*id), Some(payload.clone())).await?;
+            } else {
+                task.payload = payload.clone();
+            }
             self.schedule(rows, *id, task, now, *delay).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn complete(self, rows: &mut Rows<'_>, claims: &[Claim]) -> Result<()> {
-        self.take_claimed(rows, claims).await?;
-        for claim in claims {
+        let tasks = self.take_claimed(rows, claims).await?;
+        for (claim, task) in claims.iter().zip(&tasks) {
             rows.delete(self.task_key(claim.task)).await?;
+            self.delete_payload(rows, claim.task, task).await?;
         }
         Ok(())
     }
@@ -296,8 +352,8 @@ impl Queue<'_> {
         self.schedule(rows, claim.task, task, self.coordinator.now()?, lease).await
     }
 
-    /// Deletes and returns those of the dead letters that exist.
-    pub(crate) async fn take_dead(self, rows: &mut Rows<'_>, ids: &[TaskId]) -> Result<Vec<(TaskId, TaskRecord)>> {
+    /// Deletes and returns those of the dead letters that exist. Their payload rows remain.
+    async fn take_dead(self, rows: &mut Rows<'_>, ids: &[TaskId]) -> Result<Vec<(TaskId, TaskRecord)>> {
         check_range("the number of tasks", ids.len(), 1..=BATCH_MAX)?;
         let mut tasks = Vec::new();
         for row in rows.lock_rows(ids.iter().map(|id| self.dead_key(*id)).collect()).await?.into_iter().flatten() {
@@ -305,6 +361,13 @@ impl Queue<'_> {
             rows.delete(row.key).await?;
         }
         Ok(tasks)
+    }
+
+    pub(crate) async fn delete_dead(self, rows: &mut Rows<'_>, ids: &[TaskId]) -> Result<()> {
+        for (id, task) in self.take_dead(rows, ids).await? {
+            self.delete_payload(rows, id, &task).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn requeue_dead(self, rows: &mut Rows<'_>, ids: &[TaskId]) -> Result<()> {
@@ -333,11 +396,24 @@ impl Coordinator {
         let queue = Queue { coordinator: self, name };
         let mut span = queue.dead_span();
         span.start = after.map_or(span.start, |after| queue.dead_key(after).next());
-        let letter = |row: &Row| {
-            let TaskRecord { payload, attempts, error, .. } = decode(row)?;
-            Ok(DeadLetter { task: TaskId(key_suffix(&row.key)?), payload, attempts, error, failed_at: row.timestamp })
+        let page = self.scan(&span, None, (count, PAGE_BYTES), deadline).await?;
+        let (mut tasks, mut bytes) = (Vec::new(), 0);
+        for row in &page.rows {
+            let task: TaskRecord = decode(row)?;
+            bytes += task.payload_bytes();
+            tasks.push((TaskId(key_suffix(&row.key)?), task));
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+        }
+        queue.load_payloads(&mut tasks, page.timestamp, deadline).await?;
+        let letter = |((task, record), row): ((TaskId, TaskRecord), &Row)| {
+            let error =
+                if record.has_lost_payload() { "its payload was lost in a recovery".to_owned() } else { record.error };
+            let TaskRecord { payload, attempts, .. } = record;
+            DeadLetter { task, payload, attempts, error, failed_at: row.timestamp }
         };
-        self.scan(&span, None, (count, 1 << 20), deadline).await?.rows.iter().map(letter).collect()
+        Ok(tasks.into_iter().zip(&page.rows).map(letter).collect())
     }
 
     /// Counts the tasks of a queue, up to 100,000, by scanning them.

@@ -16,6 +16,7 @@ use super::record::{Entry, Memberships, NO_JOB};
 use crate::events::{Event, EventLog};
 use crate::jobs::{Control, JobId, JobState, Jobs, NewJob};
 use crate::records::{self, Transaction};
+use crate::repair::{self, Loss};
 use crate::{RangeIds, SystemError};
 
 /// Whether a request must pass its safety checks.
@@ -211,7 +212,8 @@ impl Nodes {
     }
 
     /// Records a recovery from a lost quorum, once: reserves the range ids below `next_range`, which the plan has used,
-    /// and marks the `lost` stores as removed. The placement driver then replaces their remaining replicas.
+    /// marks the `lost` stores as removed, and starts the jobs that repair `loss`. The placement driver then replaces
+    /// the remaining replicas of those stores.
     ///
     /// # Errors
     /// See [`Nodes`].
@@ -220,6 +222,7 @@ impl Nodes {
         plan: &str,
         lost: &BTreeSet<StoreId>,
         next_range: RangeId,
+        loss: &Loss,
         deadline: Duration,
     ) -> Result<(), SystemError> {
         RangeIds::default().skip_to(&self.router, next_range, deadline).await?;
@@ -239,9 +242,21 @@ impl Nodes {
             }
             let message = format!("recovered from a lost quorum with plan {plan}; writes may have been lost");
             self.events.append(&txn, Event::new("recovery.completed", message)).await?;
+            if loss.affects_system() {
+                self.jobs.skip_lost_ids(&txn, next_range.0).await?;
+            }
+            repair::start(&txn, &self.jobs, plan, loss).await?;
             txn.put(key, &records::now(&self.router)).await
         })
         .await
+    }
+
+    /// Returns the state of the repairs that [`Nodes::record_recovery`] has started last.
+    ///
+    /// # Errors
+    /// See [`Nodes`].
+    pub async fn repairs(&self, deadline: Duration) -> Result<repair::Report, SystemError> {
+        repair::report(&self.router, &self.jobs, deadline).await
     }
 
     async fn activate(

@@ -7,16 +7,17 @@
 //! timestamp, which finds the batches that were in flight or forces them above the fence.
 
 use flotilla_kv::{KvError, Router, ScanRequest};
-use flotilla_system::jobs::{JobContext, JobKind};
+use flotilla_system::jobs::{Job, JobContext, JobKind};
 use flotilla_system::{SystemError, policies};
 use flotilla_types::{Key, KeySpan, Timestamp, Write};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, begin, create, deadline};
+use super::{Allocations, Payload, begin, create, deadline};
+use crate::catalog::Catalog;
 use crate::codec::{load_fence, relation_span, storage_span};
 use crate::ddl::DdlServices;
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::schema::{Descriptor, Index, Oid, StorageId, Table};
 
@@ -34,6 +35,12 @@ struct Work {
     storage: Vec<(Oid, StorageId)>,
     /// The dropped tables, whose placement policies are removed.
     tables: Vec<Oid>,
+}
+
+/// Returns the storage that `job` may delete, if it is of this kind.
+pub(super) fn storage_of(job: &Job) -> Vec<StorageId> {
+    let payload = [KIND, LOAD_KIND].contains(&job.kind.as_str()).then(|| job.payload::<Payload<Work>>().ok()).flatten();
+    payload.into_iter().flat_map(|payload| payload.work.storage).map(|(_, storage)| storage).collect()
 }
 
 /// Arranges that the storage that the transaction leaves unused is deleted if it commits.
@@ -76,6 +83,10 @@ pub(in crate::ddl) async fn delete_on_rollback(
 /// Deletes some of the keys of `span`, and returns the key at which to continue.
 pub(super) async fn delete_step(context: &JobContext, span: KeySpan) -> Result<Option<Key>, SystemError> {
     let (router, end) = (context.router(), span.end.clone());
+    // On a nearly full disk, a deletion counts against a quota that all jobs share, even if it finds nothing.
+    // Truncating an empty table again and again must not use that up.
+    let Some(start) = first_key(router, span, None).await? else { return Ok(None) };
+    let span = KeySpan { start, end: end.clone() };
     let deleted = router.delete_range(router.request_id()?, span, STEP_KEYS, deadline(router)).await?;
     Ok(deleted.resume.filter(|resume| *resume < end))
 }
@@ -87,11 +98,11 @@ struct Progress {
     resume: Option<Key>,
 }
 
-pub(super) struct DeleteStorage;
+pub(super) struct DeleteStorage(pub(super) Catalog);
 
 impl JobKind for DeleteStorage {
     fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
-        Box::pin(run(context))
+        Box::pin(run(&self.0, context))
     }
 
     /// Cancelling the job leaves the rest of the data in place.
@@ -100,19 +111,29 @@ impl JobKind for DeleteStorage {
     }
 }
 
-async fn run(context: &JobContext) -> Result<(), SystemError> {
+async fn run(catalog: &Catalog, context: &JobContext) -> Result<(), SystemError> {
     let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
     if checkpoint.committed != work.if_committed {
         return Ok(());
     }
     let router = context.router();
+    // A recovery from a lost quorum can undo the schema change, or this job's record of its outcome. The rows are then
+    // still in use.
+    let unavailable = |error: SqlError| KvError::Unavailable { range: None, message: error.to_string() };
+    let current = catalog.current(deadline(router)).await.map_err(unavailable)?;
+    let is_used = |pair: &(Oid, StorageId)| current.get(pair.0).is_some_and(|it| it.storage().contains(pair));
     let fenced_at = if work.if_committed { None } else { Some(write_fences(router, &work).await?) };
     while let Some(&(relation, storage)) = work.storage.get(checkpoint.progress.done) {
+        if is_used(&(relation, storage)) {
+            checkpoint.progress = Progress { done: checkpoint.progress.done + 1, resume: None };
+            continue;
+        }
         let mut span = storage_span(relation, storage);
         span.start = checkpoint.progress.resume.take().unwrap_or(span.start);
         checkpoint.progress.resume = delete_step(context, span).await?;
         if let (None, Some(fenced_at)) = (&checkpoint.progress.resume, fenced_at) {
-            checkpoint.progress.resume = first_key(router, storage_span(relation, storage), fenced_at).await?;
+            let at = Some(router.clock().now().map_err(KvError::from)?.max(fenced_at));
+            checkpoint.progress.resume = first_key(router, storage_span(relation, storage), at).await?;
         }
         match checkpoint.progress.resume {
             Some(_) => checkpoint.store(context).await?,
@@ -122,7 +143,7 @@ async fn run(context: &JobContext) -> Result<(), SystemError> {
     let policies = policies::read(router, deadline(router)).await?;
     for table in work.tables {
         let span = relation_span(table);
-        if policies.spans().iter().any(|policy| policy.span == span) {
+        if current.get(table).is_none() && policies.spans().iter().any(|policy| policy.span == span) {
             policies::remove(router, context.events(), &span, deadline(router)).await?;
         }
     }
@@ -139,9 +160,9 @@ async fn write_fences(router: &Router, work: &Work) -> Result<Timestamp, KvError
     Ok(fenced_at)
 }
 
-/// Returns the first key of `span`. If there is none, none can be written at or below `not_before` afterwards.
-async fn first_key(router: &Router, mut span: KeySpan, not_before: Timestamp) -> Result<Option<Key>, KvError> {
-    let at = Some(router.clock().now()?.max(not_before));
+/// Returns the first key of `span` at `at`, or else at the present. If there is none, none can be written at or below
+/// `at` afterwards.
+async fn first_key(router: &Router, mut span: KeySpan, at: Option<Timestamp>) -> Result<Option<Key>, KvError> {
     while span.start < span.end {
         let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 1, bytes_max: 1 << 20, at };
         let chunk = router.scan(request, deadline(router)).await?;

@@ -24,6 +24,7 @@ mod statement;
 pub(crate) use self::bulk::{BulkLoader, RowInserter};
 pub(crate) use self::deferred::{DeferredChecks, DeferredSavepoint};
 pub(crate) use self::foreign_key::check_references;
+pub(crate) use self::reference::parent_keys;
 pub(crate) use self::row::{index_entry, unique_violation};
 pub(crate) use self::statement::StatementWrites;
 use crate::value::Datum;

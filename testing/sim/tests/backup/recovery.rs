@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use flotilla_system::jobs::JobId;
 use flotilla_system::nodes::Nodes;
-use flotilla_types::{RangeId, RestorePhase, RestoreState};
+use flotilla_system::repair::Loss;
+use flotilla_types::{RangeId, RestorePhase, RestoreState, Timestamp};
 
 use super::harness::{BackupCluster, GATEWAY, assert_contains, copy_to, key, span};
 use super::storage::{Fault, Operation};
@@ -24,7 +25,13 @@ fn no_backup_spans_a_recovery() {
     sim.wait_until(|sim| sim.storage.blocked() > 0);
     let node = sim.node(GATEWAY);
     let nodes = Nodes::new(sim.router(), node.jobs, node.events);
-    sim.ok(nodes.record_recovery("plan", &BTreeSet::new(), RangeId(1000), sim.deadline()));
+    sim.ok(nodes.record_recovery(
+        "plan",
+        &BTreeSet::new(),
+        RangeId(1000),
+        &Loss::new(&[], Timestamp::ZERO),
+        sim.deadline(),
+    ));
     sim.storage.heal();
     assert_contains(sim.failure(interrupted), "recovered from a lost quorum during this backup");
     let next = sim.start_backup(true);
