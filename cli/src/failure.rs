@@ -133,9 +133,9 @@ impl Failure {
                 Reason::RoleNotFound => Some("list the names with `flotilla user ls` and `flotilla role ls`"),
                 Reason::SubscriptionNotFound => Some("create it with `flotilla topic subscribe`"),
                 Reason::JobNotFound => Some("list the jobs with `flotilla jobs ls`"),
-                Reason::DiskFull => {
-                    Some("add disk space or move ranges to other stores; deleted data is reclaimed after gc.ttl")
-                }
+                Reason::DiskFull => Some(
+                    "add disk space or nodes, or delete data; it is reclaimed after gc.ttl: see `flotilla settings`",
+                ),
                 _ => None,
             },
         }

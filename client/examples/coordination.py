@@ -111,7 +111,7 @@ def election():
     with open_session() as session, hold("py/primary", session, b"host-a:80") as fence:
         states = locks.Observe(coordination.GetLockRequest(name="py/primary"), timeout=TIMEOUT)
         print("election: the leader is at", next(states).holder.value)
-        locks.Proclaim(coordination.ProclaimRequest(fence=fence, value=b"host-a:81"), timeout=TIMEOUT)
+        write(locks.Proclaim, coordination.ProclaimRequest(fence=fence, value=b"host-a:81"))
         print("election: the leader is at", next(states).holder.value)
     print("election: has a leader after it resigned:", next(states).HasField("holder"))
     states.cancel()
@@ -120,7 +120,7 @@ def election():
 def group():
     with open_session() as session:
         member = {"name": "web-1", "session": session, "value": b"host-a:80"}
-        groups.Join(coordination.JoinGroupRequest(group="py/web", member=member), timeout=TIMEOUT)
+        write(groups.Join, coordination.JoinGroupRequest(group="py/web", member=member))
         states = groups.Observe(coordination.GetGroupRequest(group="py/web"), timeout=TIMEOUT)
         print("group: members", [member.name for member in next(states).members])
     print("group: members", [member.name for member in next(states).members])
@@ -129,9 +129,9 @@ def group():
 
 def barrier():
     wait = coordination.WaitBarrierRequest(name="py/migration", wait_ms=100)
-    barriers.Raise(coordination.RaiseBarrierRequest(name=wait.name), timeout=TIMEOUT)
+    write(barriers.Raise, coordination.RaiseBarrierRequest(name=wait.name))
     print("barrier: passed while raised:", barriers.Wait(wait, timeout=TIMEOUT).passed)
-    barriers.Lower(coordination.LowerBarrierRequest(name=wait.name), timeout=TIMEOUT)
+    write(barriers.Lower, coordination.LowerBarrierRequest(name=wait.name))
     print("barrier: passed once lowered:", barriers.Wait(wait, timeout=TIMEOUT).passed)
 
 
@@ -141,12 +141,11 @@ def double_barrier():
     def participate():
         with open_session() as session:
             fields = {"name": "py/round", "session": session, "wait_ms": WAIT_MS}
-            enter = coordination.EnterBarrierRequest(**fields, participants=2)
             steps.append("arrive")
-            while not barriers.Enter(enter, timeout=TIMEOUT).passed:
+            while not write(barriers.Enter, coordination.EnterBarrierRequest(**fields, participants=2), TIMEOUT).passed:
                 pass
             steps.append("work")
-            while not barriers.Leave(coordination.LeaveBarrierRequest(**fields), timeout=TIMEOUT).passed:
+            while not write(barriers.Leave, coordination.LeaveBarrierRequest(**fields), TIMEOUT).passed:
                 pass
             steps.append("finish")
 
@@ -164,7 +163,7 @@ def work_queue():
         txn.step(enqueue={"queue": queue, "tasks": [{"payload": b"17"}]})
 
     def claim():
-        return queues.Claim(messaging.ClaimRequest(queue=queue, wait_ms=WAIT_MS), timeout=TIMEOUT).tasks[0]
+        return write(queues.Claim, messaging.ClaimRequest(queue=queue, wait_ms=WAIT_MS), TIMEOUT).tasks[0]
 
     run_transaction(place_order)
     write(queues.Fail, messaging.FailRequest(queue=queue, claim=claim().claim, error="no address", permanent=True))
@@ -180,7 +179,7 @@ def work_queue():
 
 def topic():
     subscription = {"topic": "py/signups", "subscription": "mailer"}
-    topics.Subscribe(messaging.SubscriptionRequest(**subscription), timeout=TIMEOUT)
+    write(topics.Subscribe, messaging.SubscriptionRequest(**subscription))
     write(topics.Publish, messaging.PublishRequest(topic="py/signups", payloads=[b"ann", b"bob"]))
     messages = topics.Pull(messaging.PullRequest(**subscription, wait_ms=WAIT_MS), timeout=TIMEOUT).messages
     print("topic: pulled", [message.payload for message in messages])
@@ -190,7 +189,7 @@ def topic():
     results = [{"put": {"key": b"py/welcomed/" + message.payload}} for message in messages]
     write(topics.Acknowledge, messaging.AcknowledgeRequest(acknowledgement=handled, writes=results))
     print("topic: messages left:", len(topics.Pull(messaging.PullRequest(**subscription), timeout=TIMEOUT).messages))
-    topics.Unsubscribe(messaging.SubscriptionRequest(**subscription), timeout=TIMEOUT)
+    write(topics.Unsubscribe, messaging.SubscriptionRequest(**subscription))
 
 
 def main():

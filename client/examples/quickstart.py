@@ -49,13 +49,13 @@ def new_request_id():
     return (now.wall // 1_000_000).to_bytes(6, "big") + os.urandom(10)
 
 
-def write(method, request):
-    """Applies a Put, Delete, Batch or Increment at most once: all attempts carry the same request id."""
+def write(method, request, timeout=TIMEOUT):
+    """Applies a write at most once: all attempts carry the same request id."""
     ambiguous = False
     for attempt in range(ATTEMPTS):
         try:
             request.request_id = request.request_id or new_request_id()
-            return method(request, timeout=TIMEOUT)
+            return method(request, timeout=timeout)
         except grpc.RpcError as error:
             reason, message = reason_of(error), error.details()
         ambiguous |= reason == "AMBIGUOUS"  # a later error does not undo this; only a success does

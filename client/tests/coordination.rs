@@ -35,6 +35,18 @@ async fn acquisition_is_released_if_its_outcome_is_unknown() {
 }
 
 #[tokio::test]
+async fn proclaim_is_retried_with_the_same_request_id() {
+    let cluster = Cluster::start(2).await;
+    let guard = cluster.client().await.session(LONG_TTL).await.unwrap().lock("free").await.unwrap();
+    take_requests(&cluster);
+    cluster.inject([Fault::LoseResponse]);
+    for value in ["first", "second"] {
+        guard.proclaim(value).await.unwrap();
+    }
+    assert_eq!(take_requests(&cluster), [("proclaim", 0), ("proclaim", 0), ("proclaim", 2)]);
+}
+
+#[tokio::test]
 async fn fenced_after_a_lost_response_is_ambiguous() {
     let cluster = Cluster::start(2).await;
     let client = cluster.client().await;

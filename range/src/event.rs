@@ -162,8 +162,9 @@ pub enum Event {
     /// The cluster settings were read. Before the first such event a store raises no GC threshold and advises no split,
     /// because the cluster's limits may be higher than the defaults.
     Settings(RangeSettings),
-    /// Free disk space fell below the watermark (`true`) or rose above it again (`false`).
-    DiskFull(bool),
+    /// The *headroom* has changed: the bytes that can be written before the disk reaches its floor. `None` while free
+    /// space is above the watermark.
+    DiskHeadroom(Option<u64>),
     /// The engine's flush and compaction backlog, in percent of the level at which it stalls writes (see
     /// `Engine::backlog`).
     Backlog(u8),

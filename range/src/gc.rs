@@ -101,6 +101,14 @@ impl GarbageByAge {
         }
     }
 
+    /// Undoes the rounding to times after `now`, which is large if the garbage was recorded under a long TTL.
+    pub(crate) fn limit_to(&mut self, now: Timestamp) {
+        let later: u64 = self.0.split_off(&now.wall).into_values().sum();
+        if later > 0 {
+            self.0.insert(now.wall, later);
+        }
+    }
+
     /// Returns the amount of garbage that `threshold` would make collectable.
     pub(crate) fn up_to(&self, threshold: Timestamp) -> u64 {
         self.0.range(..=threshold.wall).map(|(_, amount)| amount).sum()

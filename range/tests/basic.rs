@@ -263,7 +263,7 @@ fn full_disk_rejects_new_data_only_if_quorum_needs_it() {
     world.run_for(Duration::from_secs(5));
     assert_eq!(
         put_more(&mut world, 6),
-        Err(RangeError::DiskFull { store: others[0] }),
+        Err(RangeError::DiskFull { store: others[0], over_quota: false }),
         "the quorum now needs the full disk"
     );
 }

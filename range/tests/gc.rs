@@ -255,9 +255,26 @@ fn sleeping_range_is_not_woken_for_protected_garbage() {
 fn full_disk_keeps_range_awake_until_garbage_is_collectable() {
     // With this TTL, the garbage becomes collectable only after the range would normally fall asleep again.
     let mut world = asleep_on_garbage(GcConfig { ttl: TTL * 2, ..SHORT });
-    world.nodes.values_mut().for_each(|node| node.push(Event::DiskFull(true)));
+    world.nodes.values_mut().for_each(|node| node.push(Event::DiskHeadroom(Some(0))));
     world.run_until("the range wakes", |world| !asleep(world));
     world.run_until("the range sleeps again", asleep);
+    assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "the threshold is raised");
+}
+
+#[test]
+fn full_disk_is_collected_soon_after_the_ttl_is_lowered() {
+    let mut world = World::with_gc(GcConfig { ttl: HOUR * 24, interval: HOUR, min_garbage_bytes: 10_000, ..SHORT });
+    world.write(1, put("small", "v")).unwrap();
+    world.run_busy_for(Duration::from_secs(4));
+    world.write(2, put("first sample", "v")).unwrap();
+    world.write(3, put("k", &"v".repeat(20_000))).unwrap();
+    // The delete is too small to be sampled, but makes all the garbage.
+    world.write(4, Write::Delete { key: user("k") }).unwrap();
+    stores().for_each(|store| world.fill(store, true));
+    // The leader records the garbage under the long TTL.
+    world.run_for(Duration::from_secs(50));
+    world.change_settings(|settings| settings.gc_ttl = TTL);
+    world.run_for(TTL + Duration::from_secs(20));
     assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "the threshold is raised");
 }
 
@@ -278,7 +295,7 @@ fn full_disk_makes_sleeping_leader_find_garbage_of_earlier_terms() {
     assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
     world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
     world.run_until("the range sleeps", asleep);
-    world.nodes.values_mut().for_each(|node| node.push(Event::DiskFull(true)));
+    world.nodes.values_mut().for_each(|node| node.push(Event::DiskHeadroom(Some(0))));
     world.run_until("the threshold is raised", |world| threshold(world, transferee) > Timestamp::ZERO);
 }
 

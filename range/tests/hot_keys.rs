@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_range::event::CallerId;
 use flotilla_types::{
-    Admin, BatchOp, Command, Compare, ConditionalOp, ConditionalTxn, Generation, Increment, Outcome, RangeError,
-    RangeId, RangeReply, RangeRequest, Reply, RequestId, StoreId, TxnMeta, Write, WriteResult,
+    Admin, BatchOp, Command, Compare, ConditionalOp, ConditionalTxn, Generation, Increment, Origin, Outcome,
+    RangeError, RangeId, RangeReply, RangeRequest, Reply, RequestId, StoreId, TxnMeta, Write, WriteResult,
 };
 
 use crate::world::txns::{self, exec, meta, new_request_id, now, resolve, txn};
@@ -201,7 +201,11 @@ fn expired_requests_leave_the_latch_to_the_rest_of_their_group() {
         hot.world.latency.insert((hot.leader, store), ROUND * 10);
     }
     let briefly = |hot: &mut HotKey, command| {
-        hot.world.submit_from(hot.leader, hot.leader, RangeRequest { range: USER, timeout: ROUND, command })
+        hot.world.submit_from(
+            hot.leader,
+            hot.leader,
+            RangeRequest { range: USER, timeout: ROUND, origin: Origin::default(), command },
+        )
     };
     // The duplicate is deferred, and expires while the first attempt is in flight.
     let command = hot.command(increment(1));

@@ -568,7 +568,7 @@ fn follower_with_full_disk_redirects_to_leader() {
     let mut world = World::new();
     write_some(&mut world, 0, 5);
     let (leader, follower) = (world.leader(USER).unwrap(), world.follower());
-    world.nodes.get_mut(&follower).unwrap().push(Event::DiskFull(true));
+    world.nodes.get_mut(&follower).unwrap().push(Event::DiskHeadroom(Some(0)));
     let id = RequestId::new(world.time.as_millis() as u64, 1, 9);
     let rejected = world.request(follower, Command::Write { id, write: put("k", "v") });
     let Err(RangeError::NotLeaseholder { leader: hint, .. }) = rejected else { panic!("{rejected:?}") };

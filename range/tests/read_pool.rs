@@ -8,9 +8,9 @@ use flotilla_range::gc::GcConfig;
 use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
-    Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Outcome, RangeError, RangeId, RangeReply,
-    RangeRequest, Read, ReadAt, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write,
-    WriteResult,
+    Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Origin, Outcome, RangeError, RangeId,
+    RangeReply, RangeRequest, Read, ReadAt, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader, TxnOp,
+    TxnOpResult, Write, WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
@@ -161,7 +161,11 @@ fn write_group_outlives_the_deadline_of_the_request_that_started_its_prefetch() 
     let callers = [(2, 1), (3, 10), (4, 10)].map(|(n, seconds)| {
         let write = Write::Increment(Increment { key: user("cold"), by: 1 });
         let command = Command::Write { id: new_request_id(&world, n), write };
-        world.submit_from(leader, leader, RangeRequest { range: USER, timeout: Duration::from_secs(seconds), command })
+        world.submit_from(
+            leader,
+            leader,
+            RangeRequest { range: USER, timeout: Duration::from_secs(seconds), origin: Origin::default(), command },
+        )
     });
     assert_eq!(response(&mut world, callers[0]), Err(RangeError::DeadlineExceeded { range: USER }));
     assert_eq!(world.pool(leader).queued.len(), 1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_range::event::Event;
 use flotilla_range::gc::GcConfig;
 use flotilla_types::{
-    Admin, Command, Key, RangeError, RangeId, RangeLoad, RangeReply, RangeReport, RangeRequest, ReportCursor,
+    Admin, Command, Key, Origin, RangeError, RangeId, RangeLoad, RangeReply, RangeReport, RangeRequest, ReportCursor,
     SplitAdvice, StoreId, Write, keys,
 };
 
@@ -69,7 +69,8 @@ impl Polled {
     /// Runs for some seconds while reading the key that `key` returns 200 times per second, through `gateway`.
     fn read_for(&mut self, seconds: u32, gateway: StoreId, mut key: impl FnMut(u32) -> String) {
         for number in 0..seconds * 200 {
-            let request = RangeRequest { range: USER, timeout: SECOND, command: get(&key(number)) };
+            let request =
+                RangeRequest { range: USER, timeout: SECOND, origin: Origin::default(), command: get(&key(number)) };
             self.world.submit_from(gateway, self.leader(), request);
             self.world.tick();
             if number % 200 == 199 {

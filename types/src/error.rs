@@ -64,11 +64,13 @@ pub enum RangeError {
         /// How long the caller should wait before it retries.
         retry_after: Duration,
     },
-    /// The disk is nearly full. Writes that add data are rejected; deletes and reads still succeed.
-    #[error("the disk of {store} is nearly full: delete data or add disk space; reads still work")]
+    /// The range depends on a disk that is nearly full. Reads still succeed.
+    #[error("the disk of {store} is nearly full")]
     DiskFull {
         /// The store whose disk is nearly full.
         store: StoreId,
+        /// Whether the write adds no data, and was rejected only because it exceeds its account's quota.
+        over_quota: bool,
     },
     /// The read found a version in its uncertainty interval: above the read timestamp, but possibly acknowledged before
     /// the read began.

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use crate::{
     AbortedBy, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation, Increment, Key,
-    KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve,
+    KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve,
     RestoreOp, Row, ScanResult, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
 };
 
@@ -27,6 +27,8 @@ pub struct RangeRequest {
     /// The time left until the caller's deadline. When it expires, the range stops waiting, for example for latches or
     /// ReadIndex.
     pub timeout: Duration,
+    /// For whom and why the request is sent.
+    pub origin: Origin,
     /// The command to execute.
     pub command: Command,
 }

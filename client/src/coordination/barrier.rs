@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_proto::v1::barriers_client::BarriersClient;
 
@@ -45,13 +46,17 @@ impl Session {
 
 impl Barrier {
     /// Raises the barrier. With an `owner`, it is lowered when that session ends. Returns false, and changes nothing,
-    /// if it was already raised, possibly by an earlier attempt of this call.
+    /// if it was already raised.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn raise(&self, owner: Option<&Session>) -> Result<bool, Error> {
-        let request = v1::RaiseBarrierRequest { name: self.name.clone(), session: owner.map(Session::id) };
-        Ok(self.client.call(RetrySafety::IdempotentWrite, request, rpc!(BarriersClient::raise)).await?.raised)
+        let request = |request_id| v1::RaiseBarrierRequest {
+            name: self.name.clone(),
+            session: owner.map(Session::id),
+            request_id,
+        };
+        Ok(self.client.call_once(request, rpc!(BarriersClient::raise)).await?.raised)
     }
 
     /// Lowers the barrier, if it is raised.
@@ -59,8 +64,8 @@ impl Barrier {
     /// # Errors
     /// See [`Error`].
     pub async fn lower(&self) -> Result<(), Error> {
-        let request = v1::LowerBarrierRequest { name: self.name.clone() };
-        self.client.call(RetrySafety::IdempotentWrite, request, rpc!(BarriersClient::lower)).await.map(drop)
+        let request = |request_id| v1::LowerBarrierRequest { name: self.name.clone(), request_id };
+        self.client.call_once(request, rpc!(BarriersClient::lower)).await.map(drop)
     }
 
     /// Waits until the barrier is not raised. Returns false after `wait`, which may be [`Duration::MAX`].
@@ -69,7 +74,8 @@ impl Barrier {
     /// See [`Error`].
     pub async fn wait(&self, wait: Duration) -> Result<bool, Error> {
         let request = |wait_ms| v1::WaitBarrierRequest { name: self.name.clone(), wait_ms };
-        pass(&self.client, RetrySafety::Idempotent, wait, request, rpc!(BarriersClient::wait)).await
+        let (safety, wait) = (RetrySafety::Idempotent, WaitLimit::new(wait));
+        Ok(self.client.call_until(safety, wait, request, rpc!(BarriersClient::wait), has_passed).await?.passed)
     }
 }
 
@@ -83,13 +89,14 @@ impl DoubleBarrier {
     /// `INVALID` if the others gave a different number of participants. See also [`Error`].
     pub async fn enter(&self, wait: Duration) -> Result<bool, Error> {
         let Self { session, name, participants } = self;
-        let request = |wait_ms| v1::EnterBarrierRequest {
+        let request = |request_id, wait_ms| v1::EnterBarrierRequest {
             name: name.clone(),
             session: session.id(),
             participants: *participants,
             wait_ms,
+            request_id,
         };
-        pass(session.client(), RetrySafety::IdempotentWrite, wait, request, rpc!(BarriersClient::enter)).await
+        pass(session.client(), wait, request, rpc!(BarriersClient::enter)).await
     }
 
     /// Leaves the barrier and waits until all participants have left or their sessions have ended. Returns false after
@@ -99,17 +106,25 @@ impl DoubleBarrier {
     /// See [`Error`].
     pub async fn leave(&self, wait: Duration) -> Result<bool, Error> {
         let Self { session, name, .. } = self;
-        let request = |wait_ms| v1::LeaveBarrierRequest { name: name.clone(), session: session.id(), wait_ms };
-        pass(session.client(), RetrySafety::IdempotentWrite, wait, request, rpc!(BarriersClient::leave)).await
+        let request = |request_id, wait_ms| v1::LeaveBarrierRequest {
+            name: name.clone(),
+            session: session.id(),
+            wait_ms,
+            request_id,
+        };
+        pass(session.client(), wait, request, rpc!(BarriersClient::leave)).await
     }
 }
 
 async fn pass<M>(
     client: &Client,
-    safety: RetrySafety,
     wait: Duration,
-    request: impl Fn(u64) -> M + Sync,
+    request: impl Fn(Option<Bytes>, u64) -> M + Sync,
     method: Method<M, v1::BarrierResponse>,
 ) -> Result<bool, Error> {
-    Ok(client.call_until(safety, WaitLimit::new(wait), request, method, |response| response.passed).await?.passed)
+    Ok(client.call_once_until(WaitLimit::new(wait), request, method, has_passed).await?.passed)
+}
+
+const fn has_passed(response: &v1::BarrierResponse) -> bool {
+    response.passed
 }

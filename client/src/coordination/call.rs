@@ -56,9 +56,7 @@ impl Client {
         message: M,
         method: Method<M, T>,
     ) -> Result<T, Error> {
-        let mut policy = self.policy(safety, self.shared.options.attempt_timeout);
-        // A second copy of a write without an id could be applied after the caller's next write.
-        policy.hedge_after.take_if(|_| safety == RetrySafety::IdempotentWrite);
+        let policy = self.policy(safety, self.shared.options.attempt_timeout);
         self.call_with_policy(policy, || message.clone(), method).await
     }
 
@@ -102,19 +100,55 @@ impl Client {
         is_done: fn(&T) -> bool,
     ) -> Result<T, Error> {
         loop {
-            let this_wait = WaitLimit::new(wait.left().min(REQUEST_WAIT_MAX));
-            let policy = RetryPolicy {
-                timeout: self.timeout() + this_wait.limit,
-                hedge_after: None,
-                ..self.policy(safety, self.shared.options.attempt_timeout.saturating_add(this_wait.limit))
-            };
-            // Rounding down would end the wait just too early, and cost another request.
-            let attempt = || message(this_wait.left().as_micros().div_ceil(1000) as u64);
-            let response = self.call_with_policy(policy, attempt, method).await?;
+            let response = self.call_waiting(safety, wait, &message, method).await?;
             if is_done(&response) || wait.left().is_zero() {
                 return Ok(response);
             }
         }
+    }
+
+    /// Like [`Self::call_until`], for a write. Each repetition has a new request id, which its retries share.
+    pub(super) async fn call_once_until<M, T: Send + 'static>(
+        &self,
+        wait: WaitLimit,
+        message: impl Fn(Option<Bytes>, u64) -> M + Sync,
+        method: Method<M, T>,
+        is_done: fn(&T) -> bool,
+    ) -> Result<T, Error> {
+        let mut renewed = false;
+        loop {
+            let id = self.request_id().await?;
+            let message = |wait_ms| message(Some(bytes_of(id)), wait_ms);
+            let outcome = self.call_waiting(RetrySafety::Deduplicated(id), wait, message, method).await;
+            if self.should_renew_id(&outcome, &mut renewed) {
+                continue;
+            }
+            let response = outcome?;
+            if is_done(&response) || wait.left().is_zero() {
+                return Ok(response);
+            }
+            // Over a long wait, the estimate of the cluster time may drift again.
+            renewed = false;
+        }
+    }
+
+    /// Sends one request that waits for at most `REQUEST_WAIT_MAX`, with retries.
+    async fn call_waiting<M, T: Send + 'static>(
+        &self,
+        safety: RetrySafety,
+        wait: WaitLimit,
+        message: impl Fn(u64) -> M + Sync,
+        method: Method<M, T>,
+    ) -> Result<T, Error> {
+        let this_wait = WaitLimit::new(wait.left().min(REQUEST_WAIT_MAX));
+        let policy = RetryPolicy {
+            timeout: self.timeout() + this_wait.limit,
+            hedge_after: None,
+            ..self.policy(safety, self.shared.options.attempt_timeout.saturating_add(this_wait.limit))
+        };
+        // Rounding down would end the wait just too early, and cost another request.
+        let attempt = || message(this_wait.left().as_micros().div_ceil(1000) as u64);
+        self.call_with_policy(policy, attempt, method).await
     }
 
     async fn call_with_policy<M, T: Send + 'static>(

@@ -26,8 +26,8 @@ impl Session {
     /// [`Error`].
     pub async fn join_group(&self, group: &str, member: &str, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
         let member = Some(v1::GroupMember { name: member.to_owned(), session: self.id(), value: value.into() });
-        let request = v1::JoinGroupRequest { group: group.to_owned(), member };
-        let response = self.client().call(RetrySafety::IdempotentWrite, request, rpc!(GroupsClient::join)).await?;
+        let request = |request_id| v1::JoinGroupRequest { group: group.to_owned(), member: member.clone(), request_id };
+        let response = self.client().call_once(request, rpc!(GroupsClient::join)).await?;
         Ok(self.client().observe_timestamp(response.timestamp.as_ref()))
     }
 
@@ -36,8 +36,13 @@ impl Session {
     /// # Errors
     /// See [`Error`].
     pub async fn leave_group(&self, group: &str, member: &str) -> Result<(), Error> {
-        let request = v1::LeaveGroupRequest { group: group.to_owned(), member: member.to_owned(), session: self.id() };
-        self.client().call(RetrySafety::IdempotentWrite, request, rpc!(GroupsClient::leave)).await.map(drop)
+        let request = |request_id| v1::LeaveGroupRequest {
+            group: group.to_owned(),
+            member: member.to_owned(),
+            session: self.id(),
+            request_id,
+        };
+        self.client().call_once(request, rpc!(GroupsClient::leave)).await.map(drop)
     }
 }
 

@@ -226,9 +226,10 @@ impl LockGuard {
     /// # Errors
     /// `FENCED` if the lock was lost. See also [`Error`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
-        let request = v1::ProclaimRequest { fence: Some(self.fence().into()), value: value.into() };
+        let (fence, value): (_, Bytes) = (v1::Fence::from(self.fence()), value.into());
+        let request = |request_id| v1::ProclaimRequest { fence: Some(fence.clone()), value: value.clone(), request_id };
         let client = self.session().client();
-        let response = client.call(RetrySafety::IdempotentWrite, request, rpc!(LocksClient::proclaim)).await?;
+        let response = client.call_once(request, rpc!(LocksClient::proclaim)).await?;
         Ok(client.observe_timestamp(response.timestamp.as_ref()))
     }
 

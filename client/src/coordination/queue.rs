@@ -112,14 +112,20 @@ impl Queue {
     /// Claims the oldest tasks that are due. Returns none if `options.wait` runs out first.
     ///
     /// # Errors
-    /// [`Error::Ambiguous`] if the response was lost, for example because the node failed during the wait. Any tasks
-    /// that were claimed have then lost an attempt, and become due when their leases run out. The same holds if the
-    /// future is dropped. A worker can simply claim again. See also [`Error`].
+    /// [`Error::Ambiguous`] if no retry succeeded in time. Any tasks that were claimed have then lost an attempt, and
+    /// become due when their leases run out. The same holds if the future is dropped. A worker can simply claim again.
+    /// See also [`Error`].
     pub async fn claim(&self, options: ClaimOptions) -> Result<Vec<Task>, Error> {
         let (tasks_max, lease_ms) = (options.tasks_max, milliseconds(options.lease).max(1));
-        let request = |wait_ms| v1::ClaimRequest { queue: self.name.clone(), tasks_max, lease_ms, wait_ms };
+        let request = |request_id, wait_ms| v1::ClaimRequest {
+            queue: self.name.clone(),
+            tasks_max,
+            lease_ms,
+            wait_ms,
+            request_id,
+        };
         let (wait, is_done) = (WaitLimit::new(options.wait), |found: &v1::ClaimResponse| !found.tasks.is_empty());
-        let response = self.client.call_until(RetrySafety::Unsafe, wait, request, rpc!(QueuesClient::claim), is_done);
+        let response = self.client.call_once_until(wait, request, rpc!(QueuesClient::claim), is_done);
         let task = |v1::ClaimedTask { claim, payload, attempt }| Some(Task { claim: claim?, payload, attempt });
         let tasks: Option<_> = response.await?.tasks.into_iter().map(task).collect();
         tasks.ok_or(Error::BadResponse { message: "a task's claim is missing" })
@@ -158,8 +164,13 @@ impl Queue {
     /// The same as [`Queue::complete`].
     pub async fn extend(&self, claim: &TaskClaim, lease: Duration) -> Result<(), Error> {
         let lease_ms = milliseconds(lease).max(1);
-        let request = v1::ExtendRequest { queue: self.name.clone(), claim: Some(claim.clone()), lease_ms };
-        self.client.call(RetrySafety::Idempotent, request, rpc!(QueuesClient::extend)).await.map(drop)
+        let request = |request_id| v1::ExtendRequest {
+            queue: self.name.clone(),
+            claim: Some(claim.clone()),
+            lease_ms,
+            request_id,
+        };
+        self.client.commit_once(request, rpc!(QueuesClient::extend)).await.map(drop)
     }
 
     /// Counts the tasks by scanning them.

@@ -53,7 +53,8 @@ impl Topic {
     /// Returns a handle to a subscription, without sending a request. See [`Subscription::create`].
     #[must_use]
     pub fn subscription(&self, name: &str) -> Subscription {
-        let names = v1::SubscriptionRequest { topic: self.name.clone(), subscription: name.to_owned() };
+        let names =
+            v1::SubscriptionRequest { topic: self.name.clone(), subscription: name.to_owned(), request_id: None };
         Subscription { client: self.client.clone(), names }
     }
 
@@ -73,8 +74,8 @@ impl Subscription {
     /// # Errors
     /// See [`Error`].
     pub async fn create(&self) -> Result<u64, Error> {
-        let request = self.names.clone();
-        Ok(self.client.call(RetrySafety::IdempotentWrite, request, rpc!(TopicsClient::subscribe)).await?.cursor)
+        let request = |request_id| v1::SubscriptionRequest { request_id, ..self.names.clone() };
+        Ok(self.client.call_once(request, rpc!(TopicsClient::subscribe)).await?.cursor)
     }
 
     /// Removes the subscription, if it exists.
@@ -82,8 +83,8 @@ impl Subscription {
     /// # Errors
     /// See [`Error`].
     pub async fn remove(&self) -> Result<(), Error> {
-        let request = self.names.clone();
-        self.client.call(RetrySafety::IdempotentWrite, request, rpc!(TopicsClient::unsubscribe)).await.map(drop)
+        let request = |request_id| v1::SubscriptionRequest { request_id, ..self.names.clone() };
+        self.client.call_once(request, rpc!(TopicsClient::unsubscribe)).await.map(drop)
     }
 
     /// Returns up to `messages_max` (1 to 1,024) messages from the cursor on, without moving it. Returns none if there
@@ -93,7 +94,7 @@ impl Subscription {
     /// `SUBSCRIPTION_NOT_FOUND` if the subscription does not exist. See also [`Error`].
     pub async fn pull(&self, messages_max: u32, wait: Duration) -> Result<Vec<v1::TopicMessage>, Error> {
         let request = |wait_ms| {
-            let v1::SubscriptionRequest { topic, subscription } = self.names.clone();
+            let v1::SubscriptionRequest { topic, subscription, .. } = self.names.clone();
             v1::PullRequest { topic, subscription, messages_max, wait_ms }
         };
         let (wait, is_done) = (WaitLimit::new(wait), |found: &v1::PullResponse| !found.messages.is_empty());
@@ -115,7 +116,7 @@ impl Subscription {
     }
 
     fn acknowledgement(&self, offsets: RangeInclusive<u64>) -> v1::Acknowledgement {
-        let v1::SubscriptionRequest { topic, subscription } = self.names.clone();
+        let v1::SubscriptionRequest { topic, subscription, .. } = self.names.clone();
         let (first_offset, last_offset) = offsets.into_inner();
         v1::Acknowledgement { topic, subscription, first_offset, last_offset }
     }

@@ -43,8 +43,9 @@ impl Locks for Node {
         self.serve("release", request.get_ref().request_id.as_ref(), |_| v1::ReleaseResponse::default()).await
     }
 
-    async fn proclaim(&self, _: Request<v1::ProclaimRequest>) -> Reply<v1::ProclaimResponse> {
-        self.serve("proclaim", None, |world| v1::ProclaimResponse { timestamp: Some(world.now()) }).await
+    async fn proclaim(&self, request: Request<v1::ProclaimRequest>) -> Reply<v1::ProclaimResponse> {
+        let id = request.get_ref().request_id.as_ref();
+        self.serve("proclaim", id, |world| v1::ProclaimResponse { timestamp: Some(world.now()) }).await
     }
 
     async fn get(&self, _: Request<v1::GetLockRequest>) -> Reply<v1::LockState> {

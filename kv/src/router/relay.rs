@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys};
+use flotilla_types::{Command, Origin, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
 use parking_lot::Mutex;
@@ -178,7 +178,10 @@ impl Router {
             clock.sleep(RELAY_PROBE_DELAY).await;
         }
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
-        let (request, sent_at) = (RangeRequest { range: PROBE_RANGE, timeout: PROBE_TIMEOUT, command }, clock.mono());
+        let (request, sent_at) = (
+            RangeRequest { range: PROBE_RANGE, timeout: PROBE_TIMEOUT, origin: Origin::default(), command },
+            clock.mono(),
+        );
         let response = match via {
             Some(via) => transport.relay(via, store, request, AttemptProgress::default()).await,
             None => transport.send(store, request, AttemptProgress::default()).await,

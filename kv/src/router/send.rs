@@ -447,7 +447,7 @@ impl Router {
         let (limit, timeout, wait) =
             self.time_limits(store, route, command, deadline.saturating_sub(started), attempts);
         attempts.sent = Sent { limit, conclusive: wait - timeout >= CONCLUSIVE_SLACK, relayed: route.is_some() };
-        let request = RangeRequest { range: descriptor.range, timeout, command: command.clone() };
+        let request = RangeRequest { range: descriptor.range, timeout, origin: self.origin, command: command.clone() };
         let progress = AttemptProgress::default();
         let mut sent = self.dispatch(store, route, request, progress.clone());
         let mut time_left = wait;
@@ -620,7 +620,7 @@ impl Router {
             }
             RangeError::Txn(TxnRejection::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),
             RangeError::Txn(rejection) => attempts.reject_txn_op(command, Failed::Rejected(rejection)),
-            RangeError::DiskFull { store } => attempts.reject(KvError::DiskFull { store }),
+            RangeError::DiskFull { store, over_quota } => attempts.reject(KvError::DiskFull { store, over_quota }),
             RangeError::FutureTimestamp { timestamp } => attempts.reject(KvError::FutureTimestamp { timestamp }),
             RangeError::BelowGcThreshold { timestamp, threshold } => {
                 attempts.reject(KvError::BelowGcThreshold { timestamp, threshold })

@@ -156,8 +156,22 @@ impl Router {
         anchor: &Key,
         deadline: Duration,
     ) -> Result<Option<Timestamp>, KvError> {
-        let Some((at, _)) = self.peek(id, anchor, deadline).await? else { return Ok(None) };
-        self.await_commit(at, deadline).await.map(|()| Some(at))
+        Ok(self.committed_result(id, anchor, deadline).await?.map(|(at, _)| at))
+    }
+
+    /// Returns the commit timestamp like [`Self::committed_at`], together with `false` if the attempt has called
+    /// [`Txn::fail_condition`].
+    ///
+    /// # Errors
+    /// See [`Self::committed_at`].
+    pub async fn committed_result(
+        &self,
+        id: RequestId,
+        anchor: &Key,
+        deadline: Duration,
+    ) -> Result<Option<(Timestamp, bool)>, KvError> {
+        let Some((at, succeeded)) = self.peek(id, anchor, deadline).await? else { return Ok(None) };
+        self.await_commit(at, deadline).await.map(|()| Some((at, succeeded.unwrap_or(true))))
     }
 
     /// Returns whether `span` lies in one range according to the cache. A `false` is final, because ranges never merge.

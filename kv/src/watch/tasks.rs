@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, FeedMessage, FeedReply, FeedRequest, Key, KeySpan, RangeId, RangeRequest, Reply, RequestId, SegmentId,
-    StoreId, SubscriptionId, Timestamp,
+    Command, FeedMessage, FeedReply, FeedRequest, Key, KeySpan, Origin, RangeId, RangeRequest, Reply, RequestId,
+    SegmentId, StoreId, SubscriptionId, Timestamp,
 };
 use futures::channel::mpsc;
 use futures::future::select;
@@ -106,8 +106,12 @@ impl Feed<'_> {
     /// Sends one request, without retries, and returns the messages in the response.
     async fn call(&self, request: FeedRequest) -> Result<Vec<(SubscriptionId, FeedMessage)>, SendError> {
         let (shared, store, progress) = (&self.router.shared, self.store, AttemptProgress::default());
-        let request =
-            RangeRequest { range: RangeId(0), timeout: POLL_TIMEOUT, command: Command::Feed(Box::new(request)) };
+        let request = RangeRequest {
+            range: RangeId(0),
+            timeout: POLL_TIMEOUT,
+            origin: Origin::default(),
+            command: Command::Feed(Box::new(request)),
+        };
         let mut sent = self.router.dispatch(store, shared.routes.get(store), request, progress.clone());
         let mut since = shared.clock.mono();
         let response = loop {

@@ -283,24 +283,28 @@ operations! {
 
     AcquireRequest { name, session: _, request_id: _, value: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
     ReleaseRequest { name, session: _, request_id: _ } => [ReadWrite.on_name(name, user)],
-    ProclaimRequest { fence, value: _ } => [fence.iter().try_for_each(|fence| ReadWrite.on_name(&fence.name, user))],
+    ProclaimRequest { fence, value: _, request_id: _ } => [
+        fence.iter().try_for_each(|fence| ReadWrite.on_name(&fence.name, user))
+    ],
     GetLockRequest { name } => [Read.on_name(name, user)],
 
-    JoinGroupRequest { group, member: _ } => [ReadWrite.on_name(group, user)],
-    LeaveGroupRequest { group, member: _, session: _ } => [ReadWrite.on_name(group, user)],
+    JoinGroupRequest { group, member: _, request_id: _ } => [ReadWrite.on_name(group, user)],
+    LeaveGroupRequest { group, member: _, session: _, request_id: _ } => [ReadWrite.on_name(group, user)],
     GetGroupRequest { group } => [Read.on_name(group, user)],
 
-    RaiseBarrierRequest { name, session: _ } => [ReadWrite.on_name(name, user)],
-    LowerBarrierRequest { name } => [ReadWrite.on_name(name, user)],
+    RaiseBarrierRequest { name, session: _, request_id: _ } => [ReadWrite.on_name(name, user)],
+    LowerBarrierRequest { name, request_id: _ } => [ReadWrite.on_name(name, user)],
     WaitBarrierRequest { name, wait_ms: _ } => [Read.on_name(name, user)],
-    EnterBarrierRequest { name, session: _, participants: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
-    LeaveBarrierRequest { name, session: _, wait_ms: _ } => [ReadWrite.on_name(name, user)],
+    EnterBarrierRequest { name, session: _, participants: _, wait_ms: _, request_id: _ } => [
+        ReadWrite.on_name(name, user)
+    ],
+    LeaveBarrierRequest { name, session: _, wait_ms: _, request_id: _ } => [ReadWrite.on_name(name, user)],
 
     EnqueueRequest { queue, tasks: _, request_id: _, fences } => [
         Write.on_name(queue, user),
         check_fences(fences, user)
     ],
-    ClaimRequest { queue, tasks_max: _, lease_ms: _, wait_ms: _ } => [ReadWrite.on_name(queue, user)],
+    ClaimRequest { queue, tasks_max: _, lease_ms: _, wait_ms: _, request_id: _ } => [ReadWrite.on_name(queue, user)],
     CompleteRequest { queue, claims: _, writes, request_id: _, fences } => [
         ReadWrite.on_name(queue, user),
         check_writes(writes, user),
@@ -309,7 +313,7 @@ operations! {
     FailRequest { queue, claim: _, error: _, retry_after_ms: _, permanent: _, request_id: _ } => [
         ReadWrite.on_name(queue, user)
     ],
-    ExtendRequest { queue, claim: _, lease_ms: _ } => [ReadWrite.on_name(queue, user)],
+    ExtendRequest { queue, claim: _, lease_ms: _, request_id: _ } => [ReadWrite.on_name(queue, user)],
     QueueStatsRequest { queue } => [Read.on_name(queue, user)],
     DeadLettersRequest { queue, after_task_id: _, tasks_max: _ } => [Read.on_name(queue, user)],
     ChangeDeadLettersRequest { queue, task_ids: _, request_id: _ } => [ReadWrite.on_name(queue, user)],
@@ -318,7 +322,7 @@ operations! {
         Write.on_name(topic, user),
         check_fences(fences, user)
     ],
-    SubscriptionRequest { topic, subscription: _ } => [ReadWrite.on_name(topic, user)],
+    SubscriptionRequest { topic, subscription: _, request_id: _ } => [ReadWrite.on_name(topic, user)],
     PullRequest { topic, subscription: _, messages_max: _, wait_ms: _ } => [Read.on_name(topic, user)],
     Acknowledgement { topic, subscription: _, first_offset: _, last_offset: _ } => [ReadWrite.on_name(topic, user)],
     AcknowledgeRequest { acknowledgement, writes, request_id: _, fences } => [

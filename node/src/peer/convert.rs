@@ -93,7 +93,7 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
             .map(|hint| wire::SupportHint { store_id: hint.store.0, boot: hint.boot, active: hint.active })
             .collect(),
         request_sent_ns: nanoseconds(heartbeat.request_sent_at),
-        disk_full: heartbeat.disk_full,
+        disk_headroom: heartbeat.disk_headroom,
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
             .map(|hint| SupportHint { store: StoreId(hint.store_id), boot: hint.boot, active: hint.active })
             .collect(),
         request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),
-        disk_full: heartbeat.disk_full,
+        disk_headroom: heartbeat.disk_headroom,
     })
 }
 

@@ -352,6 +352,7 @@ mod tests {
         RangeRequest {
             range: RangeId(1),
             timeout: Duration::from_secs(1),
+            origin: Default::default(),
             command: Command::Read { at: ReadAt::Leaseholder, read },
         }
     }
@@ -493,7 +494,7 @@ mod tests {
         let put = |value: usize| {
             let write = Write::Put { key: Key::new(&b"\x10k"[..]), value: vec![0; value].into() };
             let command = Command::Write { id: RequestId::new(1, 1, 1), write };
-            RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), command }
+            RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), origin: Default::default(), command }
         };
         let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20), None, AttemptProgress::default())).collect();
         assert_eq!(link.raft.take(incarnation, 1 << 20).await.unwrap().len(), 1, "one item always fits");

@@ -3,6 +3,7 @@
 //! ```text
 //!  free ≥ watermark               all writes are allowed
 //!  free < watermark               no new replicas; ranges whose quorum needs this disk reject writes that add data
+//!  free + reserve < floor         those ranges also reject deletes and keepalives (floor = reserve size / 2)
 //!  free < reserve / 4             the reserve is released, so the log stays writable while an operator frees space
 //!  the same, with no reserve left the process exits with code 5 before a log write can fail
 //! ```
@@ -10,7 +11,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError};
@@ -73,6 +73,26 @@ fn watermark(total: u64, reserve: u64) -> u64 {
     (total / 25).min(8 * GIB).clamp(reserve.saturating_mul(3), reserve.saturating_mul(8))
 }
 
+/// The *headroom* of the store's disk while it is below the watermark: the bytes that can be written before it reaches
+/// the floor. The disk thread publishes it here for the other threads.
+#[derive(Debug, Default)]
+pub(crate) struct LowSpace(Mutex<Option<u64>>);
+
+impl LowSpace {
+    /// Returns the headroom in bytes, or `None` above the watermark.
+    pub(crate) fn headroom(&self) -> Option<u64> {
+        *self.0.lock()
+    }
+
+    pub(crate) fn is_low(&self) -> bool {
+        self.headroom().is_some()
+    }
+
+    pub(crate) fn set(&self, headroom: Option<u64>) {
+        *self.0.lock() = headroom;
+    }
+}
+
 /// Monitors the free space of the store's disk.
 pub(crate) struct DiskMonitor {
     pub(crate) dir: PathBuf,
@@ -116,6 +136,13 @@ impl DiskMonitor {
         Ok((self.classify(space, low_space)?, pause))
     }
 
+    /// Returns the bytes above the floor, including the reserve, which is released before the floor is reached. The
+    /// floor is twice the free space at which the process exits, and leaves that much to compactions and system writes.
+    fn headroom(&self) -> io::Result<u64> {
+        let reserve = if self.reserve.is_held() { self.reserve_bytes } else { 0 };
+        Ok(self.read_space()?.free.saturating_add(reserve).saturating_sub(self.reserve_bytes / 2))
+    }
+
     fn read_space(&self) -> io::Result<Space> {
         let space = self.probe.space(&self.dir)?;
         *self.latest.lock() = space;
@@ -147,33 +174,37 @@ impl DiskMonitor {
         Ok(DiskState::Healthy)
     }
 
-    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `low_space_flag`. It is fatal if
+    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `low_space`. It is fatal if
     /// `check_dir` fails, or if the file system cannot be queried.
     pub(crate) fn run(
         self,
         check_dir: impl Fn() -> Result<(), String>,
         stop: &Receiver<()>,
         mailbox: &Mailbox,
-        low_space_flag: &AtomicBool,
+        low_space: &LowSpace,
         on_failure: &OnFailure,
     ) {
-        let mut low_space = false;
         loop {
-            let poll = |()| self.poll(low_space).map_err(|error| format!("{}: {error}", self.dir.display()));
-            let (state, pause) = match check_dir().and_then(poll) {
-                Ok((DiskState::Full, _)) => return on_failure.report(Failure::DiskFull),
-                Ok(polled) => polled,
+            let before = low_space.headroom();
+            let poll = || {
+                let (state, pause) = self.poll(before.is_some())?;
+                io::Result::Ok((state, pause, (state == DiskState::Low).then(|| self.headroom()).transpose()?))
+            };
+            let polled = check_dir().and_then(|()| poll().map_err(|error| format!("{}: {error}", self.dir.display())));
+            let (pause, headroom) = match polled {
+                Ok((DiskState::Full, ..)) => return on_failure.report(Failure::DiskFull),
+                Ok((_, pause, headroom)) => (pause, headroom),
                 Err(cause) => return on_failure.report(Failure::Directory(cause)),
             };
-            if (state == DiskState::Low) != low_space {
-                low_space = !low_space;
-                if low_space {
-                    tracing::error!("the disk is nearly full; ranges that need it reject writes until space is freed");
-                } else {
-                    tracing::info!("free disk space is above the watermark again");
-                }
-                low_space_flag.store(low_space, Ordering::Relaxed);
-                mailbox.disk_full(low_space);
+            match (before, headroom) {
+                (None, Some(_)) => tracing::error!("the disk is nearly full; ranges that need it reject new data"),
+                (Some(1..), Some(0)) => tracing::error!("the disk has reached its floor; deletes are rejected too"),
+                (Some(_), None) => tracing::info!("free disk space is above the watermark again"),
+                _ => {}
+            }
+            if headroom != before {
+                low_space.set(headroom);
+                mailbox.disk_headroom(headroom);
             }
             if !matches!(stop.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
                 return;
@@ -184,7 +215,7 @@ impl DiskMonitor {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
 
@@ -215,10 +246,12 @@ mod tests {
         assert_eq!(poll(50 * GIB, false), DiskState::Healthy);
         assert!(monitor.reserve.is_held());
         assert_eq!(poll(7 * MIB, false), DiskState::Low);
+        assert_eq!(monitor.headroom().unwrap(), 7 * MIB + MIB / 2, "the reserve counts");
         assert_eq!(poll(8 * MIB + MIB / 2, true), DiskState::Low, "within the hysteresis margin");
         assert_eq!(poll(50 * GIB, true), DiskState::Healthy);
         assert_eq!(poll(100 << 10, true), DiskState::Low);
         assert!(!monitor.reserve.is_held(), "the reserve was released");
+        assert_eq!((poll(400 << 10, true), monitor.headroom().unwrap()), (DiskState::Low, 0), "below the floor");
         assert_eq!(poll(100 << 10, true), DiskState::Full);
         assert_eq!(monitor.before_boot().unwrap(), DiskState::Full);
         assert_eq!(poll(5 * GIB, true), DiskState::Healthy, "above the watermark");

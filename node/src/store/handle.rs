@@ -319,7 +319,7 @@ impl StoreHandle {
     /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.low_space.load(Ordering::Relaxed))
+        self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.low_space.is_low())
     }
 
     /// Returns the current view of store liveness.

@@ -24,6 +24,7 @@ use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 use parking_lot::{Condvar, Mutex};
 
+use super::disk::LowSpace;
 use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Mailbox;
 use crate::clock::{NodeClock, Readings};
@@ -178,7 +179,7 @@ pub(crate) struct LivenessLoop {
     /// Number of raftstore iterations so far.
     pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
-    pub(crate) low_space: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<LowSpace>,
     pub(crate) watch: ClockWatch,
     pub(crate) suspended: Arc<AtomicBool>,
     pub(crate) on_failure: OnFailure,
@@ -210,7 +211,7 @@ impl LivenessLoop {
             }
             events.push(LivenessEvent::Tick);
             self.liveness.set_unacknowledged(self.network.unacknowledged());
-            self.liveness.set_disk_full(self.low_space.load(Ordering::Relaxed));
+            self.liveness.set_disk_headroom(self.low_space.headroom());
             let mut effects = Vec::new();
             for event in events {
                 let now = self.now();

@@ -115,7 +115,7 @@ impl Store {
         let mut store = Self {
             shared: Arc::clone(&shared),
             outgoing: Arc::clone(&outgoing),
-            reclaim: Arc::default(),
+            reclaim: Arc::new(Reclaim::new(Arc::clone(&wiring.low_space))),
             workers: Workers::new(on_failure.clone()),
             flush: Some(flush.clone()),
             log: Some(Arc::clone(&writer)),

@@ -15,7 +15,7 @@ use flotilla_storage::rocks::PointReader;
 use parking_lot::Mutex;
 
 use super::config::StoreConfig;
-use super::disk::Space;
+use super::disk::{LowSpace, Space};
 use super::handle::Shared;
 use super::liveness::{LivenessLoop, LivenessMailbox};
 use super::log::{LogReader, WriteTimer};
@@ -55,7 +55,7 @@ pub(crate) struct Wiring {
     /// Number of raftstore iterations so far. The liveness thread uses it to detect a stuck raftstore.
     pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
-    pub(crate) low_space: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<LowSpace>,
     /// The disk space at the latest check.
     space: Arc<Mutex<Space>>,
     /// Whether the store is suspended because its clock is not trusted.

@@ -19,7 +19,7 @@ use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_storage::log::writer::LogPriority;
 use flotilla_storage::rocks::RocksOptions;
 use flotilla_types::{
-    Admin, CheckId, ClusterId, Command, ConfTarget, Key, RangeDescriptor, RangeError, RangeId, RangeReply,
+    Admin, CheckId, ClusterId, Command, ConfTarget, Key, Origin, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, Read, ReadAt, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
 use parking_lot::Mutex;
@@ -110,7 +110,7 @@ pub async fn close(store: Store) {
 static NEXT: AtomicU32 = AtomicU32::new(1);
 
 fn request(command: Command) -> RangeRequest {
-    RangeRequest { range: USER, timeout: Duration::from_secs(5), command }
+    RangeRequest { range: USER, timeout: Duration::from_secs(5), origin: Origin::default(), command }
 }
 
 fn new_id() -> RequestId {

@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, ReadAt, StoreReport, Timestamp};
+use flotilla_types::{Command, Origin, RangeError, RangeId, RangeReply, RangeRequest, ReadAt, StoreReport, Timestamp};
 use prost::Message;
 
 use super::{WireError, samples};
@@ -54,7 +54,12 @@ fn check_request(request: &RangeRequest) {
 /// Returns the messages of the round-trip tests, and a store report.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    let request = |command| RangeRequest { range: RangeId(5), timeout: Duration::from_secs(1), command };
+    let request = |command| RangeRequest {
+        range: RangeId(5),
+        timeout: Duration::from_secs(1),
+        origin: Origin::default(),
+        command,
+    };
     let requests = samples::commands().map(|command| wire::RangeRequest::from(&request(command)).encode_to_vec());
     let reply = |reply| RangeReply { timestamp: Timestamp::from_wall(8), reply };
     let replies = samples::replies().map(|content| wire::RangeReply::from(reply(content)).encode_to_vec());

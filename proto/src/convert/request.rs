@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, RangeId, RangeRequest, Read, ReadAt, RequestId,
-    StoreId, Write, nanoseconds,
+    Account, Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, Origin, Purpose, RangeId, RangeRequest,
+    Read, ReadAt, RequestId, StoreId, Write, nanoseconds,
 };
 
 use super::{WireError, key_out, required, restore, txn};
@@ -22,7 +22,18 @@ impl From<&RangeRequest> for wire::RangeRequest {
             Command::Restore { job, op } => range_request::Command::Restore(restore::step_out(*job, op)),
             Command::Feed(feed) => range_request::Command::Feed((&**feed).into()),
         };
-        Self { range_id: request.range.0, timeout_ns: nanoseconds(request.timeout), command: Some(command) }
+        let purpose = match request.origin.purpose {
+            Purpose::Data => range_request::Purpose::Data,
+            Purpose::FreeSpace => range_request::Purpose::FreeSpace,
+            Purpose::Liveness => range_request::Purpose::Liveness,
+        };
+        Self {
+            range_id: request.range.0,
+            timeout_ns: nanoseconds(request.timeout),
+            account: request.origin.account.0,
+            purpose: purpose.into(),
+            command: Some(command),
+        }
     }
 }
 
@@ -104,6 +115,12 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
 
     fn try_from(request: wire::RangeRequest) -> Result<Self, WireError> {
         use range_request::Command as C;
+        let purpose = match request.purpose() {
+            range_request::Purpose::Data => Purpose::Data,
+            range_request::Purpose::FreeSpace => Purpose::FreeSpace,
+            range_request::Purpose::Liveness => Purpose::Liveness,
+        };
+        let origin = Origin { account: Account(request.account), purpose };
         let command = match required(request.command, "a request's command")? {
             C::Feed(feed) => Command::Feed(Box::new(feed.try_into()?)),
             C::Get(get) => Command::Read { at: at_in(get.at)?, read: Read::Get { key: key_in(get.key)? } },
@@ -146,7 +163,12 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
                 Command::Admin(Admin::SetSuccessors { stores: set.store_ids.into_iter().map(StoreId).collect() })
             }
         };
-        Ok(Self { range: RangeId(request.range_id), timeout: Duration::from_nanos(request.timeout_ns), command })
+        Ok(Self {
+            range: RangeId(request.range_id),
+            timeout: Duration::from_nanos(request.timeout_ns),
+            origin,
+            command,
+        })
     }
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest};
+use flotilla_types::{
+    Account, KeySpan, Origin, Purpose, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
+};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -13,7 +15,8 @@ use crate::internal as wire;
 #[test]
 fn requests_replies_and_errors_round_trip() {
     for command in commands() {
-        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1500), command };
+        let origin = Origin { account: Account::of_user("ann"), purpose: Purpose::Liveness };
+        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1500), origin, command };
         let bytes = wire::RangeRequest::from(&request).encode_to_vec();
         let back = wire::RangeRequest::decode(&bytes[..]).unwrap();
         assert_eq!(RangeRequest::try_from(back), Ok(request));
@@ -56,7 +59,7 @@ proptest! {
     ) {
         let all: Vec<_> = commands().collect();
         let command = which.get(&all).clone();
-        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1), command };
+        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1), origin: Origin::default(), command };
         let mut bytes = wire::RangeRequest::from(&request).encode_to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= by;

@@ -78,8 +78,8 @@ pub struct Heartbeat {
     pub support_hints: Vec<SupportHint>,
     /// The sender's monotonic time of sending, echoed in the response. The I/O layer fills it in.
     pub request_sent_at: Duration,
-    /// Whether the sender's disk is nearly full.
-    pub disk_full: bool,
+    /// If the sender's disk is nearly full, the bytes that are left above the floor.
+    pub disk_headroom: Option<u64>,
 }
 
 /// The response to a [`Heartbeat`]: the support that the responder gives.
@@ -227,9 +227,9 @@ pub struct Liveness {
     unacknowledged: BTreeMap<StoreId, Duration>,
     /// The latest hints from each peer, and the HLC reading at which they arrived.
     hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
-    /// Whether this store's disk is nearly full. `full_peers` holds the peers that last reported the same of theirs.
-    is_full: bool,
-    full_peers: BTreeSet<StoreId>,
+    /// The headroom of this store's disk if that is nearly full. `full_peers` holds what the peers last reported.
+    disk_headroom: Option<u64>,
+    full_peers: BTreeMap<StoreId, u64>,
 }
 
 impl Liveness {
@@ -281,8 +281,8 @@ impl Liveness {
             receiving: BTreeMap::new(),
             unacknowledged: BTreeMap::new(),
             hints: BTreeMap::new(),
-            is_full: false,
-            full_peers: BTreeSet::new(),
+            disk_headroom: None,
+            full_peers: BTreeMap::new(),
         })
     }
 
@@ -335,9 +335,9 @@ impl Liveness {
         self.unacknowledged = unacknowledged;
     }
 
-    /// Sets whether the disk is nearly full. The next heartbeats report it to the peers.
-    pub fn set_disk_full(&mut self, full: bool) {
-        self.is_full = full;
+    /// Sets the value of the last `Event::DiskHeadroom`. The next heartbeats report it to the peers.
+    pub fn set_disk_headroom(&mut self, headroom: Option<u64>) {
+        self.disk_headroom = headroom;
     }
 
     /// Processes one event and returns the effects to carry out, in order.
@@ -484,7 +484,7 @@ impl Liveness {
             observed_clock: receiving.last_seen,
             support_hints: given.collect(),
             request_sent_at: Duration::ZERO,
-            disk_full: self.is_full,
+            disk_headroom: self.disk_headroom,
         };
         Some(LivenessEffect::Send(peer, LivenessMessage::Heartbeat(heartbeat)))
     }
@@ -502,9 +502,11 @@ impl Liveness {
         }
         let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.support_hints);
         self.hints.insert(from, (now.hlc, heartbeat.support_hints));
-        let full_changed =
-            if heartbeat.disk_full { self.full_peers.insert(from) } else { self.full_peers.remove(&from) };
-        if hint_changed || full_changed {
+        let old_headroom = match heartbeat.disk_headroom {
+            Some(headroom) => self.full_peers.insert(from, headroom),
+            None => self.full_peers.remove(&from),
+        };
+        if hint_changed || old_headroom != heartbeat.disk_headroom {
             effects.push(LivenessEffect::ViewChanged);
         }
         let fresh = SupportRecord { epoch: 0, active: false, support_duration: heartbeat.support_duration };

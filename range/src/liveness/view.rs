@@ -1,6 +1,6 @@
 //! The immutable view of store liveness that the raftstore reads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
@@ -24,8 +24,8 @@ pub struct SupportView {
     pub(super) hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
     /// Hints older than this are ignored.
     pub(super) hint_age_max: Duration,
-    /// Peers whose disks are nearly full.
-    pub(super) full: BTreeSet<StoreId>,
+    /// Peers whose disks are nearly full, with their headroom in bytes.
+    pub(super) full: BTreeMap<StoreId, u64>,
 }
 
 impl SupportView {
@@ -73,7 +73,7 @@ impl Support for SupportView {
         fresh && given.iter().all(|hint| hint.store != of || !hint.active || hint.boot > boot)
     }
 
-    fn full_disks(&self) -> &BTreeSet<StoreId> {
+    fn full_disks(&self) -> &BTreeMap<StoreId, u64> {
         &self.full
     }
 }

@@ -3,7 +3,7 @@
 //! The group never sees liveness messages. It reads an immutable view (docs/design/leases.md, 2.8). A stale view is
 //! safe, because it can only understate the support received and show support as given after it was withdrawn.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
@@ -38,8 +38,8 @@ pub trait Support {
     /// Returns whether `witness` reports that it no longer supports store `of` in `epoch`. This hint only paces
     /// elections and never affects safety (docs/design/leases.md, 2.9).
     fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
-    /// Returns the peers that last reported a nearly full disk.
-    fn full_disks(&self) -> &BTreeSet<StoreId>;
+    /// Returns the peers that last reported a nearly full disk, with its headroom in bytes.
+    fn full_disks(&self) -> &BTreeMap<StoreId, u64>;
 }
 
 /// The time and the store's condition during one call into a group.

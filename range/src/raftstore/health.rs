@@ -10,7 +10,8 @@ const TRANSFER_AFTER_SUSPENSION: Duration = Duration::from_secs(5);
 pub(super) struct StoreHealth {
     suspension: Option<Suspension>,
     draining: bool,
-    disk_full: bool,
+    /// See `Event::DiskHeadroom`.
+    disk_headroom: Option<u64>,
     /// The engine's backlog, in percent of the level at which it stalls writes.
     backlog: u8,
     /// Whether the node is CPU-bound.
@@ -39,12 +40,16 @@ impl StoreHealth {
         self.draining = true;
     }
 
-    pub(super) fn set_disk_full(&mut self, full: bool) {
-        self.disk_full = full;
+    pub(super) fn set_disk_headroom(&mut self, headroom: Option<u64>) {
+        self.disk_headroom = headroom;
+    }
+
+    pub(super) const fn disk_headroom(&self) -> Option<u64> {
+        self.disk_headroom
     }
 
     pub(super) const fn is_disk_full(&self) -> bool {
-        self.disk_full
+        self.disk_headroom.is_some()
     }
 
     pub(super) fn set_backlog(&mut self, percent: u8) {

@@ -20,6 +20,7 @@ use super::appends::LogAppends;
 use super::boot::{self, BootError, Found};
 use super::cache_budget::CacheBudget;
 use super::destroy::{self, Destroyer};
+use super::disk_quota::DiskQuotas;
 use super::health::StoreHealth;
 use super::mvcc_gc::{self, MvccGc};
 use super::reporter::Reporter;
@@ -65,6 +66,7 @@ impl RaftStore {
             appends: LogAppends::default(),
             flushes: FlushQueue::default(),
             health: StoreHealth::default(),
+            disk_quotas: DiskQuotas::default(),
             snapshots: Snapshots::new(config.store, config.boot),
             pending_splits: PendingSplits::default(),
             destroyer: Destroyer::new(mono),

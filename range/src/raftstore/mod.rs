@@ -18,6 +18,7 @@
 //! | `scheduler` | the ready queue and the per-range timers |
 //! | `appends` | the log appends in flight |
 //! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
+//! | `disk_quota`, `footprint` | the writes that a nearly full disk still admits, and their limits |
 //! | `sleep`, `sleepers` | putting idle ranges to sleep and waking them |
 //! | `snapshots` | sending, validating and ingesting snapshots |
 //! | `splits` | split children that wait for their parent's replay after a crash |
@@ -33,7 +34,9 @@ mod appends;
 pub mod boot;
 mod cache_budget;
 mod destroy;
+mod disk_quota;
 mod feeds;
+mod footprint;
 mod health;
 mod lifecycle;
 mod mvcc_gc;
@@ -71,6 +74,7 @@ use crate::stats::measure::MeasureError;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
 use destroy::Destroyer;
+use disk_quota::DiskQuotas;
 use feeds::Feeds;
 use health::StoreHealth;
 use mvcc_gc::MvccGc;
@@ -108,6 +112,7 @@ pub struct RaftStore {
     appends: LogAppends,
     flushes: FlushQueue,
     health: StoreHealth,
+    disk_quotas: DiskQuotas,
     sleep: SleepTracker,
     snapshots: Snapshots,
     pending_splits: PendingSplits,
@@ -262,7 +267,7 @@ impl RaftStore {
                 self.gc.set_ttl(settings.gc_ttl);
                 self.reporter.set_limits(SplitLimits::of(&settings), &mut self.replicas, ctx.mono);
             }
-            Event::DiskFull(full) => self.health.set_disk_full(full),
+            Event::DiskHeadroom(headroom) => self.health.set_disk_headroom(headroom),
             Event::Backlog(percent) => self.health.set_backlog(percent),
             Event::Busy(busy) => self.health.set_busy(busy),
         }

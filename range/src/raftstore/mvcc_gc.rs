@@ -5,7 +5,7 @@
 //!
 //! A sleeping leader has no timers, and a range whose data was deleted may never receive another request. The store
 //! therefore scans sleeping ranges for garbage, and wakes those whose garbage has become collectable. While a disk is
-//! nearly full, it scans faster, and wakes a range as soon as it has garbage of any age.
+//! nearly full, it scans faster, wakes a range as soon as it has garbage of any age, and raises thresholds more often.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,10 +25,14 @@ use crate::replica::Replica;
 
 /// The pause between two pages of the scan of sleeping ranges, unless a disk is nearly full.
 const IDLE_PAGE_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest GC interval while a disk is nearly full.
+const LOW_SPACE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The garbage collection state that all ranges of a store share.
 pub(super) struct MvccGc {
     config: GcConfig,
+    /// The configured interval. That of `config` is shorter while a disk is nearly full.
+    interval: Duration,
     /// The protected timestamps as this store last read them.
     protections: Protections,
     /// Whether `config` has the cluster's TTL.
@@ -48,6 +52,7 @@ impl MvccGc {
     pub(super) fn new(config: GcConfig, mono: Duration) -> Self {
         Self {
             config,
+            interval: config.interval,
             protections: Protections::default(),
             ttl_is_known: false,
             tombstones: TombstoneGc::default(),
@@ -150,9 +155,10 @@ impl MvccGc {
         replicas: &mut ReplicaTable,
         out: &mut IterationOutput,
     ) -> Option<RangeId> {
-        let low_on_space = disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
+        let low_on_space = disk_full || ctx.support.full_disks().keys().any(|peer| ctx.support.supports(*peer));
         if std::mem::replace(&mut self.low_on_space, low_on_space) != low_on_space {
             self.estimate_queue.clear();
+            self.config.interval = if low_on_space { self.interval.min(LOW_SPACE_INTERVAL) } else { self.interval };
         }
         match self.next_estimate() {
             Some(at) if at <= ctx.mono && low_on_space => self.estimate_in_turn(ctx, disk_full, replicas, out),

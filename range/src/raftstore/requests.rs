@@ -39,7 +39,14 @@ impl RaftStore {
         out: &mut IterationOutput,
     ) {
         let (range, store) = (request.range, self.replicas.store());
-        if let Err(error) = admission::check(ctx, &self.health, &self.replicas, &request) {
+        if let Err(error) = admission::check(&self.health, &self.replicas, &request) {
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
+        }
+        let (headroom, gc_ttl) = (self.health.disk_headroom(), self.gc.config().ttl);
+        if let Err(error) = self.disk_quotas.admit(ctx, headroom, gc_ttl, &self.replicas, &request) {
+            if matches!(error, RangeError::DiskFull { over_quota: true, .. }) {
+                out.effects.push(Effect::Count("flotilla_disk_quota_rejections_total", 1));
+            }
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }
         if let Command::Feed(feed_request) = &request.command {
@@ -137,9 +144,9 @@ impl RaftStore {
         let result = result.unwrap_or_else(|full| Err(RangeError::from(full).into()));
         // A request that goes on to the leaseholder needs a store that still serves.
         let result = match result {
-            Ok(None) => admission::check(ctx, &self.health, &self.replicas, &dispatched.request)
-                .map(|()| None)
-                .map_err(Into::into),
+            Ok(None) => {
+                admission::check(&self.health, &self.replicas, &dispatched.request).map(|()| None).map_err(Into::into)
+            }
             result => result,
         };
         self.finish_dispatch(ctx, dispatched, result, out);

@@ -353,8 +353,8 @@ mod tests {
             self.withdrawn.contains(&(witness, of))
         }
 
-        fn full_disks(&self) -> &BTreeSet<StoreId> {
-            static NONE: BTreeSet<StoreId> = BTreeSet::new();
+        fn full_disks(&self) -> &BTreeMap<StoreId, u64> {
+            static NONE: BTreeMap<StoreId, u64> = BTreeMap::new();
             &NONE
         }
     }

@@ -39,7 +39,7 @@ use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::state::{Applied, LeaseState, encode_replica_id};
 use flotilla_types::{
-    Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Protection, Protections,
+    Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Origin, Protection, Protections,
     RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, RangeSettings, Read, ReadAt, ReplicaDescriptor,
     ReplicaHash, ReplicaId, ReplicaKind, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
@@ -547,8 +547,9 @@ impl World {
     /// Marks a store's disk as full or not full. Other stores learn of it within a second.
     pub fn fill(&mut self, store: StoreId, full: bool) {
         let node = self.nodes.get_mut(&store).unwrap();
-        node.liveness.set_disk_full(full);
-        node.push(Event::DiskFull(full));
+        let headroom = full.then_some(1 << 30);
+        node.liveness.set_disk_headroom(headroom);
+        node.push(Event::DiskHeadroom(headroom));
     }
 
     /// Changes the cluster settings on all stores.
@@ -670,7 +671,11 @@ impl World {
     }
 
     pub fn submit_to(&mut self, store: StoreId, range: RangeId, command: Command) -> CallerId {
-        self.submit_from(store, store, RangeRequest { range, timeout: Duration::from_secs(3), command })
+        self.submit_from(
+            store,
+            store,
+            RangeRequest { range, timeout: Duration::from_secs(3), origin: Origin::default(), command },
+        )
     }
 
     pub fn submit_from(&mut self, gateway: StoreId, store: StoreId, request: RangeRequest) -> CallerId {

@@ -2,10 +2,11 @@
 //!
 //! Values are protobuf messages, so that later versions can add fields. Field numbers never change their meaning.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{Backoff, GetManyRequest, KvError, ScanRequest, Txn, TxnOptions};
+use flotilla_kv::{AsOf, Backoff, GetManyRequest, KvError, ScanRequest, Txn, TxnOptions};
 use flotilla_types::{Key, KeySpan, RequestId, Row, Strength, Timestamp, Wait};
 use prost::Message;
 
@@ -23,6 +24,12 @@ pub(crate) fn encode(record: &impl Message) -> Bytes {
     record.encode_to_vec().into()
 }
 
+/// Returns the error for a request that committed at `at`, but whose result cannot be read because of `cause`.
+pub(crate) fn result_unknown(at: Timestamp, cause: impl Display) -> CoordinationError {
+    KvError::Ambiguous { message: format!("the request committed at {at}, but its result cannot be read: {cause}") }
+        .into()
+}
+
 /// The steps of a transaction, all of which wait for locks until one deadline.
 pub(crate) struct Rows<'a> {
     pub(crate) txn: &'a mut Txn,
@@ -36,6 +43,12 @@ impl<'a> Rows<'a> {
 
     pub(crate) async fn get_row(&mut self, key: &Key) -> Result<Option<Row>> {
         Ok(self.txn.get(key.clone(), Wait::Block, self.deadline).await?)
+    }
+
+    /// Reads several rows without locking them, and returns one entry per key.
+    pub(crate) async fn get_rows(&mut self, keys: Vec<Key>) -> Result<Vec<Option<Row>>> {
+        let request = GetManyRequest { keys, lock: None, bytes_max: READ_BYTES_MAX };
+        Ok(self.txn.get_many(request, Wait::Block, self.deadline).await?)
     }
 
     /// Reads a row and locks its key, so that concurrent updates queue instead of restarting each other.
@@ -128,6 +141,74 @@ impl Coordinator {
         F: Future<Output = Result<(Txn, T)>>,
     {
         self.transact_once(None, deadline, body).await
+    }
+
+    /// Runs `body` like `transact`, but commits at most once per `id` and `anchor`. If an earlier attempt has
+    /// committed, returns `None` and that attempt's commit timestamp.
+    ///
+    /// The body must lock or write a key even if it changes nothing. Only then does the commit leave a dedup record,
+    /// without which a delayed duplicate could take effect after the caller's next request.
+    pub(crate) async fn apply_once<T, F>(
+        &self,
+        id: RequestId,
+        anchor: &Key,
+        deadline: Duration,
+        body: impl FnMut(Txn) -> F,
+    ) -> Result<(Option<T>, Timestamp)>
+    where
+        F: Future<Output = Result<(Txn, T)>>,
+    {
+        match self.transact_once(Some((id, anchor)), deadline, body).await {
+            Ok((value, at)) => Ok((Some(value), at)),
+            Err(CoordinationError::Kv(KvError::AlreadyCommitted { at, .. })) => Ok((None, at)),
+            Err(CoordinationError::Kv(error)) if !matches!(error, KvError::Fenced(_)) => Err(error.into()),
+            // The state that made this attempt fail may be later than the commit of an earlier attempt.
+            Err(error) => Ok((None, self.router.committed_at(id, anchor, deadline).await?.ok_or(error)?)),
+        }
+    }
+
+    /// Works like `apply_once` for a body that returns whether its condition held, and writes nothing otherwise. Every
+    /// attempt returns the result of the one that committed.
+    pub(crate) async fn apply_once_if<F>(
+        &self,
+        id: RequestId,
+        anchor: &Key,
+        deadline: Duration,
+        mut body: impl FnMut(Txn) -> F,
+    ) -> Result<(bool, Timestamp)>
+    where
+        F: Future<Output = Result<(Txn, bool)>>,
+    {
+        let recording = |txn| {
+            let attempt = body(txn);
+            async move {
+                let (mut txn, succeeded) = attempt.await?;
+                if !succeeded {
+                    txn.fail_condition();
+                }
+                Ok((txn, succeeded))
+            }
+        };
+        let at = match self.apply_once(id, anchor, deadline, recording).await? {
+            (Some(succeeded), at) => return Ok((succeeded, at)),
+            (None, at) => at,
+        };
+        match self.router.committed_result(id, anchor, deadline).await {
+            Ok(Some((_, succeeded))) => Ok((succeeded, at)),
+            Ok(None) => Err(result_unknown(at, "it is no longer recorded")),
+            Err(error) => Err(result_unknown(at, error)),
+        }
+    }
+
+    /// Reads several rows as they were at `at`, and returns one entry per key.
+    pub(crate) async fn rows_at(&self, keys: Vec<Key>, at: Timestamp, deadline: Duration) -> Result<Vec<Option<Row>>> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut txn = self.router.begin(TxnOptions { as_of: Some(AsOf::At(at)), ..TxnOptions::default() })?;
+        let rows = Rows::new(&mut txn, deadline).get_rows(keys).await?;
+        txn.commit(deadline).await?;
+        Ok(rows)
     }
 
     /// Runs a transaction like `transact`. With a request id and an anchor key, fails with `AlreadyCommitted` instead

@@ -11,6 +11,7 @@ use flotilla_types::{
 };
 
 use crate::owned::Owned;
+use crate::rows::result_unknown;
 use crate::{CoordinationError, Coordinator, Result, SessionId};
 
 /// What must hold when a write commits.
@@ -89,9 +90,7 @@ impl Coordinator {
     /// Returns the result of a transaction's only operation. If an earlier attempt committed, that result is not
     /// stored, but equals the value of `key` at the commit timestamp.
     async fn returned_value(&self, key: &Key, done: &TxnResult, deadline: Duration) -> Result<Option<Bytes>> {
-        let unreadable = |error| KvError::Ambiguous {
-            message: format!("the request committed at {}, but its result cannot be read: {error}", done.at),
-        };
+        let unreadable = |error| result_unknown(done.at, error);
         let row = match done.rows.first() {
             Some(row) => row.clone(),
             None => self.router.get_at(key.clone(), done.at, deadline).await.map_err(unreadable)?.row,

@@ -88,9 +88,11 @@ class Worker:
 
     def consume(self):
         claim = messaging_pb2.ClaimRequest(queue=QUEUE, tasks_max=3, lease_ms=self.ttl * 1000, wait_ms=WAIT_MS)
+        claim.request_id = request_id()
         for task in self.client.call("Queues.Claim", claim).tasks:
             if random.random() < TASK_FAILURE_PROBABILITY:
                 fail = messaging_pb2.FailRequest(queue=QUEUE, claim=task.claim, error="injected", retry_after_ms=100)
+                fail.request_id = request_id()
                 self.client.call_unless("FENCED", "Queues.Fail", fail)
             else:
                 self.complete(task)

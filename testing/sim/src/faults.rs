@@ -199,7 +199,7 @@ impl World {
             }
             Fault::FullDisk(store) => {
                 self.trace.count("full disks");
-                self.set_disk_full(*store, true);
+                self.set_disk_headroom(*store, Some(1 << 30));
             }
             Fault::PinnedLog(store) => {
                 self.trace.count("pinned logs");
@@ -239,7 +239,7 @@ impl World {
             Fault::Step(store, _) | Fault::Drift(store, _) => {
                 self.update_host(*store, |host| host.wall.lock().reset(now))
             }
-            Fault::FullDisk(store) => self.set_disk_full(*store, false),
+            Fault::FullDisk(store) => self.set_disk_headroom(*store, None),
             Fault::PinnedLog(store) => self.update_host(*store, |host| host.is_pinned = false),
             Fault::LostTail(store) => {
                 self.trace.count("lost log tails");
@@ -256,10 +256,10 @@ impl World {
         }
     }
 
-    /// Sets whether a store's disk usage is above the watermark.
-    pub(crate) fn set_disk_full(&mut self, store: StoreId, is_full: bool) {
-        self.update_host(store, |host| host.is_full = is_full);
-        self.send_event(store, Event::DiskFull(is_full));
+    /// Sets the headroom of a store's disk in bytes, or `None` if it is not nearly full.
+    pub(crate) fn set_disk_headroom(&mut self, store: StoreId, headroom: Option<u64>) {
+        self.update_host(store, |host| host.disk_headroom = headroom);
+        self.send_event(store, Event::DiskHeadroom(headroom));
     }
 
     fn update_host(&mut self, store: StoreId, change: impl FnOnce(&mut crate::node::Host)) {
@@ -282,7 +282,7 @@ impl World {
             host.wall.lock().reset(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
-            self.set_disk_full(store, false);
+            self.set_disk_headroom(store, None);
             self.end_sync(store);
         }
         let down: Vec<_> = self.hosts.iter().filter(|(_, host)| host.node.is_none()).map(|(store, _)| *store).collect();

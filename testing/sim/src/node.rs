@@ -180,8 +180,8 @@ pub(crate) struct Host {
     pub(crate) node: Option<Node>,
     /// The process is paused until this time.
     pub(crate) paused_until: Duration,
-    /// Whether disk usage is above the watermark.
-    pub(crate) is_full: bool,
+    /// The headroom of the disk in bytes, if it is nearly full.
+    pub(crate) disk_headroom: Option<u64>,
     /// Whether the log reports that every range keeps old log files from being deleted, which forces log truncation.
     pub(crate) is_pinned: bool,
     /// Whether the node has learned of its removal from the cluster, and so never starts again.
@@ -220,7 +220,7 @@ impl Host {
             wall,
             node: None,
             paused_until: Duration::ZERO,
-            is_full: false,
+            disk_headroom: None,
             is_pinned: false,
             is_removed: false,
             fenced: None,
@@ -234,8 +234,8 @@ impl Host {
         StoreHealth {
             cpus: 4,
             capacity_bytes: CAPACITY_BYTES,
-            available_bytes: if self.is_full { 0 } else { CAPACITY_BYTES },
-            disk_full: self.is_full,
+            available_bytes: if self.disk_headroom.is_some() { 0 } else { CAPACITY_BYTES },
+            disk_full: self.disk_headroom.is_some(),
             log_sync: self.disk.sync_mean,
             declines_leadership: self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),
         }
@@ -321,8 +321,8 @@ impl Host {
         if let Some(peers) = peers {
             self.step_liveness(env, LivenessEvent::Peers(peers));
         }
-        if self.is_full {
-            self.send_event(env, Event::DiskFull(true));
+        if self.disk_headroom.is_some() {
+            self.send_event(env, Event::DiskHeadroom(self.disk_headroom));
         }
         self.schedule_iteration(env, Duration::ZERO);
         self.step_liveness(env, LivenessEvent::Tick);
@@ -642,7 +642,7 @@ impl Host {
         while let Some(event) = events.pop_front() {
             let Some(node) = &mut self.node else { return };
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
-            node.liveness.set_disk_full(self.is_full);
+            node.liveness.set_disk_headroom(self.disk_headroom);
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(seq, ops) => self.submit(env, ops, Submitter::Liveness(seq)),

@@ -106,21 +106,14 @@ fn large_clock_jump_suspends_only_its_store() {
 #[test]
 fn full_disk_rejects_puts_but_allows_reads_and_deletes() {
     let mut cluster = cluster(0);
-    for store in 1..=3 {
-        cluster.fill_disk(store, true);
-    }
-    // Stores learn of each other's full disks through liveness heartbeats.
-    cluster.run_for(Duration::from_secs(1));
+    cluster.fill_disks(Some(1 << 30));
     let rejected = cluster.put(2, &key(), "more", SOON).expect("no response").result;
     assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
-    assert!(rejected.unwrap_err().to_string().contains("delete data or add disk"));
+    assert!(rejected.unwrap_err().to_string().contains("drop or delete data"));
     assert_eq!(read(&mut cluster, 3).as_deref(), Some("old"));
     assert_eq!(cluster.delete(2, &key(), SOON).expect("no response").result, Ok(()));
     assert_eq!(read(&mut cluster, 3), None);
-    for store in 1..=3 {
-        cluster.fill_disk(store, false);
-    }
-    cluster.run_for(Duration::from_secs(1));
+    cluster.fill_disks(None);
     assert_eq!(cluster.put(2, &key(), "again", SOON).expect("no response").result, Ok(()));
     assert_no_violations(&cluster);
 }

@@ -154,7 +154,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let gateway = wire::Handshake { gateway: true, ..member.clone() };
     let opening = |handshake| wire::RaftFrame { handshake: Some(handshake), now, ..wire::RaftFrame::default() };
     let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::user(b"key") } };
-    let request = RangeRequest { range: RangeId(7), timeout: std::time::Duration::from_secs(1), command };
+    let request = RangeRequest {
+        range: RangeId(7),
+        timeout: std::time::Duration::from_secs(1),
+        origin: Default::default(),
+        command,
+    };
     let request = wire::ForwardedRequest { request: Some((&request).into()), ..wire::ForwardedRequest::default() };
     let frame = wire::RaftFrame {
         number: 1,

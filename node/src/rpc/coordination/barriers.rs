@@ -11,14 +11,16 @@ use super::{CoordinationService, RpcResult};
 impl Barriers for CoordinationService {
     async fn raise(&self, request: Request<v1::RaiseBarrierRequest>) -> RpcResult<v1::RaiseBarrierResponse> {
         let (call, request) = self.admit("barrier.raise", request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (name, session) = (parse_name(&request.name)?, request.session.as_ref().map(parse_session).transpose()?);
-        let raised = call.run(call.coordinator.raise_barrier(&name, session, call.deadline).boxed()).await?;
+        let raised = call.run(call.coordinator.raise_barrier(id, &name, session, call.deadline).boxed()).await?;
         Ok(Response::new(v1::RaiseBarrierResponse { raised }))
     }
 
     async fn lower(&self, request: Request<v1::LowerBarrierRequest>) -> RpcResult<v1::LowerBarrierResponse> {
         let (call, request) = self.admit("barrier.lower", request).await?;
-        call.run(call.coordinator.lower_barrier(&parse_name(&request.name)?, call.deadline).boxed()).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
+        call.run(call.coordinator.lower_barrier(id, &parse_name(&request.name)?, call.deadline).boxed()).await?;
         Ok(Response::new(v1::LowerBarrierResponse {}))
     }
 
@@ -31,16 +33,18 @@ impl Barriers for CoordinationService {
 
     async fn enter(&self, request: Request<v1::EnterBarrierRequest>) -> RpcResult<v1::BarrierResponse> {
         let (call, request) = self.admit_waiting("barrier.enter", request.get_ref().wait_ms, request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (name, session, size) =
             (parse_name(&request.name)?, parse_session(&request.session)?, request.participants);
-        let enter = call.coordinator.enter_barrier(&name, session, size, call.wait_end(), call.deadline).boxed();
+        let enter = call.coordinator.enter_barrier(id, &name, session, size, call.wait_end(), call.deadline).boxed();
         Ok(Response::new(v1::BarrierResponse { passed: call.wait(&request, enter).await? }))
     }
 
     async fn leave(&self, request: Request<v1::LeaveBarrierRequest>) -> RpcResult<v1::BarrierResponse> {
         let (call, request) = self.admit_waiting("barrier.leave", request.get_ref().wait_ms, request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (name, session) = (parse_name(&request.name)?, parse_session(&request.session)?);
-        let leave = call.coordinator.leave_barrier(&name, session, call.wait_end(), call.deadline).boxed();
+        let leave = call.coordinator.leave_barrier(id, &name, session, call.wait_end(), call.deadline).boxed();
         Ok(Response::new(v1::BarrierResponse { passed: call.wait(&request, leave).await? }))
     }
 }

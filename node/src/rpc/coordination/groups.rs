@@ -15,17 +15,20 @@ use crate::rpc::status::required;
 impl Groups for CoordinationService {
     async fn join(&self, request: Request<v1::JoinGroupRequest>) -> RpcResult<v1::JoinGroupResponse> {
         let (call, request) = self.admit("group.join", request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let group = parse_name(&request.group)?;
         let v1::GroupMember { name, session, value } = required(request.member, "member")?;
         let member = Member { name: parse_name(&name)?, session: parse_session(&session)?, value };
-        let at = call.run(call.coordinator.join_group(&group, &member, call.deadline).boxed()).await?;
+        let at = call.run(call.coordinator.join_group(id, &group, &member, call.deadline).boxed()).await?;
         Ok(Response::new(v1::JoinGroupResponse { timestamp: Some(at.into()) }))
     }
 
     async fn leave(&self, request: Request<v1::LeaveGroupRequest>) -> RpcResult<v1::LeaveGroupResponse> {
-        let (call, v1::LeaveGroupRequest { group, member, session }) = self.admit("group.leave", request).await?;
+        let (call, v1::LeaveGroupRequest { group, member, session, request_id }) =
+            self.admit("group.leave", request).await?;
+        let id = call.admitted.request_id(request_id.as_ref())?;
         let (group, member, session) = (parse_name(&group)?, parse_name(&member)?, parse_session(&session)?);
-        call.run(call.coordinator.leave_group(&group, &member, session, call.deadline).boxed()).await?;
+        call.run(call.coordinator.leave_group(id, &group, &member, session, call.deadline).boxed()).await?;
         Ok(Response::new(v1::LeaveGroupResponse {}))
     }
 

@@ -36,8 +36,9 @@ impl Locks for CoordinationService {
 
     async fn proclaim(&self, request: Request<v1::ProclaimRequest>) -> RpcResult<v1::ProclaimResponse> {
         let (call, request) = self.admit("lock.proclaim", request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (name, token) = parse_fence(&required(request.fence, "fence")?)?;
-        let at = call.run(call.coordinator.proclaim(&name, token, &request.value, call.deadline).boxed()).await?;
+        let at = call.run(call.coordinator.proclaim(id, &name, token, &request.value, call.deadline).boxed()).await?;
         Ok(Response::new(v1::ProclaimResponse { timestamp: Some(at.into()) }))
     }
 

@@ -26,8 +26,9 @@ impl Queues for CoordinationService {
 
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> RpcResult<v1::ClaimResponse> {
         let (call, request) = self.admit_waiting("queue.claim", request.get_ref().wait_ms, request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (queue, count) = (parse_name(&request.queue)?, nonzero_or(request.tasks_max as usize, 1));
-        let claim = call.coordinator.claim(&queue, count, lease(request.lease_ms), call.wait_end(), call.deadline);
+        let claim = call.coordinator.claim(id, &queue, count, lease(request.lease_ms), call.wait_end(), call.deadline);
         let tasks = call.wait(&request, claim.boxed()).await?;
         let tasks = tasks.into_iter().map(|ClaimedTask { claim, payload, attempt }| v1::ClaimedTask {
             claim: Some(v1::TaskClaim { task_id: task_bytes(claim.task), number: claim.number }),
@@ -59,7 +60,7 @@ impl Queues for CoordinationService {
         let (call, request) = self.admit("queue.extend", request).await?;
         let claim = parse_claim(&required(request.claim, "claim")?)?;
         let action = Action::Extend(parse_name(&request.queue)?, claim, lease(request.lease_ms));
-        call.execute(None, action, Vec::new(), &[]).await.map(commit_response)
+        call.execute(request.request_id, action, Vec::new(), &[]).await.map(commit_response)
     }
 
     async fn stats(&self, request: Request<v1::QueueStatsRequest>) -> RpcResult<v1::QueueStatsResponse> {

@@ -21,15 +21,17 @@ impl Topics for CoordinationService {
 
     async fn subscribe(&self, request: Request<v1::SubscriptionRequest>) -> RpcResult<v1::SubscribeResponse> {
         let (call, request) = self.admit("topic.subscribe", request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (topic, subscription) = (parse_name(&request.topic)?, parse_name(&request.subscription)?);
-        let cursor = call.run(call.coordinator.subscribe(&topic, &subscription, call.deadline).boxed()).await?;
+        let cursor = call.run(call.coordinator.subscribe(id, &topic, &subscription, call.deadline).boxed()).await?;
         Ok(Response::new(v1::SubscribeResponse { cursor }))
     }
 
     async fn unsubscribe(&self, request: Request<v1::SubscriptionRequest>) -> RpcResult<v1::UnsubscribeResponse> {
         let (call, request) = self.admit("topic.unsubscribe", request).await?;
+        let id = call.admitted.request_id(request.request_id.as_ref())?;
         let (topic, subscription) = (parse_name(&request.topic)?, parse_name(&request.subscription)?);
-        call.run(call.coordinator.unsubscribe(&topic, &subscription, call.deadline).boxed()).await?;
+        call.run(call.coordinator.unsubscribe(id, &topic, &subscription, call.deadline).boxed()).await?;
         Ok(Response::new(v1::UnsubscribeResponse {}))
     }
 

@@ -62,7 +62,7 @@ pub(crate) struct Batch {
     pub(crate) support_withdrawn: Vec<(StoreId, u64)>,
     pub(crate) support_changed: bool,
     pub(crate) suspended: Option<bool>,
-    pub(crate) disk_full: Option<bool>,
+    pub(crate) disk_headroom: Option<Option<u64>>,
     pub(crate) unreachable: BTreeSet<StoreId>,
     pub(crate) descriptor_found: BTreeMap<RangeId, RangeDescriptor>,
     pub(crate) protections: Option<Protections>,
@@ -96,7 +96,7 @@ impl Batch {
             || !self.support_withdrawn.is_empty()
             || self.support_changed
             || self.suspended.is_some()
-            || self.disk_full.is_some()
+            || self.disk_headroom.is_some()
             || !self.unreachable.is_empty()
             || !self.descriptor_found.is_empty()
             || self.protections.is_some()
@@ -120,7 +120,7 @@ impl Batch {
             events.push(Event::SupportChanged);
         }
         events.extend(self.suspended.take().map(Event::Suspended));
-        events.extend(self.disk_full.take().map(Event::DiskFull));
+        events.extend(self.disk_headroom.take().map(Event::DiskHeadroom));
         events.extend(std::mem::take(&mut self.unreachable).into_iter().map(Event::Unreachable));
         let descriptor_found = std::mem::take(&mut self.descriptor_found).into_iter();
         events.extend(descriptor_found.map(|(range, current)| Event::DescriptorFound { range, current }));
@@ -200,8 +200,8 @@ impl Mailbox {
         self.put(|batch| batch.suspended = Some(suspended));
     }
 
-    pub(crate) fn disk_full(&self, full: bool) {
-        self.put(|batch| batch.disk_full = Some(full));
+    pub(crate) fn disk_headroom(&self, headroom: Option<u64>) {
+        self.put(|batch| batch.disk_headroom = Some(headroom));
     }
 
     pub(crate) fn unreachable(&self, peer: StoreId) {

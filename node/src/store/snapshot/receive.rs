@@ -2,7 +2,7 @@
 //! when the whole snapshot is on disk.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use flotilla_types::{RangeError, SNAPSHOTS_RECEIVED_MAX, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
+use crate::store::disk::LowSpace;
 use crate::store::fatal::OnFailure;
 use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
@@ -50,7 +51,7 @@ pub(crate) struct ReceiveManager {
     /// Number of incoming transfers in flight.
     pub(crate) in_flight: AtomicUsize,
     /// Whether free disk space is below the watermark.
-    pub(crate) low_space: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<LowSpace>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -58,8 +59,8 @@ impl ReceiveManager {
     /// Admits a transfer. Fails with `DiskFull`, or with `Overloaded` if the engine is backlogged or too many transfers
     /// are in flight.
     pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<IncomingSnapshot, RangeError> {
-        if self.low_space.load(Ordering::Relaxed) {
-            return Err(RangeError::DiskFull { store: self.store });
+        if self.low_space.is_low() {
+            return Err(RangeError::DiskFull { store: self.store, over_quota: false });
         }
         if is_backlogged(self.engine.as_ref()) {
             let queue = "the engine's flush and compaction backlog".into();
@@ -108,7 +109,7 @@ impl IncomingSnapshot {
     /// # Errors
     /// The transfer has failed. Report the error to the sender.
     pub async fn frame(&mut self, frame: Bytes) -> Result<(), IncomingSnapshotError> {
-        if self.incoming.low_space.load(Ordering::Relaxed) {
+        if self.incoming.low_space.is_low() {
             return Err(IncomingSnapshotError::Full);
         }
         let pause = self.incoming.limiter.reserve(frame.len(), Instant::now());

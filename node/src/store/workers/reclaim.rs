@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::io::IoQueue;
 use super::is_backlogged;
+use crate::store::disk::LowSpace;
 
 /// Maximum number of pending spans of each kind. Further spans are left to RocksDB's automatic compactions.
 const PENDING_MAX: usize = 4096;
@@ -31,12 +32,17 @@ const GARBAGE_RATIO_DIVISOR: u64 = 5;
 const JOB_BYTES: u64 = 64 << 20;
 /// Pause after a garbage compaction, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 9;
+/// Replace `GARBAGE_RATIO_DIVISOR` and `PAUSE_FACTOR` while the disk is below the watermark.
+const LOW_SPACE_LIMITS: (u64, u32) = (64, 1);
 /// Delay before checking again when no pending span justifies a compaction.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Queues spans with reclaimable space, and compacts them on an I/O thread.
 #[derive(Default)]
-pub(crate) struct Reclaim(Mutex<State>);
+pub(crate) struct Reclaim {
+    state: Mutex<State>,
+    low_space: Arc<LowSpace>,
+}
 
 #[derive(Default)]
 struct State {
@@ -129,8 +135,12 @@ fn best_run(garbage: impl Iterator<Item = (KeySpan, u64)>) -> Option<(KeySpan, u
 }
 
 impl Reclaim {
+    pub(crate) fn new(low_space: Arc<LowSpace>) -> Self {
+        Self { state: Mutex::default(), low_space }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.state.lock()
     }
 
     /// Prevents further compactions from starting.
@@ -196,17 +206,18 @@ impl Reclaim {
                     state.paused_until = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
                 }
                 Some(Job::Garbage(waiting)) => {
+                    let (divisor, pause_factor) =
+                        if self.low_space.is_low() { LOW_SPACE_LIMITS } else { (GARBAGE_RATIO_DIVISOR, PAUSE_FACTOR) };
                     let spans: Vec<_> = waiting.iter().map(|(span, _)| keys::version_span(span)).collect();
                     let sized = waiting.into_iter().zip(engine.approximate_bytes(&spans));
                     // Filter before merging, so that a large neighbour with little garbage does not dilute a range's
                     // garbage ratio.
-                    let candidates = sized
-                        .filter(|((_, bytes), size)| *bytes >= size / GARBAGE_RATIO_DIVISOR)
-                        .map(|(garbage, _)| garbage);
+                    let candidates =
+                        sized.filter(|((_, bytes), size)| *bytes >= size / divisor).map(|(garbage, _)| garbage);
                     let pause = if let Some((span, _)) = best_run(candidates) {
                         self.state().garbage.remove(&span);
                         engine.collect(&keys::version_span(&span));
-                        started_at.elapsed() * PAUSE_FACTOR
+                        started_at.elapsed() * pause_factor
                     } else {
                         RECHECK_INTERVAL
                     };
@@ -284,5 +295,7 @@ mod tests {
         reclaim.add_garbage(span(2, 3), RECLAIM_BYTES_MIN);
         assert_eq!(pending(5 << 20), [span(1, 2).start], "an eighth of the span is garbage");
         assert!(pending(5 << 20).is_empty(), "a quarter of the span is garbage");
+        reclaim.low_space.set(Some(0));
+        assert!(pending(5 << 20).is_empty(), "an eighth is enough on a full disk");
     }
 }

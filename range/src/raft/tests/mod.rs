@@ -66,8 +66,8 @@ impl Support for View<'_> {
     fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, _epoch: u64) -> bool {
         self.world.borrow().free.contains(&(witness.0, of.0))
     }
-    fn full_disks(&self) -> &BTreeSet<StoreId> {
-        static NONE: BTreeSet<StoreId> = BTreeSet::new();
+    fn full_disks(&self) -> &BTreeMap<StoreId, u64> {
+        static NONE: BTreeMap<StoreId, u64> = BTreeMap::new();
         &NONE
     }
 }

@@ -1,7 +1,7 @@
 //! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md,
 //! "MVCC garbage collection").
 //!
-//! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they
+//! The leader learns how much a write overwrites from the reads that evaluate it. Blind puts read nothing, so they
 //! are sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
 //! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below
 //! it. A sleeping range is woken for this by its store (`raftstore::mvcc_gc`).
@@ -64,6 +64,8 @@ pub(super) struct GarbageTracker {
     oldest_lock: Option<ReadHandle<OldestLock>>,
     /// Whether `run` has yet to be called. The first call only schedules the next one.
     first_run: bool,
+    /// The TTL at the last call of `run`.
+    ttl: Duration,
     run_at: Duration,
     /// The highest threshold proposed in this term. It may still be applied.
     proposed: Timestamp,
@@ -80,6 +82,7 @@ impl GarbageTracker {
             scan: Some(GarbageScan::default()),
             oldest_lock: None,
             first_run: true,
+            ttl: Duration::MAX,
             run_at: mono,
             proposed: Timestamp::ZERO,
             protections_needed: Timestamp::ZERO,
@@ -214,6 +217,12 @@ impl GarbageTracker {
             Some(Ok((_, Err(error)))) => return core.quarantine_unreadable(ctx, &error),
             Some(Err(_)) | None => {}
         }
+        // The TTL and the interval are lowered to free a full disk, which must not wait for their old values.
+        if config.ttl < std::mem::replace(&mut self.ttl, config.ttl) {
+            self.bytes.limit_to(ctx.now);
+            self.tombstones.limit_to(ctx.now);
+        }
+        self.run_at = self.run_at.min(ctx.mono + (2 * config.interval).max(PAGE_INTERVAL));
         if self.next_wake().is_none_or(|at| ctx.mono < at) {
             return;
         }

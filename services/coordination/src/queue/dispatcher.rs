@@ -1,4 +1,4 @@
-//! Serves all claims that one gateway receives for a queue.
+//! Serves all claims that one gateway receives from one user for a queue.
 //!
 //! Claims of a queue conflict with each other, so only one transaction at a time can make them. A task per queue
 //! therefore claims for all waiting workers at once, as in a group commit, and serves them in arrival order. While the
@@ -9,45 +9,49 @@ use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, WatchCursor, WatchRequest};
-use flotilla_types::{Timestamp, nanoseconds};
+use flotilla_types::{Account, Purpose, RequestId, Timestamp, nanoseconds};
 use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, select};
 use futures::{FutureExt, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::claim::{Batch, FULL_SCAN_INTERVAL};
+use super::claim::{Batch, CLAIMS_MAX, ClaimRequest, FULL_SCAN_INTERVAL};
+use super::receipt::Grant;
 use super::{COMMIT_WINDOW, ClaimedTask, LEASE_ALLOWED, Queue, parse_index_key};
 use crate::error::check_range;
 use crate::rows::Rows;
 use crate::{Coordinator, Name, Result};
 
-/// Maximum number of tasks in one transaction, which then still commits in one phase.
-const CLAIMS_MAX: usize = 256;
+/// Maximum number of requests in one transaction. With their receipts, it then still commits in one phase.
+const REQUESTS_MAX: usize = 255;
 /// Maximum number of workers that wait for one queue on one gateway.
 const WORKERS_MAX: usize = 16_384;
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A worker's grant and the timestamp at which it is valid, or `None` if no task became due.
+type Response = Result<Option<(Grant, Timestamp)>>;
+
 /// One call of `claim`.
 struct Worker {
-    count: usize,
-    lease: Duration,
+    request: ClaimRequest,
     wait_until: Duration,
-    response: oneshot::Sender<Result<Vec<ClaimedTask>>>,
+    response: oneshot::Sender<Response>,
 }
 
 impl Worker {
-    fn respond(self, result: Result<Vec<ClaimedTask>>) {
-        // If the caller is gone, its tasks become due again when their leases run out.
+    fn respond(self, result: Response) {
+        // If the caller is gone and does not retry, its tasks become due again when their leases run out.
         let _ = self.response.send(result);
     }
 }
 
-/// The channels to the running dispatchers of a gateway, by queue.
+/// The channels to the running dispatchers of a gateway, by account and queue. Users do not share a dispatcher, because
+/// on a nearly full disk its transactions count against the quota of one of them.
 #[derive(Default)]
-pub(crate) struct Dispatchers(Mutex<BTreeMap<Name, mpsc::Sender<Worker>>>);
+pub(crate) struct Dispatchers(Mutex<BTreeMap<(Account, Name), mpsc::Sender<Worker>>>);
 
 impl Dispatchers {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, mpsc::Sender<Worker>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Account, Name), mpsc::Sender<Worker>>> {
         self.0.lock()
     }
 }
@@ -56,11 +60,15 @@ impl Coordinator {
     /// Claims up to `count` due tasks for the duration `lease`, oldest first. Waits for the first one until
     /// `wait_until`, and returns none if the queue is still empty then.
     ///
+    /// Once a request has a result, a later attempt with the same `id` claims nothing. It returns those of the tasks
+    /// whose claims are still valid.
+    ///
     /// # Errors
     /// Returns `Invalid` unless `count` is between 1 and 256 and the lease between 100 ms and 24 hours. After
-    /// `Ambiguous`, tasks may have been claimed. They lose an attempt, and become due when their leases run out.
+    /// `Ambiguous`, tasks may have been claimed: retry with the same id.
     pub async fn claim(
         &self,
+        id: RequestId,
         name: &Name,
         count: usize,
         lease: Duration,
@@ -69,23 +77,43 @@ impl Coordinator {
     ) -> Result<Vec<ClaimedTask>> {
         check_range("the number of tasks", count, 1..=CLAIMS_MAX)?;
         check_range("the lease", lease, LEASE_ALLOWED)?;
-        let (response, result) = oneshot::channel();
-        self.add_worker(name, Worker { count, lease, wait_until, response })?;
-        match self.router.before(deadline, result).await {
-            Some(Ok(result)) => result,
-            _ => {
-                Err(KvError::Ambiguous { message: format!("a claim on queue '{name}' did not finish in time") }.into())
+        let queue = Queue { coordinator: self, name };
+        queue.check_issue_time(id)?;
+        // An attempt that returned no task has left a dedup record instead of a receipt.
+        let receipt_key = queue.receipt_key(id);
+        let earlier = self.router.committed_at(id, &receipt_key, deadline).await;
+        if earlier == Ok(None) {
+            let (response, result) = oneshot::channel();
+            self.add_worker(name, Worker { request: ClaimRequest { id, count, lease }, wait_until, response })?;
+            let Some(Ok(response)) = self.router.before(deadline, result).await else {
+                let message = format!("a claim on queue '{name}' did not finish in time");
+                return Err(KvError::Ambiguous { message }.into());
+            };
+            if let Some((grant, at)) = response? {
+                return queue.granted_tasks(grant, at, deadline).await;
             }
+            queue.record_empty_result(id, deadline).await?;
         }
+        // Another attempt may have claimed tasks. The dispatcher reads the receipts of only as many requests as one
+        // transaction can serve.
+        let Some(receipt) = self.router.get(receipt_key, deadline).await?.row else {
+            return Ok(earlier.map(|_| Vec::new())?);
+        };
+        let at = self.now()?.max(receipt.timestamp);
+        queue.granted_tasks(Grant::Earlier(receipt), at, deadline).await
     }
 
     /// Passes a worker to the queue's dispatcher, which it starts if necessary.
     fn add_worker(&self, name: &Name, worker: Worker) -> Result<()> {
         let mut dispatchers = self.dispatchers.lock();
-        let sender = dispatchers.entry(name.clone()).or_insert_with(|| {
+        let sender = dispatchers.entry((self.router.account(), name.clone())).or_insert_with(|| {
             let (sender, arrivals) = mpsc::channel(WORKERS_MAX);
-            let dispatcher =
-                Dispatcher { coordinator: self.clone(), name: name.clone(), arrivals, workers: VecDeque::new() };
+            let dispatcher = Dispatcher {
+                coordinator: self.for_purpose(Purpose::FreeSpace),
+                name: name.clone(),
+                arrivals,
+                workers: VecDeque::new(),
+            };
             self.router.tasks().spawn_detached(dispatcher.run().boxed());
             sender
         });
@@ -110,14 +138,14 @@ impl Dispatcher {
         let mut needs_full_scan = false;
         while self.collect_workers() {
             let (began, confirms_empty) = (self.coordinator.mono(), std::mem::take(&mut needs_full_scan));
-            let mut batch = match self.claim(confirms_empty).await {
-                Ok(batch) => batch,
+            let (batch, at) = match self.claim(confirms_empty).await {
+                Ok(claimed) => claimed,
                 Err(error) => {
                     self.workers.drain(..).for_each(|worker| worker.respond(Err(error.clone())));
                     continue;
                 }
             };
-            self.distribute(std::mem::take(&mut batch.tasks));
+            self.distribute(&batch, at);
             if batch.has_more {
                 continue;
             }
@@ -126,7 +154,7 @@ impl Dispatcher {
             if confirms_empty {
                 let (over, waiting) = self.workers.drain(..).partition(is_over);
                 self.workers = waiting;
-                over.into_iter().for_each(|worker| worker.respond(Ok(Vec::new())));
+                over.into_iter().for_each(|worker| worker.respond(Ok(None)));
             }
             self.wait_for_work(batch.scanned_at).await;
             needs_full_scan = self.workers.iter().any(|worker| worker.wait_until <= self.coordinator.mono());
@@ -143,33 +171,51 @@ impl Dispatcher {
         }
         self.workers.retain(|worker| !worker.response.is_canceled());
         if self.workers.is_empty() {
-            dispatchers.remove(&self.name);
+            dispatchers.remove(&(self.coordinator.router.account(), self.name.clone()));
         }
         !self.workers.is_empty()
     }
 
-    async fn claim(&self, needs_full_scan: bool) -> Result<Batch> {
-        let leases = self.workers.iter().flat_map(|worker| std::iter::repeat_n(worker.lease, worker.count));
-        let leases = &leases.take(CLAIMS_MAX).collect::<Vec<_>>();
+    /// Returns the requests of the first workers, without duplicates, until they ask for a full batch.
+    fn next_requests(&self) -> Vec<ClaimRequest> {
+        let (mut requests, mut count) = (Vec::<ClaimRequest>::new(), 0);
+        for Worker { request, .. } in &self.workers {
+            if count >= CLAIMS_MAX || requests.len() == REQUESTS_MAX {
+                break;
+            }
+            if requests.iter().all(|other| other.id != request.id) {
+                requests.push(*request);
+                count += request.count;
+            }
+        }
+        requests
+    }
+
+    /// Runs one claim transaction, and returns its commit timestamp too.
+    async fn claim(&self, needs_full_scan: bool) -> Result<(Batch, Timestamp)> {
+        let requests = &self.next_requests();
         let queue = Queue { coordinator: &self.coordinator, name: &self.name };
         let deadline = self.coordinator.mono() + CLAIM_TIMEOUT;
         let claimed = self.coordinator.transact(deadline, |mut txn| async move {
-            let batch = queue.claim(&mut Rows::new(&mut txn, deadline), leases, needs_full_scan).await?;
+            let batch = queue.claim(&mut Rows::new(&mut txn, deadline), requests, needs_full_scan).await?;
             Ok((txn, batch))
         });
-        let (batch, _) = claimed.await?;
+        let (batch, at) = claimed.await?;
         metrics::counter!("flotilla_queue_claims_total").increment(batch.tasks.len() as u64);
         metrics::counter!("flotilla_queue_leases_expired_total").increment(batch.expired_leases);
-        Ok(batch)
+        Ok((batch, at))
     }
 
-    /// Gives the tasks to the workers in the order in which `claim` has listed their leases.
-    fn distribute(&mut self, tasks: Vec<ClaimedTask>) {
-        let mut tasks = tasks.into_iter();
-        while tasks.len() > 0 {
-            let worker = self.workers.pop_front().expect("no more tasks are claimed than were requested");
-            let own = tasks.by_ref().take(worker.count).collect();
-            worker.respond(Ok(own));
+    /// Responds to the workers whose requests have a result in a batch that committed at `at`.
+    fn distribute(&mut self, batch: &Batch, at: Timestamp) {
+        if batch.grants.is_empty() {
+            return;
+        }
+        for worker in std::mem::take(&mut self.workers) {
+            match batch.grants.get(&worker.request.id) {
+                Some(result) => worker.respond(result.clone().map(|grant| Some((grant, at)))),
+                None => self.workers.push_back(worker),
+            }
         }
     }
 

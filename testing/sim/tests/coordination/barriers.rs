@@ -11,11 +11,11 @@ use super::harness::{HOUR, SECOND, Scenario, TIMEOUT, name};
 const BARRIER: &str = "barrier";
 
 fn raise(sim: &mut Scenario, session: Option<SessionId>) -> bool {
-    sim.ok(sim.coordinator().raise_barrier(&name(BARRIER), session, sim.deadline()))
+    sim.ok(sim.coordinator().raise_barrier(sim.id(), &name(BARRIER), session, sim.deadline()))
 }
 
 fn lower(sim: &mut Scenario) {
-    sim.ok(sim.coordinator().lower_barrier(&name(BARRIER), sim.deadline()));
+    sim.ok(sim.coordinator().lower_barrier(sim.id(), &name(BARRIER), sim.deadline()));
 }
 
 fn wait(sim: &Scenario, time: Duration) -> impl Future<Output = Result<bool>> + use<> {
@@ -24,13 +24,13 @@ fn wait(sim: &Scenario, time: Duration) -> impl Future<Output = Result<bool>> + 
 }
 
 fn enter(sim: &Scenario, session: SessionId, size: u32) -> impl Future<Output = Result<bool>> + use<> {
-    let (coordinator, until) = (sim.coordinator(), sim.deadline());
-    async move { coordinator.enter_barrier(&name(BARRIER), session, size, until, until + TIMEOUT).await }
+    let (coordinator, id, until) = (sim.coordinator(), sim.id(), sim.deadline());
+    async move { coordinator.enter_barrier(id, &name(BARRIER), session, size, until, until + TIMEOUT).await }
 }
 
 fn leave(sim: &Scenario, session: SessionId) -> impl Future<Output = Result<bool>> + use<> {
-    let (coordinator, until) = (sim.coordinator(), sim.deadline());
-    async move { coordinator.leave_barrier(&name(BARRIER), session, until, until + TIMEOUT).await }
+    let (coordinator, id, until) = (sim.coordinator(), sim.id(), sim.deadline());
+    async move { coordinator.leave_barrier(id, &name(BARRIER), session, until, until + TIMEOUT).await }
 }
 
 #[test]
@@ -111,4 +111,16 @@ fn a_participant_that_dies_during_a_round_counts_as_having_left() {
     assert!(sim.ok(enter(sim, live, 2)));
     let leaving = sim.waiting(leave(sim, live));
     assert!(sim.ok(leaving));
+}
+
+#[test]
+fn latecomers_to_a_double_barrier_are_queued_for_the_next_rounds_in_order() {
+    let sim = &mut Scenario::new();
+    let [running, gives_up, first, second] = [(); 4].map(|()| sim.session(HOUR));
+    assert!(sim.ok(enter(sim, running, 1)));
+    let [_, first_enters, second_enters] = [gives_up, first, second].map(|session| sim.waiting(enter(sim, session, 1)));
+    assert!(sim.ok(leave(sim, gives_up)) && sim.ok(leave(sim, running)) && sim.ok(first_enters));
+    let second_enters = sim.waiting(second_enters);
+    sim.close(first);
+    assert!(sim.ok(second_enters));
 }

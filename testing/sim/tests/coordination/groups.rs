@@ -7,12 +7,12 @@ use super::harness::{HOUR, SECOND, Scenario, bytes, name};
 
 fn join(sim: &mut Scenario, group: &str, member: &str, session: SessionId, value: &str) -> Result<Member> {
     let member = Member { name: name(member), session, value: bytes(value) };
-    sim.run(sim.coordinator().join_group(&name(group), &member, sim.deadline()))?;
+    sim.run(sim.coordinator().join_group(sim.id(), &name(group), &member, sim.deadline()))?;
     Ok(member)
 }
 
 fn leave(sim: &mut Scenario, member: &str, session: SessionId) {
-    sim.ok(sim.coordinator().leave_group(&name("web"), &name(member), session, sim.deadline()));
+    sim.ok(sim.coordinator().leave_group(sim.id(), &name("web"), &name(member), session, sim.deadline()));
 }
 
 fn members(sim: &mut Scenario) -> Vec<Member> {

@@ -147,11 +147,11 @@ fn an_observer_follows_the_leader_of_an_election_and_its_value() {
     assert_eq!(sim.ok(observer.next()).holder, Some(leader(first, token, "initial")));
     join_queue(sim, second);
     let change = sim.waiting(observer.next());
-    sim.ok(coordinator.proclaim(&election, token, &bytes("moved"), sim.deadline()));
+    sim.ok(coordinator.proclaim(sim.id(), &election, token, &bytes("moved"), sim.deadline()));
     assert_eq!(sim.ok(change).holder, Some(leader(first, token, "moved")));
 
     sim.close(first.session);
-    let stale = sim.run(coordinator.proclaim(&election, token, &bytes("stale"), sim.deadline()));
+    let stale = sim.run(coordinator.proclaim(sim.id(), &election, token, &bytes("stale"), sim.deadline()));
     assert_matches!(stale, Err(Kv(KvError::Fenced(_))));
     assert_eq!(sim.ok(observer.next()).holder, Some(leader(second, sim.hold(LOCK, second), "initial")));
     sim.release(LOCK, second);

@@ -13,6 +13,7 @@ macro_rules! assert_matches {
 mod barriers;
 mod deduplication;
 mod fences;
+mod full_disk;
 mod groups;
 pub(crate) mod harness;
 mod locks;

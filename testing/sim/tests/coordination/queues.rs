@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_coordination::CoordinationError::Fenced;
+use flotilla_coordination::CoordinationError::{Fenced, Kv};
 use flotilla_coordination::{Action, Claim, ClaimedTask, DeadLetter, Name, NewTask, QueueStats, Result, Retry, TaskId};
 use flotilla_kv::{KvError, Txn, TxnOptions};
 use flotilla_types::keys;
@@ -36,8 +36,8 @@ fn claim_request(
     lease: Duration,
     wait: Duration,
 ) -> impl Future<Output = Result<Vec<ClaimedTask>>> + use<> {
-    let (coordinator, until) = (sim.coordinator(), sim.now() + wait);
-    async move { coordinator.claim(&queue(), count, lease, until, until + TIMEOUT).await }
+    let (coordinator, id, until) = (sim.coordinator(), sim.id(), sim.now() + wait);
+    async move { coordinator.claim(id, &queue(), count, lease, until, until + TIMEOUT).await }
 }
 
 /// Waits for one task.
@@ -218,6 +218,60 @@ fn retries_of_an_enqueue_and_of_a_completion_take_effect_once() {
         assert_eq!(sim.execute_as(complete_id, &finish), Ok(completed));
         assert_eq!(stats(sim), QueueStats::default());
     }
+}
+
+#[test]
+fn a_retried_claim_returns_the_same_tasks_until_its_receipt_expires() {
+    let sim = &mut Scenario::new();
+    let large = "x".repeat(2000);
+    enqueue(sim, &["1", large.as_str(), "3", "4"].map(task));
+    let (id, queue) = (sim.id(), queue());
+    let attempt = |sim: &Scenario| {
+        let (coordinator, queue, deadline) = (sim.coordinator(), queue.clone(), sim.deadline());
+        async move { coordinator.claim(id, &queue, 2, HOUR, Duration::ZERO, deadline).await }
+    };
+    let concurrent = [GATEWAY, GATEWAY, OTHER_GATEWAY].map(|gateway| {
+        sim.gateway = gateway;
+        attempt(sim)
+    });
+    let results = sim.ok(try_join_all(concurrent));
+    let tasks = results[0].clone();
+    assert!(results.iter().all(|result| *result == tasks) && tasks[1].payload == large, "{results:?}");
+    sim.execute(&complete(tasks[0].claim, "")).unwrap();
+    assert_eq!(sim.ok(attempt(sim)), tasks[1..]);
+
+    sim.run_for(185 * SECOND);
+    assert_eq!(claim_due(sim, 1), ["3"]);
+    assert_eq!(sim.scan(keys::coordination(&[b"queue/jobs\0claim/"])).rows.len(), 1);
+    assert_matches!(sim.run(attempt(sim)), Err(Kv(KvError::Ambiguous { .. })));
+}
+
+#[test]
+fn a_delayed_duplicate_of_a_claim_that_found_no_task_claims_none() {
+    let sim = &mut Scenario::new();
+    let (coordinator, id) = (sim.coordinator(), sim.id());
+    for _ in 0..2 {
+        assert_eq!(sim.ok(coordinator.claim(id, &queue(), 1, HOUR, Duration::ZERO, sim.deadline())), []);
+        enqueue(sim, &[task("1")]);
+    }
+    assert_eq!(claim_due(sim, 9), ["1", "1"]);
+}
+
+#[test]
+fn a_large_payload_follows_its_task_and_is_deleted_with_it() {
+    let sim = &mut Scenario::new();
+    let large = "x".repeat(2000);
+    let ids = enqueue(sim, &[task(&large), task(&large)]);
+    for _ in &ids {
+        let claimed = claim(sim, HOUR).claim;
+        sim.execute(&fail(claimed, Retry::Never)).unwrap();
+    }
+    assert_eq!(dead_letters(sim, None, 9).iter().filter(|letter| letter.payload == large).count(), 2);
+    sim.execute(&[Action::DeleteDead(queue(), vec![ids[0]]), Action::RequeueDead(queue(), vec![ids[1]])]).unwrap();
+    let requeued = claim(sim, HOUR);
+    assert_eq!(requeued.payload, large);
+    sim.execute(&complete(requeued.claim, "")).unwrap();
+    assert_eq!(sim.scan(keys::coordination(&[b"queue/jobs\0payload/"])).rows, []);
 }
 
 #[test]

@@ -14,11 +14,11 @@ use super::harness::{HOUR, OTHER_GATEWAY, SECOND, Scenario, TIMEOUT, bytes, key,
 const TOPIC: &str = "news";
 
 fn subscribe(sim: &mut Scenario, subscription: &str) -> u64 {
-    sim.ok(sim.coordinator().subscribe(&name(TOPIC), &name(subscription), sim.deadline()))
+    sim.ok(sim.coordinator().subscribe(sim.id(), &name(TOPIC), &name(subscription), sim.deadline()))
 }
 
 fn unsubscribe(sim: &mut Scenario, subscription: &str) {
-    sim.ok(sim.coordinator().unsubscribe(&name(TOPIC), &name(subscription), sim.deadline()));
+    sim.ok(sim.coordinator().unsubscribe(sim.id(), &name(TOPIC), &name(subscription), sim.deadline()));
 }
 
 fn publish(payloads: &[&str]) -> Action {

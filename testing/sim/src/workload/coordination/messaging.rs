@@ -36,7 +36,8 @@ pub(super) struct Producer {
 pub(super) async fn produce(client: &Client) -> Result<(), CoordinationError> {
     if !client.shared().producer.has_subscribed {
         for subscription in SUBSCRIPTIONS {
-            client.coordinator.subscribe(&name(TOPIC), &name(subscription), client.deadline()).await?;
+            let id = client.router.request_id()?;
+            client.coordinator.subscribe(id, &name(TOPIC), &name(subscription), client.deadline()).await?;
         }
         client.shared().producer.has_subscribed = true;
     }
@@ -83,7 +84,15 @@ async fn execute(client: &Client, id: RequestId, actions: &[Action]) -> Result<(
 pub(super) async fn work(client: &Client) -> Result<(), CoordinationError> {
     client.pause(0..4000).await;
     let (queue, count, lease) = (name(QUEUE), client.draw(1..5).into(), client.draw_duration(200..2000));
-    let tasks = client.coordinator.claim(&queue, count, lease, client.now() + WAIT, client.deadline()).await?;
+    let id = client.router.request_id()?;
+    let tasks = client.coordinator.claim(id, &queue, count, lease, client.now() + WAIT, client.deadline()).await?;
+    if !tasks.is_empty() && client.chance(0.2) {
+        let again = client.coordinator.claim(id, &queue, count, lease, client.now(), client.deadline()).await?;
+        client.count("claims repeated", 1);
+        if again.iter().any(|task| !tasks.contains(task)) {
+            client.fail(&format!("R2: a claim returned {tasks:?}, but its duplicate returned {again:?}"));
+        }
+    }
     for ClaimedTask { claim, payload, .. } in tasks {
         match client.draw(0..10) {
             0 => {

@@ -1,4 +1,4 @@
-//! The workload of watches, sessions, locks, queues and topics.
+//! The workload of watches, sessions, locks, groups, barriers, queues and topics.
 //!
 //! Each client runs one short task after another, on random gateways. What the clients observe is compared with
 //! [`Versions`], the history of the stores' engines. A violation starts with the name of its invariant
@@ -6,6 +6,7 @@
 
 mod locks;
 mod messaging;
+mod recipes;
 mod watchers;
 
 use std::ops::Range;
@@ -39,18 +40,21 @@ enum Role {
     /// Keeps intents in watched spans for several seconds.
     SlowWriter,
     LockHolder,
+    Participant(usize),
     Producer,
     Worker,
     Consumer,
 }
 
-const ROLES: [Role; 11] = [
+const ROLES: [Role; 13] = [
     Role::Watcher(0),
     Role::Watcher(1),
     Role::Watcher(2),
     Role::SlowWriter,
     Role::LockHolder,
     Role::LockHolder,
+    Role::Participant(0),
+    Role::Participant(1),
     Role::Producer,
     Role::Worker,
     Role::Worker,
@@ -91,6 +95,7 @@ struct Shared {
     /// The span and the cursor from which each watcher can resume.
     positions: [Option<(KeySpan, WatchCursor)>; WATCHERS],
     locks: locks::Model,
+    recipes: recipes::Model,
     producer: messaging::Producer,
     /// The writes that were reported as committed, with their commit timestamps.
     acknowledged: Vec<(Key, Timestamp, Bytes)>,
@@ -110,6 +115,8 @@ struct Client {
     gc_ttl: Duration,
     /// Whether clock skew may exceed the maximum offset.
     is_skewed: bool,
+    /// See `Options::omit_request_ids`.
+    omits_request_ids: bool,
     random: Mutex<ChaCha8Rng>,
     shared: Arc<Mutex<Shared>>,
     versions: Arc<Mutex<Versions>>,
@@ -121,6 +128,7 @@ impl Client {
             Role::Watcher(index) => watchers::watch(&self, index).await.map_err(Into::into),
             Role::SlowWriter => watchers::write_slowly(&self).await.map_err(Into::into),
             Role::LockHolder => locks::run_session(&self).await,
+            Role::Participant(index) => recipes::participate(&self, index).await,
             Role::Producer => messaging::produce(&self).await,
             Role::Worker => messaging::work(&self).await,
             Role::Consumer => messaging::consume(&self).await,
@@ -208,13 +216,20 @@ pub(crate) struct CoordinationWorkload {
     versions: Arc<Mutex<Versions>>,
     clients: [Slot; ROLES.len()],
     is_skewed: bool,
+    omits_request_ids: bool,
 }
 
 impl CoordinationWorkload {
     /// Creates the workload. `is_skewed` means that clock skew may exceed the maximum offset, so that sessions may
     /// expire early.
-    pub(crate) fn new(world: &World, is_skewed: bool) -> Self {
-        Self { shared: Arc::default(), versions: Arc::clone(&world.versions), clients: Default::default(), is_skewed }
+    pub(crate) fn new(world: &World, is_skewed: bool, omits_request_ids: bool) -> Self {
+        Self {
+            shared: Arc::default(),
+            versions: Arc::clone(&world.versions),
+            clients: Default::default(),
+            is_skewed,
+            omits_request_ids,
+        }
     }
 
     pub(crate) fn enter(&self, phase: Phase) {
@@ -252,6 +267,7 @@ impl CoordinationWorkload {
             limits: world.hosts[&store].watch,
             gc_ttl: gc_config(world.seed).ttl,
             is_skewed: self.is_skewed,
+            omits_request_ids: self.omits_request_ids,
             random: Mutex::new(ChaCha8Rng::seed_from_u64(seed)),
             shared: Arc::clone(&self.shared),
             versions: Arc::clone(&self.versions),

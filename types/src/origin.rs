@@ -1,0 +1,41 @@
+//! For whom and why a request is sent. A store whose disk is nearly full admits writes by these two facts
+//! (docs/design/durability.md, "A full disk").
+
+use crate::stable_hash;
+
+/// What a write is for. Only the code of a node chooses this, never a client. The variants are ordered from the
+/// least to the most privileged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Purpose {
+    /// Stores data. Below the watermark, only the deletes and locks of such a request are admitted.
+    #[default]
+    Data,
+    /// Leads to less data, although it writes values: for example, it drops an index or claims a task.
+    FreeSpace,
+    /// Keeps a session or a claim alive, or releases something that others wait for.
+    Liveness,
+}
+
+/// Identifies the user against whose quota a write counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Account(pub u64);
+
+impl Account {
+    /// The account of the cluster's own work, such as jobs, and of administrative RPCs. This is the default.
+    pub const CLUSTER: Self = Self(0);
+
+    /// Returns the account of a user. It is the same on all nodes.
+    #[must_use]
+    pub fn of_user(name: &str) -> Self {
+        Self(name.bytes().fold(1, |hash, byte| stable_hash(hash, byte.into())).max(1))
+    }
+}
+
+/// The account and the purpose of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Origin {
+    /// For whom the request is sent.
+    pub account: Account,
+    /// What its writes are for.
+    pub purpose: Purpose,
+}
