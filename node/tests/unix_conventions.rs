@@ -75,7 +75,7 @@ async fn commands_follow_unix_conventions() {
         let (dir, mut bash) = (tempfile::tempdir().unwrap(), Command::new("bash"));
         bash.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&dir).stdin(Stdio::null()).kill_on_drop(true);
         bash.env("F", BINARY).env("STORE", store.as_ref().unwrap());
-        bash.env("TOPOLOGY", concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml"));
+        bash.env("TOPOLOGY", std::path::absolute("../deploy/topologies/five-replicas.toml").unwrap());
         bash.env("FLOTILLA_INSECURE", "true").env("FLOTILLA_HOST", server.node.client_address().to_string());
         let output = soon(script, bash.output()).await.unwrap();
         let printed = String::from_utf8_lossy(&output.stdout).trim().replace('\n', " ");

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::test_node::{BINARY, Cluster, eventually, single_node_client};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml");
+const EXAMPLE: &str = "../deploy/topologies/five-replicas.toml";
 
 fn lose(losses: &[&str]) -> v1::WhatIfRequest {
     v1::WhatIfRequest { losses: losses.iter().map(ToString::to_string).collect(), ..Default::default() }

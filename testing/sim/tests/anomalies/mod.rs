@@ -25,7 +25,7 @@ const CAUSAL_REVERSE: &str = "causal reverse over several keys";
 fn scripts() -> &'static [(PathBuf, Script)] {
     static ALL: OnceLock<Vec<(PathBuf, Script)>> = OnceLock::new();
     ALL.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/anomalies/scripts");
+        let folder = Path::new("tests/anomalies/scripts");
         let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
         files.sort();
         let read = |file: PathBuf| {
@@ -90,9 +90,9 @@ fn scripts_match_recorded_traces() {
 
 #[test]
 fn isolation_table_in_docs_is_current() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/isolation.md");
-    let page = fs::read_to_string(&file).unwrap();
-    assert_file(&file, &page_with_table(&page, all()));
+    let file = Path::new("../../docs/reference/isolation.md");
+    let page = fs::read_to_string(file).unwrap();
+    assert_file(file, &page_with_table(&page, all()));
 }
 
 #[test]

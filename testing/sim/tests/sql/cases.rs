@@ -57,7 +57,7 @@ fn failures_of(file: &Path) -> Vec<String> {
 #[test]
 fn statements_have_the_results_that_the_case_files_expect() {
     with_stack(|| {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../sql-lite/cases");
+        let folder = Path::new("../../sql-lite/cases");
         let selected = std::env::var("CASES").unwrap_or_default();
         let mut files: Vec<_> = folder.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
         files.retain(|file| file.file_name().unwrap().to_string_lossy().contains(&selected));
