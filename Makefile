@@ -24,7 +24,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-backup e2e-console e2e-recover
+.PHONY: e2e-abuse e2e-backup e2e-console e2e-recover
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -50,6 +50,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
+  e2e-abuse          Attack the memory, the shared resources and the privileges of three TLS nodes, beside a
+                     well-behaved client that must see no error.  ARGS="--help"
   e2e-console        Test every page of the web console in headless Chromium, also on a phone's screen, by keyboard
                      and without a quorum.  ARGS="--screenshots DIR"
   e2e-recover        Destroy a majority of the nodes under load, and test flotilla recover.  ARGS="--help"
@@ -159,6 +161,9 @@ e2e-recover: build
 
 e2e-coordination: build
 	@testing/e2e/run coordination/faults $(ARGS)
+
+e2e-abuse: build
+	@testing/e2e/run abuse/attacks $(ARGS)
 
 e2e-console: build
 	@testing/e2e/run console/pages $(ARGS)

@@ -1,0 +1,168 @@
+"""Clients that try to take all of a shared resource. Other users must still get their part of it."""
+
+import contextlib
+import queue
+import time
+
+import grpc
+import psycopg
+from flotilla.v1 import coordination_pb2, coordination_pb2_grpc, kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
+
+from abuse_cluster import APPLICATION, ATTACKER, MIB, error_of
+from cluster import Failed, in_background, require
+from flotilla_grpc import reason
+from sql_cluster import value
+from wire import GrpcConnection
+
+HOLD_SECONDS = 5
+# A cancelled statement must end within this time. The statements below would take minutes or hours.
+CANCEL_SECONDS = 20
+# An attack stops here if the node has rejected nothing, and the other users must be served all the same.
+OPEN_MAX = 3000
+
+
+def announce_large_messages(cluster, user, path):
+    with contextlib.ExitStack() as stack:
+        connections = [stack.enter_context(GrpcConnection(cluster, user)) for _ in range(3)]
+        for connection in connections * 30:
+            connection.begin_message(path, 4 * MIB)
+        deadline = time.monotonic() + HOLD_SECONDS
+        while time.monotonic() < deadline:
+            for connection in connections:
+                connection.poll()
+
+
+def anonymous_message_prefixes(cluster):
+    announce_large_messages(cluster, None, "/grpc.health.v1.Health/Check")
+    announce_large_messages(cluster, None, "/flotilla.v1.Auth/Login")
+
+
+def authenticated_message_prefixes(cluster):
+    announce_large_messages(cluster, ATTACKER, "/flotilla.v1.Kv/Put")
+
+
+def expect_cancellable(cluster, statement):
+    """Runs a statement in four sessions and cancels it. Each must have ended by then, or end because of it."""
+    connections = [cluster.session(ATTACKER) for _ in range(4)]
+    results = [in_background(error_of, connection, statement) for connection in connections]
+    time.sleep(1)
+    deadline = time.monotonic() + CANCEL_SECONDS
+    for connection, result in zip(connections, results):
+        # A cancel request has no effect while the node is still receiving the statement.
+        while not result.done():
+            require(time.monotonic() < deadline, f"`{statement[:60]}` was not cancelled in {CANCEL_SECONDS} s")
+            with contextlib.suppress(psycopg.errors.CancellationTimeout):
+                connection.cancel_safe(timeout=5)
+            time.sleep(0.2)
+        error = result.result()
+        require(not error or error.sqlstate not in (None, "XX000"), f"`{statement[:60]}` failed: {error!r}"[:500])
+        connection.close()
+
+
+def slow_to_parse(cluster):
+    expect_cancellable(cluster, "SELECT 1" + "/*" * 200_000)
+    expect_cancellable(cluster, "SELECT 1 " + "+-" * 200_000 + " 1")
+    expect_cancellable(cluster, "SELECT " + "CAST(" * 40 + "1")
+    expect_cancellable(cluster, "SELECT * FROM " + "(" * 40 + "a")
+
+
+def slow_to_evaluate(cluster):
+    expect_cancellable(cluster, "SELECT repeat('a', 5000000) LIKE '%' || repeat('_', 100000) || 'b%'")
+    expect_cancellable(cluster, "SELECT regexp_replace(repeat('a', 500000), 'a*b|a', 'x', 'g') IS NULL")
+    expect_cancellable(cluster, "SELECT translate(repeat('a', 5000000), repeat('b', 500000), 'c') IS NULL")
+    expect_cancellable(cluster, "SELECT count(*) FROM generate_series(1, 2000000000)")
+    numbers = "SELECT array_agg(n) AS a, array_agg(-n) AS b FROM generate_series(1, 200000) AS n"
+    expect_cancellable(cluster, f"SELECT a && b FROM ({numbers}) AS arrays")
+
+
+def cursors_fill_sql_memory(cluster):
+    with cluster.session(ATTACKER) as connection:
+        process = value(connection, "SELECT pg_backend_pid()")
+        # Ever smaller cursors use up what the larger ones leave. Each outlives its transaction.
+        number, rejected = 0, 0
+        for rows in (4096, 1024, 128, 16, 1):
+            query = f"SELECT repeat('x', 1000) || n FROM generate_series(1, {rows}) AS n ORDER BY 1"
+            for number in range(number + 1, number + 200):
+                if error := error_of(connection, f"DECLARE c{number} CURSOR WITH HOLD FOR {query}"):
+                    require(error.sqlstate == "53200", f"a cursor failed with {error.sqlstate}: {error}")
+                    rejected += 1
+                    break
+        require(rejected, "the cursors did not fill the user's memory")
+        with cluster.session(APPLICATION) as other:
+            other.execute("SELECT n FROM generate_series(1, 1000) AS n ORDER BY n DESC")
+        with cluster.session("root") as root:
+            sessions = f"pg_stat_activity WHERE usename = '{ATTACKER}' AND pid = {process}"
+            require(value(root, f"SELECT pg_terminate_backend(pid) FROM {sessions}"), "root did not end the session")
+
+
+def open_until_rejected(cluster, open_one):
+    """Calls `open_one(channel, user, stack)` as the attacker until it is rejected, and then once as each other user."""
+    with contextlib.ExitStack() as stack:
+        try:
+            for number in range(OPEN_MAX):
+                # A connection carries a limited number of streams.
+                if number % 100 == 0:
+                    channel = stack.enter_context(cluster.channel(ATTACKER))
+                open_one(channel, ATTACKER, stack)
+        except grpc.RpcError as error:
+            expected = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
+            require(error.code() in expected, f"request {number} of the attacker failed with {reason(error)}")
+        for user in (APPLICATION, "root"):
+            try:
+                open_one(stack.enter_context(cluster.channel(user)), user, stack)
+            except grpc.RpcError as error:
+                raise Failed(f"after {number} requests of the attacker, {user} got {reason(error)}") from None
+
+
+def many_transactions(cluster):
+    def begin(channel, _user, stack):
+        requests = queue.SimpleQueue()
+        requests.put(kv_pb2.TxnRequest(begin=kv_pb2.TxnBegin()))
+        responses = kv_pb2_grpc.KvStub(channel).Txn(iter(requests.get, None), timeout=cluster.timeout)
+        stack.callback(requests.put, None)
+        next(responses)
+
+    open_until_rejected(cluster, begin)
+
+
+def many_watches(cluster):
+    def watch(channel, user, stack):
+        request = watch_pb2.WatchRequest(start=f"{user}/w".encode(), end=f"{user}/x".encode())
+        responses = watch_pb2_grpc.WatchesStub(channel).Watch(request, timeout=cluster.timeout)
+        stack.callback(responses.cancel)
+        responses.initial_metadata()
+        if responses.done():
+            raise responses.exception()
+
+    open_until_rejected(cluster, watch)
+
+
+def many_coordination_sessions(cluster):
+    def create(channel, _user, _stack):
+        request = coordination_pb2.CreateSessionRequest(ttl_ms=30_000)
+        coordination_pb2_grpc.SessionsStub(channel).Create(request, timeout=cluster.timeout)
+
+    open_until_rejected(cluster, create)
+
+
+def many_sql_connections(cluster):
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(psycopg.OperationalError):
+            for _ in range(OPEN_MAX):
+                stack.enter_context(contextlib.closing(cluster.session(ATTACKER)))
+        for user in (APPLICATION, "root"):
+            with cluster.session(user) as connection:
+                connection.execute("SELECT 1")
+
+
+ATTACKS = [
+    anonymous_message_prefixes,
+    authenticated_message_prefixes,
+    cursors_fill_sql_memory,
+    many_transactions,
+    many_watches,
+    many_sql_connections,
+    many_coordination_sessions,
+    slow_to_parse,
+    slow_to_evaluate,
+]

@@ -1,0 +1,103 @@
+"""Minimal PostgreSQL and gRPC clients that can send what a client library would not, such as half a message."""
+
+import contextlib
+import socket
+import ssl
+import struct
+
+import h2.config
+import h2.connection
+import h2.events
+import h2.exceptions
+
+from cluster import require
+
+TIMEOUT_SECONDS = 5
+SSL_REQUEST, PROTOCOL_VERSION = 80877103, 3 << 16
+
+
+def _connect(address):
+    host, port = address.rsplit(":", 1)
+    return socket.create_connection((host, int(port)), TIMEOUT_SECONDS)
+
+
+def _start_tls(plain, cluster, user, protocol):
+    context = ssl.create_default_context(cafile=cluster.certs / "ca.crt")
+    context.set_alpn_protocols([protocol])
+    if user:
+        context.load_cert_chain(*cluster.files_of(user))
+    return context.wrap_socket(plain, server_hostname="localhost")
+
+
+def length_delimited(field, payload):
+    """Encodes a protobuf field of a bytes or message type."""
+    header, length = bytearray([field << 3 | 2]), len(payload)
+    while length > 127:
+        header.append(length & 127 | 128)
+        length >>= 7
+    return bytes(header) + bytes([length]) + payload
+
+
+class PostgresConnection(contextlib.AbstractContextManager):
+    """A session on the cluster's target that has logged in with the user's certificate."""
+
+    def __init__(self, cluster, user):
+        plain = _connect(cluster.target.sql)
+        plain.sendall(struct.pack("!II", 8, SSL_REQUEST))
+        require(plain.recv(1) == b"S", "the SQL port does not offer TLS")
+        self.socket = _start_tls(plain, cluster, user, "postgresql")
+        self._reader = self.socket.makefile("rb")
+        parameters = f"user\0{user}\0database\0flotilla\0\0".encode()
+        self.socket.sendall(struct.pack("!II", 8 + len(parameters), PROTOCOL_VERSION) + parameters)
+        while (message := self._receive())[0] != b"Z":
+            require(message[0] not in (b"E", b""), f"cannot log in as {user}: {message[1]}")
+
+    def __exit__(self, *_):
+        self._reader.close()
+        self.socket.close()
+
+    def _receive(self):
+        header = self._reader.read(5)
+        return header[:1], self._reader.read(struct.unpack("!I", header[1:])[0] - 4) if header else b""
+
+    def send(self, kind, body, withheld=0):
+        """Sends a message without its last `withheld` bytes. Stops if the server closes or does not read."""
+        with contextlib.suppress(OSError):
+            self.socket.sendall(kind + struct.pack("!I", 4 + len(body)))
+            self.socket.sendall(memoryview(body)[: len(body) - withheld])
+
+
+class GrpcConnection(contextlib.AbstractContextManager):
+    """An HTTP/2 connection to the cluster's target. Without a user, it presents no certificate."""
+
+    def __init__(self, cluster, user=None):
+        self.socket = _start_tls(_connect(cluster.target.listen), cluster, user, "h2")
+        self.http = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
+        self.http.initiate_connection()
+        self.socket.sendall(self.http.data_to_send())
+        self.socket.settimeout(0.02)
+
+    def __exit__(self, *_):
+        self.socket.close()
+
+    def begin_message(self, path, announced, body=b""):
+        """Starts an RPC whose message announces `announced` bytes, and sends what flow control allows of `body`."""
+        headers = {":method": "POST", ":scheme": "https", ":authority": "localhost", ":path": path}
+        headers |= {"content-type": "application/grpc", "te": "trailers"}
+        with contextlib.suppress(OSError, h2.exceptions.ProtocolError):
+            stream = self.http.get_next_available_stream_id()
+            self.http.send_headers(stream, list(headers.items()))
+            data = memoryview(struct.pack("!BI", 0, announced) + body)
+            while data and (self.http.local_flow_control_window(stream) or self.poll()):
+                size = min(self.http.local_flow_control_window(stream), self.http.max_outbound_frame_size)
+                self.http.send_data(stream, bytes(data[:size]))
+                self.socket.sendall(self.http.data_to_send())
+                data = data[size:]
+
+    def poll(self):
+        """Handles what the server has sent, which acknowledges its pings. Returns whether it extended a window."""
+        with contextlib.suppress(OSError, h2.exceptions.ProtocolError):
+            events = self.http.receive_data(self.socket.recv(1 << 16))
+            self.socket.sendall(self.http.data_to_send())
+            return any(isinstance(event, h2.events.WindowUpdated) for event in events)
+        return False
