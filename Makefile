@@ -134,6 +134,7 @@ image: dist-binaries
 
 sim: libraries
 	cargo build --release --workspace --bin flotilla-sim
+	@scripts/sim-injected-bug $(CARGO_TARGET_DIR)/release/flotilla-sim
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS) $(ARGS)
 
 fuzz: libraries

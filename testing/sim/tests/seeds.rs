@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, Report, SqlSeeds, run};
+use flotilla_sim::{Options, SqlSeeds, run};
 
 const MINUTE: Options =
     Options { seconds: 60, trace: false, sql: SqlSeeds::None, ignore_lost_locks: false, omit_request_ids: false };
@@ -100,14 +100,6 @@ fn trace_is_determined_by_seed() {
     assert_eq!(hash(7), hash(7));
     assert_eq!(hash(8), hash(8));
     assert_ne!(hash(7), hash(8));
-}
-
-#[test]
-fn sql_workload_finds_an_orphan_if_lost_locks_are_ignored() {
-    let options = Options { seconds: 20, sql: SqlSeeds::All, ignore_lost_locks: true, ..MINUTE };
-    let failed = (1..=36).map(|seed| run(seed, options)).find(|report| !report.failures.is_empty());
-    let Report { seed, failures, .. } = failed.expect("no seed has found the injected bug");
-    assert!(failures[0].contains("the foreign key"), "seed {seed}: {failures:#?}");
 }
 
 /// Faults can keep a short seed from committing anything, so seeds run until one has done each kind of work.
