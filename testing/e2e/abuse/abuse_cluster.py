@@ -1,5 +1,6 @@
 """Three TLS nodes with a memory budget, their users, and a well-behaved client that runs beside the attacks."""
 
+import contextlib
 import itertools
 import json
 import pathlib
@@ -77,11 +78,11 @@ class AbuseCluster(SqlCluster):
 
     def take_peak_memory(self):
         """Returns the highest resident memory of any running node since the last call, in bytes."""
-        running = [node for node in self.nodes if not node.has_exited()]
-        peak = max((memory_status(node, "VmHWM") for node in running), default=0)
-        for node in running:
-            # See proc_pid_clear_refs(5).
-            pathlib.Path(f"/proc/{node.child.pid}/clear_refs").write_text("5")
+        peak = max(memory_status(node, "VmHWM") for node in self.nodes)
+        for node in self.nodes:
+            # See proc_pid_clear_refs(5). The file is missing if the node has exited.
+            with contextlib.suppress(OSError):
+                pathlib.Path(f"/proc/{node.child.pid}/clear_refs").write_text("5")
         return peak
 
     def create_certificate(self, user):
@@ -133,7 +134,7 @@ class WellBehavedClient:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        self.keys, self.rows, self.slowest_seconds = set(), set(), 0
+        self.keys, self.rows, self._slowest_seconds = set(), set(), 0
         self._errors, self._ids, self._stop, self._lock = [], itertools.count(), threading.Event(), threading.Lock()
 
     def __enter__(self):
@@ -158,6 +159,12 @@ class WellBehavedClient:
         with self._lock:
             errors, self._errors = self._errors, []
         return errors
+
+    def take_slowest_ms(self):
+        """Returns the longest time that a write and its read have taken since the last call."""
+        with self._lock:
+            seconds, self._slowest_seconds = self._slowest_seconds, 0
+        return round(seconds * 1000)
 
     def count_lost(self):
         """Returns how many acknowledged writes are missing."""
@@ -187,7 +194,8 @@ class WellBehavedClient:
             began = time.monotonic()
             yield next(self._ids)
             seconds = time.monotonic() - began
-            self.slowest_seconds = max(self.slowest_seconds, seconds)
+            with self._lock:
+                self._slowest_seconds = max(self._slowest_seconds, seconds)
             if seconds > REQUEST_TIMEOUT_SECONDS:
                 raise Failed(f"a write and a read took {seconds:.0f} s")
 
@@ -196,10 +204,12 @@ class WellBehavedClient:
             kv = kv_pb2_grpc.KvStub(channel)
             for number in self._next_ids():
                 key = b"app/%d" % number
-                kv.Put(kv_pb2.PutRequest(key=key, value=key), timeout=REQUEST_TIMEOUT_SECONDS)
+                # Some values are large enough to need the memory that the attacks compete for.
+                value = key.ljust(100_000 if number % 10 == 0 else 2000)
+                kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=REQUEST_TIMEOUT_SECONDS)
                 self.keys.add(key)
                 read = kv.Get(kv_pb2.GetRequest(key=key), timeout=REQUEST_TIMEOUT_SECONDS).value
-                require(read == key, f"a get of {key} returned {read}")
+                require(read == value, f"a get of {key} returned {read[:100]}")
 
     def _use_sql(self, user, node):
         with self.cluster.session(user, node) as connection:

@@ -13,7 +13,7 @@ import time
 import memory_attacks
 import privilege_attacks
 import starvation_attacks
-from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
+from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient, memory_status
 from cluster import in_background, run_script
 
 ATTACKS = {
@@ -36,7 +36,9 @@ def run_attack(cluster, client, attack):
     if peak > MEMORY_BYTES:
         problems.append(f"a node used {peak // MIB} MiB, more than its {MEMORY_BYTES // MIB} MiB")
     for node in cluster.nodes:
-        if node.has_exited():
+        # A process that has been killed releases its memory some time before it can be waited for.
+        if not memory_status(node, "VmRSS"):
+            node.child.wait()
             problems.append(f"{node.name} exited with status {node.child.returncode}")
             cluster.restart(node)
     if errors := client.take_errors():
@@ -48,7 +50,7 @@ def run(arguments, stores):
     # The attacks open thousands of connections.
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    names, failed, peaks = arguments.attack or list(ATTACKS), 0, []
+    names, failed, peaks, slowest = arguments.attack or list(ATTACKS), 0, [], []
     with AbuseCluster(stores, arguments.timeout) as cluster:
         for user in (APPLICATION, ATTACKER):
             cluster.create_user(user)
@@ -58,7 +60,8 @@ def run(arguments, stores):
                 problems, peak = run_attack(cluster, client, ATTACKS[name])
                 failed += bool(problems)
                 peaks.append(peak)
-                figures = f"{time.monotonic() - began:.0f} s, {peak // MIB} MiB"
+                slowest.append(client.take_slowest_ms())
+                figures = f"{time.monotonic() - began:.0f} s, {peak // MIB} MiB, slowest request {slowest[-1]} ms"
                 print(f"  {'FAILED' if problems else 'ok':6}  {name} ({figures})", *problems, sep="\n    ", flush=True)
         late_errors = client.take_errors()
         for error in late_errors[:3]:
@@ -67,7 +70,7 @@ def run(arguments, stores):
         lost = client.count_lost()
     print(
         f"result attacks={len(names)} failed={failed} peak_mib={max(peaks) // MIB}",
-        f"slowest_ms={client.slowest_seconds * 1000:.0f} acknowledged={len(client.keys) + len(client.rows)} lost={lost}",
+        f"slowest_ms={max(slowest)} acknowledged={len(client.keys) + len(client.rows)} lost={lost}",
     )
     return 1 if failed or lost else 0
 

@@ -1,11 +1,14 @@
 """Requests that try to take a node beyond its memory budget. The caller checks the node's peak memory."""
 
 import contextlib
+import struct
+import threading
 import time
 
 import grpc
+from flotilla.v1 import kv_pb2
 
-from abuse_cluster import ATTACKER, MIB, error_of, expect_error
+from abuse_cluster import ATTACKER, MIB, error_of, expect_error, memory_status
 from cluster import Failed, in_background, require
 from flotilla_grpc import reason
 from wire import GrpcConnection, PostgresConnection, length_delimited
@@ -86,17 +89,22 @@ def values_that_expand(cluster):
     run_within_limits(cluster, "SELECT ('[' || repeat('[],', 5000000) || '0]')::jsonb IS NULL", sessions=6)
 
 
+def set_large_settings(count, length):
+    """Returns a statement that changes `count` settings. A value may have up to 64 KiB."""
+    return f"SELECT count(set_config('a.b' || n, repeat('x', {length}), false)) FROM generate_series(1, {count}) AS n"
+
+
 def settings_under_savepoints(cluster):
-    steps = (f"SELECT set_config('a.b', repeat('x', {8_000_000 + n}), true) IS NULL; SAVEPOINT s" for n in range(400))
     with cluster.session(ATTACKER) as connection:
         connection.execute("BEGIN")
-        run_until_rejected(connection, steps)
+        run_until_rejected(connection, (f"{set_large_settings(100, 60_000 + n)}; SAVEPOINT s" for n in range(300)))
 
 
-def many_settings(cluster):
-    steps = (f"SELECT set_config('a.b{n}', repeat('x', 8000000), false) IS NULL" for n in range(400))
-    with cluster.session(ATTACKER) as connection:
-        run_until_rejected(connection, steps)
+def settings_in_many_sessions(cluster):
+    with contextlib.ExitStack() as stack:
+        for connection in [stack.enter_context(cluster.session(ATTACKER)) for _ in range(30)]:
+            error = error_of(connection, set_large_settings(1000, 60_000))
+            require(not error or error.sqlstate in OVER_A_LIMIT, f"set_config failed: {error!r}")
 
 
 def unfinished_queries(cluster):
@@ -136,18 +144,54 @@ def unfinished_messages(cluster):
                 connection.begin_message("/flotilla.v1.Kv/Put", len(body) + 1, body)
 
 
+def unread_steps_of_blocked_transactions(cluster):
+    """450 transactions wait for one lock, and each sends 0.9 MB of further steps, which the node does not read yet."""
+    get = kv_pb2.TxnGet(key=f"{ATTACKER}/lock".encode(), lock=kv_pb2.UPDATE)
+    first = kv_pb2.TxnRequest(get=get, timeout_ms=60_000).SerializeToString()
+    # The empty steps fill the buffer into which the node reads ahead.
+    steps = first + bytes(5 * 1100) + struct.pack("!BI", 0, 900_000) + bytes(900_000)
+    before, done = memory_status(cluster.target, "RssAnon"), threading.Event()
+
+    def send(sent):
+        try:
+            with GrpcConnection(cluster, ATTACKER) as connection:
+                # The first of these transactions gets the lock and keeps it.
+                connection.begin_message("/flotilla.v1.Kv/Txn", len(first), first)
+                connection.poll()
+                for _ in range(15):
+                    connection.begin_message("/flotilla.v1.Kv/Txn", len(first), steps)
+                sent.set()
+                while not done.wait(0.2):
+                    connection.poll()
+        finally:
+            sent.set()
+
+    results = []
+    try:
+        for _ in range(30):
+            results.append(in_background(send, sent := threading.Event()))
+            sent.wait()
+        growth = memory_status(cluster.target, "RssAnon") - before
+    finally:
+        done.set()
+    for result in results:
+        result.result()
+    require(growth < 200 * MIB, f"the node kept {growth // MIB} MiB of unread steps")
+
+
 ATTACKS = [
     many_large_subqueries,
     many_large_arguments,
     many_large_constants,
     values_that_expand,
     settings_under_savepoints,
-    many_settings,
+    settings_in_many_sessions,
     unfinished_queries,
     unread_results,
     empty_stream_operations,
     empty_nested_messages,
     unfinished_messages,
+    unread_steps_of_blocked_transactions,
     index_on_large_expression,
     large_default_for_existing_rows,
 ]

@@ -1,5 +1,6 @@
 """Clients that try to take all of a shared resource. Other users must still get their part of it."""
 
+import collections
 import contextlib
 import queue
 import time
@@ -17,19 +18,22 @@ from wire import GrpcConnection
 HOLD_SECONDS = 5
 # A cancelled statement must end within this time. The statements below would take minutes or hours.
 CANCEL_SECONDS = 20
-# An attack stops here if the node has rejected nothing, and the other users must be served all the same.
-OPEN_MAX = 3000
+# More than a user's share of the connections, transactions or watches of a node with 1 GiB.
+OPEN_MAX = 7000
+REQUESTS_PER_CONNECTION = 100
 
 
 def announce_large_messages(cluster, user, path):
+    """Keeps 90 streams open that have sent only a length. They are replaced before the node ends them as stalled."""
+    deadline, connections = time.monotonic() + HOLD_SECONDS, collections.deque()
     with contextlib.ExitStack() as stack:
-        connections = [stack.enter_context(GrpcConnection(cluster, user)) for _ in range(3)]
-        for connection in connections * 30:
-            connection.begin_message(path, 4 * MIB)
-        deadline = time.monotonic() + HOLD_SECONDS
         while time.monotonic() < deadline:
-            for connection in connections:
-                connection.poll()
+            connections.append(stack.enter_context(GrpcConnection(cluster, user)))
+            for _ in range(30):
+                connections[-1].begin_message(path, 4 * MIB)
+            if len(connections) > 3:
+                connections.popleft().socket.close()
+            time.sleep(0.1)
 
 
 def anonymous_message_prefixes(cluster):
@@ -95,21 +99,26 @@ def cursors_fill_sql_memory(cluster):
             require(value(root, f"SELECT pg_terminate_backend(pid) FROM {sessions}"), "root did not end the session")
 
 
-def open_until_rejected(cluster, open_one):
-    """Calls `open_one(channel, user, stack)` as the attacker until it is rejected, and then once as each other user."""
+def open_until_rejected(cluster, begin, count=OPEN_MAX):
+    """Sends requests as the attacker until one is rejected, and then one as each other user.
+
+    `begin(channel, user, stack)` starts a request, and returns a function that waits for its response. The requests of
+    one connection run concurrently, because each may take a round of consensus.
+    """
     with contextlib.ExitStack() as stack:
         try:
-            for number in range(OPEN_MAX):
-                # A connection carries a limited number of streams.
-                if number % 100 == 0:
-                    channel = stack.enter_context(cluster.channel(ATTACKER))
-                open_one(channel, ATTACKER, stack)
+            for number in range(0, count, REQUESTS_PER_CONNECTION):
+                channel = stack.enter_context(cluster.channel(ATTACKER))
+                for wait in [begin(channel, ATTACKER, stack) for _ in range(REQUESTS_PER_CONNECTION)]:
+                    wait()
         except grpc.RpcError as error:
             expected = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
-            require(error.code() in expected, f"request {number} of the attacker failed with {reason(error)}")
+            require(error.code() in expected, f"after {number} requests, the attacker got {reason(error)}")
+        else:
+            require(count < OPEN_MAX, f"none of {count} requests was rejected")
         for user in (APPLICATION, "root"):
             try:
-                open_one(stack.enter_context(cluster.channel(user)), user, stack)
+                begin(stack.enter_context(cluster.channel(user)), user, stack)()
             except grpc.RpcError as error:
                 raise Failed(f"after {number} requests of the attacker, {user} got {reason(error)}") from None
 
@@ -120,7 +129,7 @@ def many_transactions(cluster):
         requests.put(kv_pb2.TxnRequest(begin=kv_pb2.TxnBegin()))
         responses = kv_pb2_grpc.KvStub(channel).Txn(iter(requests.get, None), timeout=cluster.timeout)
         stack.callback(requests.put, None)
-        next(responses)
+        return lambda: next(responses)
 
     open_until_rejected(cluster, begin)
 
@@ -130,9 +139,7 @@ def many_watches(cluster):
         request = watch_pb2.WatchRequest(start=f"{user}/w".encode(), end=f"{user}/x".encode())
         responses = watch_pb2_grpc.WatchesStub(channel).Watch(request, timeout=cluster.timeout)
         stack.callback(responses.cancel)
-        responses.initial_metadata()
-        if responses.done():
-            raise responses.exception()
+        return lambda: next(responses)
 
     open_until_rejected(cluster, watch)
 
@@ -140,9 +147,10 @@ def many_watches(cluster):
 def many_coordination_sessions(cluster):
     def create(channel, _user, _stack):
         request = coordination_pb2.CreateSessionRequest(ttl_ms=30_000)
-        coordination_pb2_grpc.SessionsStub(channel).Create(request, timeout=cluster.timeout)
+        return coordination_pb2_grpc.SessionsStub(channel).Create.future(request, timeout=cluster.timeout).result
 
-    open_until_rejected(cluster, create)
+    # A user's share is far larger. The simulator tests that limit.
+    open_until_rejected(cluster, create, count=3000)
 
 
 def many_sql_connections(cluster):
