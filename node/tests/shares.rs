@@ -9,10 +9,12 @@ use flotilla_node::run::ProcessMemory;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_proto::v1::watches_client::WatchesClient;
+use flotilla_security::tls::{ALPN_SQL, client_config, server_name};
 use futures::{StreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
+use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
@@ -20,7 +22,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use crate::sql::connect;
-use crate::test_node::secure::SecureNode;
+use crate::test_node::secure::{Certs, SecureNode};
 use crate::test_node::{TestNode, enable_sql, eventually, get, put, reason, soon, start_initialized};
 
 const MIB: usize = 1 << 20;
@@ -98,6 +100,20 @@ async fn one_user_leaves_requests_watches_and_connections_for_the_others() {
     }
     drop((open_watches, txns, sessions));
     node.server.node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn cancel_request_over_tls_ends_with_a_close_notify() {
+    let certs = Certs::create();
+    let server = certs.start(enable_sql).await;
+    let address = server.node.sql_address().unwrap();
+    let connector = TlsConnector::from(client_config(&certs.dir, None, ALPN_SQL).unwrap());
+    let socket = TcpStream::connect(address).await.unwrap();
+    let mut stream = connector.connect(server_name(&address.to_string()).unwrap(), socket).await.unwrap();
+    stream.write_all(b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x01\0\0\0\x02").await.unwrap();
+    stream.flush().await.unwrap();
+    assert_eq!(soon("the end of the connection", stream.read_to_end(&mut Vec::new())).await.unwrap(), 0);
+    server.node.stop().await.unwrap();
 }
 
 /// Starts a node on which one user may hold about 2.25 MiB of messages.

@@ -17,9 +17,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use thiserror::Error;
 
 /// A consumer may hold this many times what it leaves free.
@@ -166,10 +167,10 @@ impl Budget {
     /// Returns the share of `consumer`. This takes a lock, so keep the result for as long as a connection lasts.
     #[must_use]
     pub fn share(&self, consumer: &Consumer) -> Share {
-        if let Some(share) = self.0.accounts.read().unwrap_or_else(PoisonError::into_inner).by_consumer.get(consumer) {
+        if let Some(share) = self.0.accounts.read().by_consumer.get(consumer) {
             return share.clone();
         }
-        let mut accounts = self.0.accounts.write().unwrap_or_else(PoisonError::into_inner);
+        let mut accounts = self.0.accounts.write();
         if accounts.by_consumer.len() >= SWEEP_MIN.max(2 * accounts.swept) {
             accounts.by_consumer.retain(|_, share| Arc::strong_count(&share.0) > 1);
             accounts.swept = accounts.by_consumer.len();
@@ -225,9 +226,9 @@ impl Share {
     #[must_use]
     pub fn available_within(&self, pool_max: usize) -> usize {
         let (pool, held) = (self.0.pool(), self.held());
-        // The result is the highest `total - held` for which `total + total / HELD_PER_FREE` is at most `room`.
-        let room = pool.limit.min(pool_max).saturating_sub(pool.used().saturating_sub(held));
-        let total = room - room.saturating_add(1) / (HELD_PER_FREE + 1);
+        // The result is the highest `total - held` for which `total + total / HELD_PER_FREE` is at most `usable`.
+        let usable = pool.limit.min(pool_max).saturating_sub(pool.used().saturating_sub(held));
+        let total = usable - usable.saturating_add(1) / (HELD_PER_FREE + 1);
         total.saturating_sub(held)
     }
 
@@ -386,7 +387,7 @@ mod tests {
         let budget = Budget::new(1600);
         let _held = fill(&budget, &host(0));
         (1..=255).for_each(|n| drop(budget.share(&host(n))));
-        assert!(budget.0.accounts.read().unwrap().by_consumer.len() <= SWEEP_MIN);
+        assert!(budget.0.accounts.read().by_consumer.len() <= SWEEP_MIN);
         assert_eq!(budget.share(&host(0)).held(), 40);
     }
 

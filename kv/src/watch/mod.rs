@@ -124,7 +124,7 @@ impl Watch {
 
     /// Makes the cursor reach `timestamp` as soon as possible. Without changes, it otherwise advances once a second.
     pub fn request_resolved(&self, timestamp: Timestamp) {
-        self.with_subscription(|subscription| subscription.want(timestamp));
+        self.with_subscription(|subscription| subscription.request_resolved(self.id, timestamp));
     }
 
     /// Waits until the cursor can advance, and returns the changes that it passes. Keeps waiting while a range is

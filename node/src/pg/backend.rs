@@ -28,7 +28,7 @@ pub(super) fn connection_lost(cause: impl std::fmt::Display) -> SqlError {
 
 /// Returns the error for a message in either direction that does not fit into the user's share of the memory.
 pub(super) fn out_of_memory(what: &str) -> SqlError {
-    SqlError::new(SqlState::OUT_OF_MEMORY, format!("this user's share of the network buffers has no room for {what}"))
+    SqlError::new(SqlState::OUT_OF_MEMORY, format!("this user's share of the network buffers is too small for {what}"))
         .with_hint("Send or select less data at a time, retry later, or raise --request-memory.")
 }
 
@@ -117,8 +117,13 @@ impl Writer {
     /// Sends the error that ends the connection. The client may be gone, so failures are ignored.
     pub(super) async fn close(mut self, error: &SqlError) {
         if self.push(&response::ErrorResponse::new(fields("FATAL", error, ""))).is_ok() && self.flush().await.is_ok() {
-            let _ = self.stream.shutdown().await;
+            self.shut_down().await;
         }
+    }
+
+    /// Ends the connection in order, which with TLS sends `close_notify`. Failures are ignored.
+    pub(super) async fn shut_down(mut self) {
+        let _ = self.stream.shutdown().await;
     }
 
     pub(super) async fn flush_if_full(&mut self) -> Result<(), SqlError> {

@@ -37,12 +37,12 @@ pub(super) async fn run(server: Arc<Server>, buffers: Buffers, Connection { stre
     match handshake.run(is_encrypted, &closing).await {
         Ok(Some((session, principal))) => {
             control.set_handshake_done();
-            let Handshake { reader, input: buffer, mut writer, .. } = handshake;
-            let memory = buffers.client(&principal.consumer());
-            writer.charge_to(&memory);
-            connection::run(&server, session, principal, Input { reader, buffer, memory }, writer, &closing).await;
+            let Handshake { reader, input: buffer, writer, .. } = handshake;
+            let input = Input { reader, buffer, buffers, principal: principal.clone() };
+            connection::run(&server, session, principal, input, writer, &closing).await;
         }
-        Ok(None) => {}
+        // libpq reports a cancel request as failed if its TLS connection ends abruptly.
+        Ok(None) => handshake.writer.shut_down().await,
         Err(error) => handshake.writer.close(&error).await,
     }
 }
@@ -73,7 +73,7 @@ impl Handshake<'_> {
     ) -> Result<Option<(Session, Principal)>, SqlError> {
         let server = self.server;
         let mut parameters = match self.read(false).await?.into_startup()? {
-            // libpq sends these without TLS. The secret key is their only credential.
+            // libpq before version 17 sends these without TLS. The secret key is their only credential.
             Startup::Cancel { process_id, secret } => {
                 if let Some((engine, _)) = server.engine.get() {
                     server.cancel_limiter.cancel(engine.clone(), process_id, secret, self.control.info.remote).await;
@@ -105,7 +105,11 @@ impl Handshake<'_> {
         let database = parameters.remove("database").filter(|name| !name.is_empty()).unwrap_or_else(|| user.clone());
         let (settings, client_address) =
             (parameters.into_iter().collect(), Some(self.control.info.remote.ip().to_string()));
-        let login = Login { password_generation: principal.actor().generation, auditor: principal.auditor() };
+        let login = Login {
+            password_generation: principal.actor().generation,
+            is_insecure: !self.control.info.secure,
+            auditor: principal.auditor(),
+        };
         let options = ConnectOptions { user, login, database, settings, client_address, process_id, cancel_secret };
         let session = engine.connect(options).await?;
         self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;

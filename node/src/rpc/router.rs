@@ -91,7 +91,7 @@ impl GrpcRouter {
             let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
             let response = match services.begin_rpc(&request) {
                 Ok(rpc) => {
-                    let request = RequestBody::wrap(request.map(Body::new), Arc::clone(&rpc));
+                    let request = RequestBody::wrap(request, Arc::clone(&rpc));
                     let mut response = if is_kv_path(request.uri().path()) {
                         services.kv.clone().call(request).instrument(span).await?
                     } else {

@@ -40,15 +40,17 @@ pub struct ProcessMemory {
 }
 
 impl ProcessMemory {
-    /// Measures the anonymous resident memory of this process. That is all that the allocator and the thread stacks
-    /// occupy, and what the kernel cannot reclaim. Without /proc, it is taken to be zero.
+    /// Measures the resident memory of this process, which is taken to be zero without /proc. The pages of the program
+    /// count only up to an eighth of `limit`: the kernel can reclaim them, and they could fill a small budget alone.
     #[must_use]
     pub fn resident(limit: usize, purge: fn()) -> Self {
         let process =
             Process::myself().inspect_err(|error| tracing::warn!(%error, "cannot watch the memory in use")).ok();
         let used = move || {
             let pages = process.as_ref().and_then(|process| process.statm().ok());
-            pages.map_or(0, |pages| (pages.resident.saturating_sub(pages.shared) * procfs::page_size()) as usize)
+            let (resident, files) = pages.map_or((0, 0), |pages| (pages.resident, pages.shared));
+            let bytes = |pages: u64| (pages * procfs::page_size()) as usize;
+            bytes(resident.saturating_sub(files)) + bytes(files).min(limit / 8)
         };
         Self { limit, used: Box::new(used), purge }
     }

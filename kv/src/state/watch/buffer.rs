@@ -32,6 +32,12 @@ impl ChangeBuffer {
         self.changes.first_key_value().map(|(position, _)| position.timestamp)
     }
 
+    /// Returns whether there is a change above `after` and at or below `up_to`.
+    pub(crate) fn has_any_in(&self, after: Timestamp, up_to: Timestamp) -> bool {
+        let mut later = self.changes.range(WatchCursor::after(after)..);
+        later.next().is_some_and(|(position, _)| position.timestamp <= up_to)
+    }
+
     /// Removes the changes at or below `timestamp`.
     pub(crate) fn remove_through(&mut self, timestamp: Timestamp) {
         while let Some(first) = self.changes.first_entry().filter(|first| first.key().timestamp <= timestamp) {

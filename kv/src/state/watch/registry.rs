@@ -247,3 +247,16 @@ impl WatchRegistry {
 fn overloaded(queue: &'static str) -> KvError {
     KvError::Overloaded { queue: queue.into(), retry_after: MAINTENANCE_INTERVAL }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backlogs_of_one_user_leave_memory_for_those_of_others() {
+        let mut registry = WatchRegistry::new(WatchConfig::default());
+        let [alice, bob] = ["alice", "bob"].map(|user| Consumer::user(user, false));
+        let held: Vec<_> = std::iter::from_fn(|| registry.reserve_backlog(&alice).ok()).collect();
+        assert!(held.len() > 10 && registry.reserve_backlog(&bob).is_ok(), "{} backlogs", held.len());
+    }
+}

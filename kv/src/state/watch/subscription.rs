@@ -29,6 +29,8 @@ use super::{WatchBatch, WatchCursor};
 pub(crate) const RETENTION: Duration = Duration::from_secs(5);
 /// How far past its creation a watcher without a cursor may start, in order to avoid a read from storage.
 const START_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How far the frontier may move at the request of some watchers before all others are woken too.
+const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of segments that are located or read at a time.
 const JOBS_MAX: usize = 8;
 
@@ -137,6 +139,12 @@ pub(crate) struct Subscription {
     /// The highest timestamp that a watcher needs to be resolved.
     wanted: Timestamp,
     watchers: BTreeMap<WatcherId, Watcher>,
+    /// The watchers that wait for a timestamp that they have requested, or for their start.
+    requests: BTreeMap<WatcherId, Timestamp>,
+    /// The highest timestamp that was ever in `requests`.
+    requested: Timestamp,
+    /// The frontier when all watchers were last woken.
+    woken_at: Timestamp,
 }
 
 /// Watchers.
@@ -159,6 +167,7 @@ impl Subscription {
 
     pub(crate) fn remove_watcher(&mut self, id: WatcherId) {
         self.watchers.remove(&id);
+        self.requests.remove(&id);
     }
 
     pub(crate) fn has_watchers(&self) -> bool {
@@ -183,7 +192,25 @@ impl Subscription {
         self.watcher(id).waker = Some(waker.clone());
     }
 
+    /// Wakes the watchers after the frontier has moved from `before`. If it moved only at the request of some, and
+    /// passed no change, the others keep waiting. Opening a watch would otherwise cost work for all of its span.
+    fn wake_after_advance(&mut self, before: Timestamp) {
+        let Self { frontier, requests, watchers, .. } = self;
+        requests.retain(|id, requested| {
+            let watcher = watchers.get_mut(id).expect("a request is removed with its watcher");
+            if let Some(waker) = watcher.waker.take() {
+                waker.wake();
+            }
+            *requested > *frontier || watcher.resolved == Timestamp::MAX
+        });
+        let may_have_changes = self.buffer_start > before || self.changes.has_any_in(before, self.frontier);
+        if may_have_changes || before >= self.requested || self.frontier >= self.woken_at.plus(WAKE_INTERVAL) {
+            self.wake_watchers();
+        }
+    }
+
     fn wake_watchers(&mut self) {
+        self.woken_at = self.frontier;
         self.watchers.values_mut().filter_map(|watcher| watcher.waker.take()).for_each(Waker::wake);
     }
 
@@ -211,8 +238,16 @@ impl Subscription {
         self.watcher(id).backlog = Some(Box::new(backlog));
     }
 
+    /// Requests that the frontier reach `timestamp` as soon as possible, and that the watcher be woken until it has.
+    pub(crate) fn request_resolved(&mut self, id: WatcherId, timestamp: Timestamp) {
+        let requested = self.requests.entry(id).or_insert(timestamp);
+        *requested = timestamp.max(*requested);
+        self.requested = self.requested.max(timestamp);
+        self.want(timestamp);
+    }
+
     /// Requests that the frontier reach `timestamp` as soon as possible.
-    pub(crate) fn want(&mut self, timestamp: Timestamp) {
+    fn want(&mut self, timestamp: Timestamp) {
         self.wanted = self.wanted.max(timestamp);
     }
 
@@ -415,8 +450,8 @@ impl Subscription {
         let stores = self.stores.values().map(|progress| progress.resolved);
         let frontier = stores.chain(self.gaps.first().map(|(after, _)| *after)).min().unwrap_or_default();
         if frontier > self.frontier {
-            self.frontier = frontier;
-            self.wake_watchers();
+            let before = std::mem::replace(&mut self.frontier, frontier);
+            self.wake_after_advance(before);
         }
         for (store, progress) in &mut self.stores {
             if self.wanted > progress.requested.max(progress.resolved) {
@@ -431,5 +466,56 @@ impl Subscription {
             self.outputs.push(Output::Run(job));
         }
         std::mem::take(&mut self.outputs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::Wake;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct WakeCount(AtomicUsize);
+
+    impl Wake for WakeCount {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn opening_a_watch_wakes_no_other_watcher() {
+        let at = |milliseconds: u64| Timestamp::from_wall(milliseconds * 1_000_000);
+        let (store, segment, mut subscription) = (StoreId(1), SegmentId(1), Subscription::new(KeySpan::ALL, at(0)));
+        subscription.take_outputs();
+        subscription.on_located(segment, Location::Leaseholder(RangeId(1), store));
+        subscription.on_message(store, &FeedMessage::Started { segment, complete_above: at(0), history_start: at(0) });
+        let mut watchers: Vec<_> = (0..100).map(|_| subscription.add_watcher(Some(at(0)))).collect();
+        // Lets all watchers wait, resolves `time`, and returns the number of wake-ups.
+        let mut resolve = |time: Timestamp, opens_a_watch: bool| {
+            let count = Arc::new(WakeCount::default());
+            if opens_a_watch {
+                let id = subscription.add_watcher(None);
+                subscription.request_resolved(id, time);
+                watchers.push(id);
+            }
+            for id in &watchers {
+                subscription.wake_on_progress(*id, &Waker::from(Arc::clone(&count)));
+            }
+            subscription.on_message(store, &FeedMessage::Resolved(time));
+            subscription.take_outputs();
+            if opens_a_watch {
+                assert_eq!(subscription.start_at_present(watchers[watchers.len() - 1], time), Some(time));
+            }
+            count.0.load(Ordering::Relaxed)
+        };
+        assert_eq!(resolve(at(5000), false), 100);
+        // A watcher that has started is woken once more.
+        assert_eq!([5010, 5020, 5030].map(|time| resolve(at(time), true)), [1, 2, 2]);
+        assert_eq!(resolve(at(6000), true), 104, "requests must not keep idle cursors from advancing");
+        assert_eq!(resolve(at(6010), false), 104, "the store's periodic advance is for all watchers");
     }
 }

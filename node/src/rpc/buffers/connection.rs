@@ -15,8 +15,9 @@ use crate::rpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 
 /// The memory that is assumed for the state of an open RPC: its tasks, headers and initial buffers.
 const RPC_BYTES: usize = 16 << 10;
-/// The time that an evicted connection gets to send its errors before it is closed.
-const EVICTION_GRACE: Duration = Duration::from_millis(200);
+/// The time that an evicted connection gets to send its errors before it is closed. It is shorter than a round of
+/// the watchdog, which cancels no other consumer in the place of one that still holds its memory.
+const EVICTION_GRACE: Duration = Duration::from_millis(25);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// What the RPCs of one connection hold.
@@ -120,4 +121,23 @@ impl Drop for Rpc {
 /// Returns the error for a request on an evicted connection.
 pub(super) fn evicted() -> Status {
     overloaded("it is almost out of memory (--memory), and this connection holds much of it", RETRY_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rpc::AdmissionConfig;
+
+    #[test]
+    fn open_rpcs_of_one_user_or_of_strangers_leave_some_for_others() {
+        // This allows 1,600 open RPCs.
+        let config = AdmissionConfig { in_flight_max: 256, watchers_max: 64, ..AdmissionConfig::default() };
+        let connection = config.buffers().add_connection();
+        let stranger = Consumer::Unauthenticated([10, 0, 0, 1].into());
+        let fill = |consumer: Consumer| std::iter::from_fn(|| connection.begin_rpc(&consumer).ok()).collect::<Vec<_>>();
+        let open = [stranger, Consumer::user("alice", false), Consumer::user("bob", false)].map(fill);
+        assert_eq!(open.each_ref().map(Vec::len), [40, 1200, 240]);
+        drop(open);
+        assert_eq!(connection.bytes(), 0);
+    }
 }

@@ -2,7 +2,8 @@
 //!
 //! An empty element of a repeated field takes two bytes on the wire and hundreds in a vector, so the encoded size says
 //! little. prost has no limit of its own. This module walks the encoded message without allocating, and adds up the
-//! elements. It takes the types from the descriptors of the public API, so new RPCs and fields are covered.
+//! sizes of the vectors and strings. The message types come from the protobuf descriptors of the public API, so new
+//! RPCs and fields are covered.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -40,12 +41,14 @@ pub(super) enum Rejected {
 }
 
 impl Method {
-    /// Returns the RPC at `path`, or `None` if it belongs to the health or reflection service.
+    /// Returns the RPC at `path`, or `None` if the public API has no such RPC, as for health checks and reflection.
     pub(super) fn at(path: &str) -> Option<Self> {
         SCHEMA.methods.get(path).copied()
     }
 
-    /// Returns an upper bound on the bytes that decoding `request` allocates. Stops as soon as that exceeds `max`.
+    /// Returns an upper bound on the bytes that decoding `request` allocates. Fails with `TooLarge` as soon as the
+    /// bound exceeds `max`, and with `Malformed` if `request` cannot be parsed, is nested too deeply or contains a
+    /// protobuf group.
     pub(super) fn decoded_bytes(self, request: &[u8], max: usize) -> Result<usize, Rejected> {
         let mut left = max;
         SCHEMA.walk(self.request, request, 0, &mut left).map(|()| max - left)
@@ -53,7 +56,7 @@ impl Method {
 }
 
 struct Schema {
-    /// The fields of each message type, by number.
+    /// The fields of each message type, indexed by field number.
     messages: Vec<Vec<Option<Field>>>,
     methods: HashMap<String, Method>,
 }
@@ -100,19 +103,20 @@ impl<'a> Types<'a> {
         }
     }
 
-    /// Returns an upper bound on the size of the Rust type of a value. No message may contain itself, except in a
-    /// repeated field.
-    fn size(&self, kind: Kind) -> usize {
+    /// Returns an upper bound on the size of the Rust type of a value. The recursion does not end if a message contains
+    /// itself other than through a repeated field.
+    fn size(&self, kind: Kind, depth: usize) -> usize {
         let message = match kind {
             Kind::Number => return WORD_BYTES,
             Kind::Bytes | Kind::String => return HANDLE_BYTES,
             Kind::Message(index) => self.all[index],
         };
+        assert!(depth < DEPTH_MAX, "{} contains itself in a singular field, which is not supported", message.name());
         // An optional field is described as a `oneof` with one member.
         let (mut plain, mut oneofs) = (0, vec![0; message.oneof_decl.len()]);
         for field in &message.field {
             let kind = self.kind(field);
-            let size = if field.label() == Label::Repeated { HANDLE_BYTES } else { self.size(kind) };
+            let size = if field.label() == Label::Repeated { HANDLE_BYTES } else { self.size(kind, depth + 1) };
             match field.oneof_index.and_then(|index| oneofs.get_mut(usize::try_from(index).ok()?)) {
                 Some(largest) => *largest = (size + WORD_BYTES).max(*largest),
                 None if matches!(kind, Kind::Message(_)) => plain += size + WORD_BYTES,
@@ -126,7 +130,7 @@ impl<'a> Types<'a> {
         let mut fields = Vec::new();
         for field in &message.field {
             let (number, kind) = (field.number().unsigned_abs() as usize, self.kind(field));
-            let element_bytes = if field.label() == Label::Repeated { self.size(kind) } else { 0 };
+            let element_bytes = if field.label() == Label::Repeated { self.size(kind, 0) } else { 0 };
             fields.resize(fields.len().max(number + 1), None);
             fields[number] = Some(Field { kind, element_bytes });
         }
@@ -170,7 +174,8 @@ impl Schema {
             input = rest;
             let number = key >> 3;
             let Some(Some(Field { kind, element_bytes })) = self.messages[message].get(number) else { continue };
-            // A vector starts with space for four elements, and then doubles. A packed number takes a byte or more.
+            // A vector starts with space for four elements and then doubles, so count two slots per element, and two
+            // more at the start of each run of one field. A packed field has at most one number per byte.
             let elements = if matches!(kind, Kind::Number) { length.max(1) } else { 1 };
             let slots = 2 * elements + if std::mem::replace(&mut previous, number) == number { 0 } else { 2 };
             let copied = if matches!(kind, Kind::String) { length.next_multiple_of(WORD_BYTES) } else { 0 };

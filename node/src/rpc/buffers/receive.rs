@@ -9,6 +9,9 @@
 //! A message for which there is no memory fails its RPC. It cannot wait instead: waiting streams would use up the
 //! connection's flow-control window, and block the streams that hold the memory.
 //!
+//! While a handler does not read its stream, h2 buffers up to one flow-control window of it. The handler must call
+//! [`Messages::pause`] then, which counts that window as soon as any data is waiting.
+//!
 //! A client stream may be idle between messages for any time. Within a message, and until the end of any other request,
 //! the client must send [`PIECE_BYTES`] per stall timeout.
 
@@ -24,16 +27,16 @@ use flotilla_proto::reason::Reason;
 use flotilla_types::budget::Consumer;
 use futures::Stream;
 use hyper::Request;
-use hyper::body::{Body as _, Frame};
+use hyper::body::{Body as _, Frame, Incoming};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::connection::evicted;
 use super::decoded::{Method, Rejected};
 use super::{ClientMemory, Reservation, Rpc, TINY_REQUEST_BYTES, exhausted};
+use crate::rpc::STREAM_WINDOW;
 use crate::rpc::status::{error_status, internal};
 
 /// A gRPC message begins with a compression flag and its length, as a big-endian `u32`.
@@ -55,8 +58,8 @@ pub(crate) struct Decoded<M> {
 }
 
 /// Splits the body of a request into messages.
-struct Receiver {
-    body: Body,
+struct Receiver<B = Incoming> {
+    body: B,
     rpc: Arc<Rpc>,
     /// `None` for the health and reflection services, whose requests have no repeated fields.
     method: Option<Method>,
@@ -67,6 +70,8 @@ struct Receiver {
     /// The incomplete message with its prefix, and its memory.
     partial: Vec<u8>,
     memory: Reservation,
+    /// Covers the data that h2 may hold, from a pause until the stream has been read to its last frame.
+    window: Option<Reservation>,
     /// The start of the wait for the next piece, and the number of bytes that have arrived since.
     waiting: Option<(Instant, usize)>,
     timer: Option<Pin<Box<Sleep>>>,
@@ -75,8 +80,8 @@ struct Receiver {
     is_unread: bool,
 }
 
-impl Receiver {
-    fn new(path: &str, body: Body, rpc: Arc<Rpc>) -> Self {
+impl<B> Receiver<B> {
+    fn new(path: &str, body: B, rpc: Arc<Rpc>) -> Self {
         let (method, memory) = (Method::at(path), &rpc.memory);
         let is_open = method.is_none() || matches!(memory.consumer(), Consumer::Unauthenticated(_));
         Self {
@@ -87,34 +92,12 @@ impl Receiver {
             input: Bytes::new(),
             partial: Vec::new(),
             memory: memory.reservation(),
+            window: None,
             waiting: None,
             timer: None,
             evicted: None,
             is_unread: false,
             rpc,
-        }
-    }
-
-    /// Returns the next message, with its prefix.
-    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Decoded<Bytes>>, Status>> {
-        loop {
-            if let Some(message) = self.take_message()? {
-                self.set_unread(self.is_stream);
-                self.waiting = None;
-                return Poll::Ready(self.admit(message).map(Some));
-            }
-            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-                self.set_unread(false);
-                return self.poll_interrupted(context).map(Err);
-            };
-            let Some(frame) = frame.transpose()? else {
-                self.set_unread(false);
-                let truncated = || error_status(Reason::Invalid, "the request ends in the middle of a message");
-                return Poll::Ready(if self.partial.is_empty() { Ok(None) } else { Err(truncated()) });
-            };
-            self.input = frame.into_data().unwrap_or_default();
-            let waiting = self.waiting.map(|(since, arrived)| (since, arrived + self.input.len()));
-            self.waiting = waiting.filter(|(_, arrived)| *arrived < PIECE_BYTES);
         }
     }
 
@@ -180,9 +163,12 @@ impl Receiver {
     /// Returns an error once the client has stalled or its connection is evicted. Call it while no data is available.
     fn poll_interrupted(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let client = &self.rpc.memory;
-        let eviction = self.evicted.get_or_insert_with(|| Box::pin(client.0.usage.evicted.clone().cancelled_owned()));
-        if eviction.as_mut().poll(context).is_ready() {
-            return Poll::Ready(evicted());
+        // A single request often waits for its first frame, and holds nothing that is worth this allocation then.
+        if self.is_stream || self.memory.bytes() > 0 {
+            let listen = || Box::pin(client.0.usage.evicted.clone().cancelled_owned());
+            if self.evicted.get_or_insert_with(listen).as_mut().poll(context).is_ready() {
+                return Poll::Ready(evicted());
+            }
         }
         if self.is_stream && self.partial.is_empty() {
             return Poll::Pending;
@@ -209,10 +195,62 @@ impl Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Receiver {
+    /// Reserves a window if data is waiting, and otherwise wakes the task when some arrives. Returns false if the
+    /// stream has ended.
+    fn pause(&mut self, context: &mut Context<'_>) -> Result<bool, Status> {
+        while self.window.is_none() {
+            if !self.input.is_empty() {
+                let mut window = self.rpc.memory.reservation();
+                if !window.try_hold(STREAM_WINDOW as usize) {
+                    return Err(exhausted());
+                }
+                self.window = Some(window);
+                break;
+            }
+            match Pin::new(&mut self.body).poll_frame(context) {
+                Poll::Pending => break,
+                Poll::Ready(Some(Ok(frame))) => self.input = frame.into_data().unwrap_or_default(),
+                Poll::Ready(Some(Err(error))) => return Err(Status::from_error(error.into())),
+                Poll::Ready(None) => return if self.partial.is_empty() { Ok(false) } else { Err(truncated()) },
+            }
+            self.waiting = None;
+        }
+        Ok(true)
+    }
+
+    /// Returns the next message, with its prefix.
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Decoded<Bytes>>, Status>> {
+        loop {
+            if let Some(message) = self.take_message()? {
+                self.set_unread(self.is_stream);
+                self.waiting = None;
+                return Poll::Ready(self.admit(message).map(Some));
+            }
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+                self.set_unread(false);
+                self.window = None;
+                return self.poll_interrupted(context).map(Err);
+            };
+            let Some(frame) = frame.transpose().map_err(|error| Status::from_error(error.into()))? else {
+                self.set_unread(false);
+                return Poll::Ready(if self.partial.is_empty() { Ok(None) } else { Err(truncated()) });
+            };
+            self.input = frame.into_data().unwrap_or_default();
+            let waiting = self.waiting.map(|(since, arrived)| (since, arrived + self.input.len()));
+            self.waiting = waiting.filter(|(_, arrived)| *arrived < PIECE_BYTES);
+        }
+    }
+}
+
+impl<B> Drop for Receiver<B> {
     fn drop(&mut self) {
         self.set_unread(false);
     }
+}
+
+fn truncated() -> Status {
+    error_status(Reason::Invalid, "the request ends in the middle of a message")
 }
 
 fn rejection(rejected: Rejected) -> Status {
@@ -241,7 +279,7 @@ struct OwnReceiver(Arc<Mutex<Option<Receiver>>>);
 
 impl RequestBody {
     /// Wraps the body of `request`, and adds `rpc` to its extensions.
-    pub(crate) fn wrap(request: Request<Body>, rpc: Arc<Rpc>) -> Request<Self> {
+    pub(crate) fn wrap(request: Request<Incoming>, rpc: Arc<Rpc>) -> Request<Self> {
         let (mut head, body) = request.into_parts();
         let receiver = Receiver::new(head.uri.path(), body, Arc::clone(&rpc));
         head.extensions.insert(rpc);
@@ -275,6 +313,8 @@ impl hyper::body::Body for RequestBody {
 /// The decoded messages of an RPC that has a stream of requests. It ends after an error, and if the client cancels.
 pub(crate) struct Messages<M> {
     receiver: Option<Receiver>,
+    /// The error that has ended the stream during a pause, until it is returned.
+    error: Option<Status>,
     pub(crate) memory: ClientMemory,
     message: PhantomData<fn() -> M>,
 }
@@ -284,7 +324,19 @@ impl<M> Messages<M> {
     pub(crate) fn of(request: &tonic::Request<tonic::Streaming<M>>) -> Result<Self, Status> {
         let receiver = request.extensions().get::<OwnReceiver>().and_then(|own| own.0.lock().take());
         let receiver = receiver.ok_or_else(|| internal("a stream of requests has no receiver"))?;
-        Ok(Self { memory: receiver.rpc.memory.clone(), receiver: Some(receiver), message: PhantomData })
+        Ok(Self { memory: receiver.rpc.memory.clone(), receiver: Some(receiver), error: None, message: PhantomData })
+    }
+
+    /// Counts the data that arrives while the handler does not read. Call it in each poll during that time. If the user
+    /// has no memory for the data, it is discarded, and the next read fails with `OVERLOADED`.
+    pub(crate) fn pause(&mut self, context: &mut Context<'_>) {
+        let Some(receiver) = &mut self.receiver else { return };
+        match receiver.pause(context) {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(status) => self.error = Some(status).filter(|status| status.code() != Code::Cancelled),
+        }
+        self.receiver = None;
     }
 }
 
@@ -292,6 +344,9 @@ impl<M: prost::Message + Default> Stream for Messages<M> {
     type Item = Result<Decoded<M>, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(status) = self.error.take() {
+            return Poll::Ready(Some(Err(status)));
+        }
         let Some(receiver) = &mut self.receiver else { return Poll::Ready(None) };
         let decode = |Decoded { message, bytes, memory, is_admitted }: Decoded<Bytes>| {
             let invalid = |error| error_status(Reason::Invalid, &format!("cannot decode the request: {error}"));
@@ -317,9 +372,9 @@ mod tests {
         AdmissionConfig { in_flight_bytes_max: 32 * MIB, ..AdmissionConfig::default() }.buffers()
     }
 
-    fn receiver(buffers: &Buffers, method: &str, user: &str) -> Receiver {
+    fn receiver(buffers: &Buffers, method: &str, user: &str) -> Receiver<()> {
         let rpc = buffers.add_connection().begin_rpc(&Consumer::user(user, false)).unwrap();
-        Receiver::new(&format!("/flotilla.v1.Kv/{method}"), Body::empty(), rpc)
+        Receiver::new(&format!("/flotilla.v1.Kv/{method}"), (), rpc)
     }
 
     /// Returns a message that consists of an unknown field with `length` bytes.
@@ -330,7 +385,7 @@ mod tests {
         [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
     }
 
-    fn feed(receiver: &mut Receiver, data: Bytes) -> Result<Option<Decoded<Bytes>>, Status> {
+    fn feed(receiver: &mut Receiver<()>, data: Bytes) -> Result<Option<Decoded<Bytes>>, Status> {
         receiver.input = data;
         receiver.take_message()?.map(|message| receiver.admit(message)).transpose()
     }

@@ -28,7 +28,8 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, StreamOperation, StreamResponse};
 use flotilla_types::milliseconds;
-use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt, TakeUntil};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -145,7 +146,7 @@ struct Inbound {
     slots: StreamSlots,
     principal: Principal,
     memory: ClientMemory,
-    requests: BoxStream<'static, Result<Decoded<v1::StreamRequest>, Status>>,
+    requests: TakeUntil<Messages<v1::StreamRequest>, BoxFuture<'static, ()>>,
     queued: Option<Queued>,
     /// Leader hints to send with the next response.
     leaders: Vec<v1::RangeLeader>,
@@ -195,12 +196,15 @@ fn responses(
     principal: Principal,
     requests: Messages<v1::StreamRequest>,
 ) -> impl FnMut(&mut Context<'_>, bool) -> Poll<Option<Result<StreamResponse, Status>>> {
-    let stop = admission.stop.clone().cancelled_owned();
+    let (stop, credential_ended) = (admission.stop.clone(), principal.credential_ended());
+    let must_end: BoxFuture<'static, ()> = Box::pin(async move {
+        stop.run_until_cancelled(credential_ended).await;
+    });
     let mut inbound = Inbound {
         slots: StreamSlots::new(admission.clone(), requests.memory.consumer()),
         memory: requests.memory.clone(),
         admission: Arc::new(admission),
-        requests: requests.take_until(stop).take_until(principal.credential_ended()).boxed(),
+        requests: requests.take_until(must_end),
         principal,
         queued: None,
         leaders: Vec::new(),
@@ -228,6 +232,9 @@ fn responses(
                     (seq, operation_id, method, received_at, reply)
                 });
             }
+        }
+        if !may_start || running.len() >= limit.count {
+            inbound.requests.get_mut().pause(context);
         }
         let (mut finished, mut size, now) = (0, 0, Instant::now());
         while size < RESPONSE_TARGET_BYTES

@@ -8,8 +8,9 @@
 //! because it may hold locks or uncommitted writes there.
 
 use std::collections::VecDeque;
-use std::future::pending;
+use std::future::poll_fn;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -146,7 +147,11 @@ impl Steps {
             self.bytes += bytes;
             self.buffered.push_back((bytes, next));
         }
-        pending().await
+        poll_fn(|context| {
+            self.stream.pause(context);
+            Poll::Pending
+        })
+        .await
     }
 }
 
