@@ -52,10 +52,10 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
             .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));
     }
-    let mut copies = Copies::default();
+    let (mut copies, mut lists) = (Copies::default(), ConstantLists::default());
     let bytes = |token: &ScanToken| {
         let (count, text_bytes) = (copies.of_next(token.token()), token.end.abs_diff(token.start) as usize);
-        let node_bytes = count.saturating_mul(nodes(token.token()) * size_of::<Node>());
+        let node_bytes = count.saturating_mul(lists.nodes(token.token()) * size_of::<Node>());
         node_bytes.saturating_add((count - 1).saturating_mul(TEXT_COPIES * text_bytes))
     };
     Ok(tokens.iter().map(bytes).fold(0, usize::saturating_add))
@@ -122,6 +122,34 @@ impl Copies {
     }
 }
 
+/// Recognizes the constants after `IN` and `VALUES`, of which clients send long lists.
+#[derive(Default)]
+struct ConstantLists {
+    /// Whether only constants, commas and parentheses have followed one of these keywords.
+    follows_keyword: bool,
+    /// Whether the last parenthesis was an opening one.
+    is_open: bool,
+}
+
+impl ConstantLists {
+    /// Like [`nodes`], but such a constant needs only its place in a list, which is at least half full.
+    const fn nodes(&mut self, token: Token) -> usize {
+        match token {
+            Token::InP | Token::Values => (self.follows_keyword, self.is_open) = (true, false),
+            Token::Ascii40 => self.is_open = true,
+            Token::Ascii41 => self.is_open = false,
+            Token::Ascii44 => {}
+            Token::Iconst | Token::Fconst | Token::Sconst | Token::Param | Token::NullP
+                if self.follows_keyword && self.is_open =>
+            {
+                return 2;
+            }
+            _ => self.follows_keyword = false,
+        }
+        nodes(token)
+    }
+}
+
 /// Returns the number of words and symbols, including those within strings.
 fn tokens_max(sql: &str) -> usize {
     let (mut count, mut is_in_word) = (0, false);
@@ -139,7 +167,9 @@ const fn nodes(token: Token) -> usize {
     match token {
         Close | Comma | Dot | Semicolon | Token::SqlComment | Token::CComment => 0,
         Token::Iconst | Token::Fconst | Token::Sconst | Token::Param | Token::NullP => 3,
-        Open => 4,
+        // Each operand has been counted as an item of a select list, which covers a part of the operator's nodes.
+        Token::And | Token::Or => 2,
+        Open | Token::Ascii60 | Token::Ascii61 | Token::Ascii62 => 4,
         _ => WORD_NODES,
     }
 }

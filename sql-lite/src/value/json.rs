@@ -1,7 +1,6 @@
 //! The values of `jsonb`, and the validation of `json`, which is kept as text.
 //!
-//! `serde_json` checks the syntax and splits each array or object into the texts of its members. Numbers are then
-//! parsed as `numeric`, so they keep all their digits.
+//! `serde_json` checks the syntax and decodes strings. Numbers are parsed as `numeric`, so they keep all their digits.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -26,13 +25,14 @@ pub(crate) enum Json {
 }
 
 impl Json {
-    /// Maximum nesting of arrays and objects. It bounds recursion, and how often parsing passes over the same text.
+    /// Maximum nesting of arrays and objects. It bounds recursion.
     pub(crate) const DEPTH_MAX: usize = 128;
 
     /// Parses the input of `jsonb`. Of several members with the same key, the last is kept.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         check_shape(text)?;
-        Parser::default().value(deserialize(text)?, 0)
+        Self::validate(text)?;
+        Parser { rest: text, number_steps: 0 }.value(0)
     }
 
     /// Checks the input of `json`.
@@ -123,8 +123,8 @@ impl PartialOrd for Json {
     }
 }
 
-/// Fails if parsing `text` would take too much memory or time. A part takes many times more memory than its text, and
-/// the parser passes over each byte once for each array or object around it.
+/// Fails if the value of `text` would take too much memory or time. A part takes many times more memory than its text,
+/// and a function that descends into the value may pass over it once for each array or object around it.
 fn check_shape(text: &str) -> Result<()> {
     const PARTS_MAX: usize = 1 << 20;
     const SCANNED_BYTES_MAX: usize = 128 << 20;
@@ -158,38 +158,77 @@ fn deserialize<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     })
 }
 
-#[derive(Default)]
-struct Parser {
+/// Builds a value in one pass over a text whose syntax has been checked.
+struct Parser<'a> {
+    rest: &'a str,
     /// The work for the numbers so far, which is at least their length when written out. That of `1e100000` is large.
     number_steps: usize,
 }
 
-impl Parser {
-    fn value(&mut self, raw: &RawValue, depth: usize) -> Result<Json> {
-        let text = raw.get();
-        Ok(match text.as_bytes().first() {
+impl<'a> Parser<'a> {
+    fn value(&mut self, depth: usize) -> Result<Json> {
+        let token = self.token();
+        self.value_from(token, depth)
+    }
+
+    /// Reads the value that begins with `token`.
+    fn value_from(&mut self, token: &str, depth: usize) -> Result<Json> {
+        Ok(match token.as_bytes().first() {
             Some(b'[' | b'{') if depth == Json::DEPTH_MAX => return Err(too_deep()),
-            Some(b'[') => {
-                let elements = deserialize::<Vec<&RawValue>>(text)?.into_iter();
-                Json::Array(elements.map(|element| self.value(element, depth + 1)).collect::<Result<_>>()?)
-            }
-            Some(b'{') => self.object(text, depth)?,
-            Some(b'"') => Json::String(check_string(deserialize(text)?)?),
+            Some(b'[') => self.array(depth)?,
+            Some(b'{') => self.object(depth)?,
+            Some(b'"') => Json::String(check_string(deserialize(token)?)?),
             Some(b't') => Json::Bool(true),
             Some(b'f') => Json::Bool(false),
             Some(b'n') => Json::Null,
-            _ => Json::Number(self.number(text)?),
+            _ => Json::Number(self.number(token)?),
         })
     }
 
-    fn object(&mut self, text: &str, depth: usize) -> Result<Json> {
-        let mut members = Vec::new();
-        for (key, value) in deserialize::<BTreeMap<String, &RawValue>>(text)? {
-            members.push((check_string(key)?, self.value(value, depth + 1)?));
+    fn array(&mut self, depth: usize) -> Result<Json> {
+        let mut elements = Vec::new();
+        while let Some(token) = self.token_in_container() {
+            elements.push(self.value_from(token, depth + 1)?);
         }
+        Ok(Json::Array(elements))
+    }
+
+    fn object(&mut self, depth: usize) -> Result<Json> {
+        let mut members = BTreeMap::new();
+        while let Some(key) = self.token_in_container() {
+            members.insert(check_string(deserialize(key)?)?, self.value(depth + 1)?);
+        }
+        let mut members: Vec<_> = members.into_iter().collect();
         // The sort is stable, so keys of one length stay in the order of their bytes.
         members.sort_by_key(|(key, _)| key.len());
         Ok(Json::Object(members))
+    }
+
+    /// Returns the next token, or `None` if it ends an array or an object.
+    fn token_in_container(&mut self) -> Option<&'a str> {
+        Some(self.token()).filter(|token| !matches!(*token, "]" | "}"))
+    }
+
+    /// Returns the next bracket or scalar. It skips commas and colons.
+    fn token(&mut self) -> &'a str {
+        const SEPARATORS: &[u8] = b" \t\r\n,:";
+        let text = &self.rest[self.rest.bytes().take_while(|byte| SEPARATORS.contains(byte)).count()..];
+        let length = match text.as_bytes().first() {
+            Some(b'[' | b']' | b'{' | b'}') => 1,
+            Some(b'"') => {
+                let mut is_escaped = false;
+                let is_end = |byte: u8| {
+                    let was_escaped = is_escaped;
+                    is_escaped = byte == b'\\' && !was_escaped;
+                    byte == b'"' && !was_escaped
+                };
+                text.bytes().skip(1).position(is_end).map_or(text.len(), |position| position + 2)
+            }
+            _ => text.bytes().take_while(|byte| !SEPARATORS.contains(byte) && !b"]}".contains(byte)).count(),
+        };
+        let (token, rest) = text.split_at(length);
+        self.rest = rest;
+        token
     }
 
     fn number(&mut self, text: &str) -> Result<Numeric> {

@@ -49,6 +49,13 @@ fn short_inputs_cannot_build_huge_values() {
 }
 
 #[test]
+fn jsonb_input_is_split_at_the_right_places() {
+    let text = r#" { "bb" : [ ], "a":1, "a":[1.50,{},"]\\",true,null], "é\",:":{"x":-1e1} } "#;
+    let expected = r#"{"a": [1.50, {}, "]\\", true, null], "bb": [], "é\",:": {"x": -10}}"#;
+    assert_eq!(Json::parse(text).unwrap().to_string(), expected);
+}
+
+#[test]
 fn arrays_that_could_not_be_read_back_are_rejected() {
     let empty = from_text("[0:-1]={}", Type::INT4.array(), &DefaultFormat);
     assert_eq!(empty.unwrap_err().state, SqlState::ARRAY_SUBSCRIPT_ERROR);

@@ -159,7 +159,7 @@ impl JobContext {
             let mut job = before.clone();
             job.checkpoint = checkpoint.or(job.checkpoint);
             if job.checkpoint != before.checkpoint {
-                job.failed_owners.clear();
+                job.checkpoint_epoch = job.epoch;
             }
             job.progress = progress.unwrap_or(job.progress);
             job.cancel_forbidden |= forbids_cancel;

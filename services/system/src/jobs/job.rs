@@ -160,10 +160,13 @@ pub struct Job {
     pub epoch: u64,
     /// Whether the job has begun work that it cannot undo.
     pub cancel_forbidden: bool,
-    /// The epochs of the consecutive owners that have failed: their leases expired before they had stored a checkpoint
-    /// or run the job for a long time. A node removes its own epoch if it was only cut off, or shut down in order.
+    /// The epochs of the consecutive owners that have failed: their leases expired before they had run the job for a
+    /// long time. A node removes its own epoch if it was only cut off, or shut down in order.
     #[serde(default)]
     pub failed_owners: Vec<u64>,
+    /// The epoch of the last owner that changed the checkpoint.
+    #[serde(default)]
+    pub checkpoint_epoch: u64,
     /// If the job was paused because too many owners had failed, the state in which it continues.
     #[serde(default)]
     pub paused_from: Option<JobState>,
@@ -187,6 +190,7 @@ impl Job {
             epoch: 0,
             cancel_forbidden: false,
             failed_owners: Vec::new(),
+            checkpoint_epoch: 0,
             paused_from: None,
         }
     }
@@ -233,12 +237,15 @@ impl Job {
         self.paused_from.is_some()
     }
 
-    /// Records that the owner of the expired lease has failed. Pauses the job if that makes `failures_max` failures.
+    /// Records that the owner of the expired lease has failed. Pauses the job if that makes `failures_max` failures
+    /// since the last checkpoint. Progress suggests that the job is not the cause, so three times as many are allowed
+    /// in all.
     pub(super) fn record_owner_failure(&mut self, failures_max: u32) {
         let Some(Lease { node, .. }) = self.lease else { return };
         self.failed_owners.push(self.epoch);
         let failures = self.failed_owners.len() as u64;
-        if failures >= u64::from(failures_max) {
+        let since_checkpoint = self.failed_owners.iter().filter(|epoch| **epoch >= self.checkpoint_epoch).count();
+        if since_checkpoint as u64 >= u64::from(failures_max) || failures >= 3 * u64::from(failures_max) {
             let count = counted(failures, "owner");
             self.progress.status =
                 format!("{count} in a row failed while running the job, last node {}; resume or cancel it", node.0);
@@ -369,6 +376,20 @@ mod tests {
         // The job has no lease now, as after an orderly shutdown of its owner.
         job.record_owner_failure(1);
         assert!(job.is_adoptable(0));
+    }
+
+    #[test]
+    fn a_job_that_makes_progress_is_paused_after_more_failures() {
+        let mut job = running();
+        for _ in 0..5 {
+            job.checkpoint_epoch = job.epoch;
+            job.record_owner_failure(2);
+            assert!(!job.is_paused_after_failures());
+            job.adopt(LEASE, 10);
+        }
+        job.checkpoint_epoch = job.epoch;
+        job.record_owner_failure(2);
+        assert!(job.is_paused_after_failures());
     }
 
     #[test]

@@ -33,7 +33,8 @@ pub struct RunnerConfig {
     /// kinds together, long index builds could keep a drain from starting.
     pub running_max: usize,
     /// The number of [`Job::failed_owners`] at which this node pauses a job instead of adopting it. A job that crashes
-    /// its node would otherwise crash every node in turn, for ever.
+    /// its node would otherwise crash every node in turn, for ever. The limit is three times as high for a job that
+    /// keeps storing checkpoints.
     pub owner_failures_max: u32,
 }
 

@@ -41,7 +41,6 @@ fn large_values_are_charged_wherever_a_statement_keeps_them() {
             format!("SELECT max(length(v)) FROM ({}) u", numbered(100, " UNION ALL ", |_| "SELECT v FROM t".into())),
             format!("EXECUTE p ({})", list(large, 100)),
             "INSERT INTO g (k) VALUES (1)".to_owned(),
-            "INSERT INTO u SELECT generate_series(1, 100) ON CONFLICT DO NOTHING".to_owned(),
             nested("WITH w AS (UPDATE t SET (k, v) = (", ")) SELECT 1"),
         ];
         for text in &statements {
@@ -49,6 +48,10 @@ fn large_values_are_charged_wherever_a_statement_keeps_them() {
             let state = result.map_err(|error| error.state.code());
             assert!(state == Err("53200") && peak < 32 * MIB, "{state:?} after {peak} bytes: {text:.100}");
         }
+        // The few keys that fit into the memory are then rejected as too long.
+        let insert = "INSERT INTO u SELECT generate_series(1, 100) ON CONFLICT DO NOTHING";
+        let (state, peak) = peak_growth(|| sql.error(&a, insert));
+        assert!(state == "54000" && peak < 32 * MIB, "{state} after {peak} bytes");
         // A value counts only while it is in use, and only once in the first container that keeps it.
         assert_eq!(sql.run(&a, &format!("SELECT count(*) FROM generate_series(1, 50) WHERE {large} <> ''")), ["50"]);
         let sorted = "SELECT g, repeat('x', 100000) x FROM generate_series(1, 30) g ORDER BY x, -g OFFSET 0";
