@@ -176,10 +176,26 @@ class Bank:
             self.clients[0].kv.Transact(timeout=60, success=puts)
 
 
+def create_teller(cluster):
+    """Creates a user with a password. Only a secure cluster accepts one, so this restarts with TLS and back."""
+    certs = create_certificates(cluster.stores, ["root"])
+    password = cluster.stores / "password"
+    password.write_text(PASSWORD)
+    restart_with(cluster, FLOTILLA_CERTS_DIR=str(certs))
+    create = ("user", "create", "teller", "--if-not-exists", "--password-file", password, "--certs-dir", certs)
+    command = [BINARY, *create, "--host", cluster.addresses[0]]
+    cluster.wait("the user to be created", lambda: subprocess.run(command, capture_output=True).returncode == 0)
+    for node in cluster.nodes:
+        del node.settings["FLOTILLA_CERTS_DIR"]
+    restart_with(cluster)
+    for node in cluster.nodes:
+        node.wait_until_serving()
+        cluster.wait_for_sql(node)
+
+
 def back_up_under_load(source):
     """Takes a full and an incremental backup. Returns a time between them, and the end of the second."""
-    with source.sql() as connection:
-        connection.execute(f"CREATE USER teller PASSWORD '{PASSWORD}'")
+    create_teller(source)
     source.command("grant", "read", "--prefix", "bank/", "--to", "teller")
     with Bank(source) as bank:
         bank.write_filler()

@@ -27,7 +27,7 @@ use super::frontend::{Request, Target, tag, violation};
 use super::input::{Input, Received};
 use crate::auth::Principal;
 use crate::listener::Stream;
-use crate::rpc::Reservation;
+use crate::rpc::{Buffers, Reservation};
 
 /// The length up to which the reason in a `CopyFail` message is repeated in the error, in bytes.
 const COPY_FAIL_BYTES_MAX: usize = 4 << 10;
@@ -45,7 +45,16 @@ pub(super) async fn run(
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
     let transport = Transport { writer, batches, frames: VecDeque::new(), copy_memory: None };
-    let mut connection = Connection { server, session, transport, skips_to_sync: false, is_ready: true };
+    let mut connection = Connection {
+        server,
+        session,
+        transport,
+        principal: principal.clone(),
+        buffers: input.buffers.clone(),
+        was_admin: None,
+        skips_to_sync: false,
+        is_ready: true,
+    };
     let drain_expired = async {
         closing.cancelled().await;
         tokio::time::sleep(server.config.drain_timeout).await;
@@ -155,6 +164,10 @@ struct Connection<'a> {
     server: &'a Server,
     session: Session,
     transport: Transport,
+    principal: Principal,
+    buffers: Buffers,
+    /// Whether the output is charged to an administrator, or `None` before the first request.
+    was_admin: Option<bool>,
     /// Set after an error in the extended protocol, which requires that requests are discarded until the next `Sync`.
     skips_to_sync: bool,
     /// False from an extended-protocol message until the next `ReadyForQuery`. An implicit transaction may be open
@@ -163,6 +176,14 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
+    /// Charges the output to the share that the user's current roles give.
+    fn follow_roles(&mut self) {
+        let is_admin = self.principal.privileges().is_ok_and(|privileges| privileges.is_admin());
+        if self.was_admin.replace(is_admin) != Some(is_admin) {
+            self.transport.writer.charge_to(&self.buffers.client(&self.principal.consumer()));
+        }
+    }
+
     /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
     async fn serve(&mut self, closing: &CancellationToken) -> Result<(), SqlError> {
         let cancel = self.session.cancel_handle();
@@ -181,6 +202,7 @@ impl Connection<'_> {
                 frame = self.transport.next() => frame?,
                 Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
             };
+            self.follow_roles();
             match frame.tag {
                 tag::TERMINATE => return Ok(()),
                 tag::SYNC => {

@@ -12,7 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use super::backend::{connection_lost, out_of_memory};
 use super::frontend::{Frame, MESSAGE_BYTES_MAX, frame_bytes, split_frame, tag};
-use crate::rpc::{ClientMemory, Reservation};
+use crate::auth::Principal;
+use crate::rpc::{Buffers, Reservation};
 
 /// The size of a read from the socket. Larger messages are counted.
 const READ_BYTES: usize = 16 << 10;
@@ -45,7 +46,9 @@ pub(super) struct Input<R> {
     pub(super) reader: R,
     /// The bytes that have been read, but are not part of a message yet.
     pub(super) buffer: BytesMut,
-    pub(super) memory: ClientMemory,
+    pub(super) buffers: Buffers,
+    /// Its current roles decide from which share a large message is taken.
+    pub(super) principal: Principal,
 }
 
 impl<R: AsyncRead + Unpin> Input<R> {
@@ -76,7 +79,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
     /// Reads the message at the start of the buffer, whose body has `length` bytes.
     async fn read_large(&mut self, length: usize, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
         let tag = self.buffer.split_to(HEADER_BYTES)[0];
-        let (mut body, mut memory, mut missing) = (Some(Vec::new()), self.memory.reservation(), length);
+        let client = self.buffers.client(&self.principal.consumer());
+        let (mut body, mut memory, mut missing) = (Some(Vec::new()), client.reservation(), length);
         // The start of the wait for the next piece, and the number of bytes that were missing then.
         let mut waiting = (Instant::now(), missing);
         loop {
@@ -94,7 +98,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
             if waiting.1 - missing >= PIECE_BYTES {
                 waiting = (Instant::now(), missing);
             }
-            timeout(self.memory.check_interval(), self.read()).await.unwrap_or(Ok(()))?;
+            timeout(client.check_interval(), self.read()).await.unwrap_or(Ok(()))?;
             let (limit, arrived) = (memory.stall_timeout(), waiting.1 - missing + self.buffer.len());
             if length > UNTIMED_BYTES_MAX && arrived < PIECE_BYTES.min(waiting.1) && waiting.0.elapsed() >= limit {
                 let message = format!("terminating connection because a large message was incomplete for {limit:?}");

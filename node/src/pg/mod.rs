@@ -218,4 +218,9 @@ impl Roles for CachedRoles {
             self.0.refresh().await;
         })
     }
+
+    fn admit_own_change(&self, user: &str) -> Result<(), SqlError> {
+        let counted = self.0.own_changes.admit(user, std::time::Instant::now());
+        counted.map_err(|text| SqlError::new(SqlState::INSUFFICIENT_RESOURCES, text))
+    }
 }

@@ -18,7 +18,7 @@ use flotilla_system::auth::{self, Catalog};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::{POLL_INTERVAL, READ_TIMEOUT, STARTUP_POLL_INTERVAL};
+use super::{OwnChanges, POLL_INTERVAL, READ_TIMEOUT, STARTUP_POLL_INTERVAL};
 
 /// Minimum time from the start of one read to the start of the next. It bounds the load that rejected requests can put
 /// on the system range.
@@ -35,6 +35,8 @@ pub struct CatalogCache {
     /// The number of reads that have begun.
     begun: AtomicU64,
     last_read: watch::Sender<Read>,
+    /// Limits the changes to the catalog that users without the role `admin` make.
+    pub(crate) own_changes: OwnChanges,
 }
 
 /// A finished attempt to read the catalog.
@@ -55,6 +57,7 @@ impl CatalogCache {
             wanted: Notify::new(),
             begun: AtomicU64::new(0),
             last_read: watch::Sender::default(),
+            own_changes: OwnChanges::default(),
         })
     }
 

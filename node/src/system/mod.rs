@@ -8,6 +8,7 @@
 
 mod catalog;
 mod lifecycle;
+mod own_changes;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::catalog::CatalogCache;
 pub use self::lifecycle::NodeLifecycle;
+pub(crate) use self::own_changes::OwnChanges;
 use crate::store::StoreHandle;
 
 /// Interval between reads of the settings.

@@ -49,6 +49,7 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
 
     grpc_and_sql_have_the_same_rules_for_users(&cluster, &root).await;
     changes_of_a_user_reach_open_sessions(&cluster, &root).await;
+    changes_of_the_own_password_are_limited(&cluster, &root).await;
     failed_grpc_logins_throttle_sql_logins(&cluster).await;
 }
 
@@ -84,6 +85,19 @@ async fn changes_of_a_user_reach_open_sessions(cluster: &SecureNode, root: &Clie
     root.batch_execute("DROP USER bob").await.unwrap();
     let ended = soon("the end of the session", connection).await.unwrap();
     assert_eq!(ended.unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
+}
+
+async fn changes_of_the_own_password_are_limited(cluster: &SecureNode, root: &Client) {
+    root.batch_execute("CREATE USER carl PASSWORD 'a password'").await.unwrap();
+    let (carl, _connection) = connect(cluster, "carl", None, "a password").await.unwrap();
+    for _ in 0..100 {
+        // A change that succeeded would end the session. This one fails after it has been counted.
+        let error = carl.batch_execute("ALTER USER carl PASSWORD 'SCRAM-SHA-256$'").await.unwrap_err();
+        if error.code() == Some(&SqlState::INSUFFICIENT_RESOURCES) {
+            return;
+        }
+    }
+    panic!("the SQL port does not limit changes of a user's own password");
 }
 
 async fn failed_grpc_logins_throttle_sql_logins(cluster: &SecureNode) {

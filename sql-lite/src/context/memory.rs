@@ -21,7 +21,8 @@ use crate::value::Datum;
 
 /// A reservation takes memory from its budget in multiples of this, so that most rows touch no shared counter.
 const GRANULE_BYTES: usize = 4 << 10;
-/// The same for the initial size of a reservation. A session can keep thousands of small ones that never grow.
+/// The initial size of a reservation is a multiple of this. A session can keep thousands of small reservations that
+/// never grow.
 const INITIAL_GRANULE_BYTES: usize = 512;
 
 /// The memory of a node's SQL layer. Clones share the state.
@@ -41,7 +42,7 @@ pub(crate) struct JobMemory {
     is_evicted: AtomicBool,
 }
 
-/// The memory of a descriptor in the node's cache.
+/// The reservation for a descriptor in the node's catalog cache. Dropping it releases the memory.
 pub(crate) struct CachedDescriptor {
     memory: budget::Reservation,
     catalog_bytes: Arc<AtomicUsize>,
@@ -53,7 +54,7 @@ impl Drop for CachedDescriptor {
     }
 }
 
-/// Returns the party that pays for the objects of the role `owner`.
+/// Returns the consumer that is charged for the objects of the role `owner`.
 pub(crate) fn owner_consumer(owner: &str) -> Consumer {
     Consumer::user(owner, [ROOT, ADMIN].contains(&owner))
 }
@@ -69,18 +70,18 @@ impl NodeMemory {
         self.budget.used().saturating_sub(self.catalog_bytes.load(Ordering::Relaxed) + job_bytes)
     }
 
-    /// Charges a descriptor of the latest catalog to its owner. This cannot be refused, because no statement can run
-    /// without that catalog. An owner who is over their share cannot change descriptors any further.
+    /// Charges a descriptor of the latest catalog to its owner. The charge is never rejected, because no statement can
+    /// run without that catalog. An owner who is over their share cannot change descriptors any further.
     pub(crate) fn charge_current_descriptor(&self, owner: &str, bytes: usize) -> CachedDescriptor {
         let mut memory = self.budget.share(&owner_consumer(owner)).reservation();
         memory.resize(bytes);
         self.cached(memory)
     }
 
-    /// Charges a descriptor of an older catalog to the node, since any user may have asked for it.
+    /// Charges a descriptor of an older catalog version to one common share, since any user may have requested it.
     pub(crate) fn charge_old_descriptor(&self, bytes: usize) -> Result<CachedDescriptor> {
-        // Not `Consumer::Node`, whose small reservations would use up the administrators' reserve. No role has this
-        // name.
+        // The share belongs to the empty user name, which no role has. With `Consumer::Node`, these small reservations
+        // could use up the administrators' reserve.
         let memory = self.budget.share(&Consumer::user("", false)).try_reserve(bytes).map_err(exhausted)?;
         Ok(self.cached(memory))
     }
@@ -130,8 +131,8 @@ fn exhausted(cause: Exhausted) -> SqlError {
     )
 }
 
-/// Grows the reservation of a job. A step that needs little fails with SQLSTATE 53000 instead of 53200, so that the job
-/// waits for the memory that others hold, and only fails if it needs much itself.
+/// Grows the reservation of a job. If the memory is not available, a step that needs at most a quarter of the pool
+/// fails with SQLSTATE 53000, and the job retries it. A larger step fails with 53200, which fails the job.
 fn grow_for_job(memory: &mut budget::Reservation, bytes: usize) -> Result<()> {
     memory.try_grow(bytes).map_err(|cause| {
         if memory.amount().saturating_add(bytes) > memory.share().pool_limit() / 4 {
@@ -157,7 +158,7 @@ struct Account {
 #[derive(Debug)]
 enum Kind {
     /// Everything that a session holds. It is one reservation, because only a small reservation may use the
-    /// administrators' reserve: a session that has filled the memory cannot take that too.
+    /// administrators' reserve: a session that has filled the common pool cannot also take the reserve.
     Total(Mutex<budget::Reservation>),
     /// Everything that a step of a job holds.
     Job(Mutex<budget::Reservation>),
@@ -237,11 +238,21 @@ impl MemoryBudget {
         Self(Arc::new(Account { kind, limit, used, peak, values: Mutex::default() }))
     }
 
-    /// Returns the party whose share this budget belongs to.
+    /// Returns the consumer whose share this budget belongs to.
     pub(crate) fn consumer(&self) -> Consumer {
         match &self.0.kind {
             Kind::Total(reservation) | Kind::Job(reservation) => reservation.lock().share().consumer().clone(),
             Kind::Session(parent) | Kind::Statement(parent) => parent.consumer(),
+        }
+    }
+
+    /// Moves everything that a session holds to `share`, even if that exceeds it.
+    pub(crate) fn move_to(&self, share: &Share) {
+        if let Kind::Total(reservation) = &self.0.kind {
+            let mut reservation = reservation.lock();
+            let amount = reservation.amount();
+            *reservation = share.reservation();
+            reservation.resize(amount);
         }
     }
 
@@ -270,7 +281,8 @@ impl MemoryBudget {
         if may_be_large(value) { self.add_value(&mut self.0.values.lock(), value) } else { Ok(()) }
     }
 
-    /// Frees the tracked values that are no longer in use. That otherwise happens only when more memory is needed.
+    /// Frees the tracked values that are no longer in use. That otherwise happens only when the tracked values have
+    /// grown, or when a charge to this budget fails.
     pub(crate) fn release_unused(&self) {
         self.sweep(&mut self.0.values.lock());
     }
@@ -332,7 +344,8 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
-    /// Accounts for `bytes` more. Fails with SQLSTATE 53200, and changes nothing, if a budget would be exceeded.
+    /// Adds `bytes` to the reservation. If a budget would be exceeded, leaves the reservation unchanged and fails with
+    /// SQLSTATE 53200, or for a job as [`grow_for_job`] describes.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
         self.grow_in_steps(bytes, GRANULE_BYTES)
     }
@@ -351,8 +364,9 @@ impl Reservation {
         Ok(())
     }
 
-    /// Accounts for keeping `values` in a container. The first container that keeps a tracked value gets it for free.
-    /// Later ones pay in full although the value is shared, so that the budget also bounds the work of sorting.
+    /// Accounts for keeping `values` in a container. The first container that keeps a tracked value is not charged for
+    /// it, because the budget already counts the value. Later containers are charged in full although the value is
+    /// shared, so that the budget also bounds the work of sorting.
     pub(crate) fn hold(&mut self, values: &[Datum]) -> Result<()> {
         let (mut bytes, mut tracked_bytes) = (0, 0);
         for value in values {

@@ -24,6 +24,8 @@ use crate::schema::{Descriptor, Header, PUBLIC_ROLE, Privilege, Snapshot, Snapsh
 pub struct Login {
     /// The generation of the password with which the user logged in, or `None` if no password was used.
     pub password_generation: Option<u64>,
+    /// Whether the node runs without TLS, and therefore accepts no passwords.
+    pub is_insecure: bool,
     /// Writes the client's lines of the audit log.
     pub auditor: Auditor,
 }

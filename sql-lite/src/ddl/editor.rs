@@ -33,6 +33,8 @@ pub(super) struct Editor<'a> {
     pub(super) audit: Details,
     /// The session's `Login::password_generation`.
     pub(super) password_generation: Option<u64>,
+    /// The session's `Login::is_insecure`.
+    pub(super) is_insecure: bool,
 }
 
 impl<'a> Editor<'a> {
@@ -45,7 +47,17 @@ impl<'a> Editor<'a> {
         let mut context = context.clone();
         context.env.snapshot = context.catalog.snapshot();
         let (result, audit) = (DdlResult::default(), Details::default());
-        Self { context, services, allocations, position, new_table: None, result, audit, password_generation: None }
+        Self {
+            context,
+            services,
+            allocations,
+            position,
+            new_table: None,
+            result,
+            audit,
+            password_generation: None,
+            is_insecure: false,
+        }
     }
 
     pub(super) const fn env(&self) -> &Environment {

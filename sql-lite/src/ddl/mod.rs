@@ -47,6 +47,9 @@ use crate::parse::{Ast, Extension};
 use crate::schema::{Descriptor, Table};
 use crate::value::Datum;
 
+/// Counts a user's change to their own account, and fails if there were too many.
+pub(crate) type AdmitOwnChange = dyn Fn(&str) -> Result<()> + Send + Sync;
+
 /// The node's services that schema changes use.
 #[derive(Clone)]
 pub(crate) struct DdlServices {
@@ -55,6 +58,7 @@ pub(crate) struct DdlServices {
     pub(crate) range_ids: Arc<RangeIds>,
     /// Lists the cluster's stores, against which a placement policy is checked.
     pub(crate) stores: Arc<dyn Fn() -> Vec<(StoreId, Locality)> + Send + Sync>,
+    pub(crate) admit_own_change: Arc<AdmitOwnChange>,
 }
 
 /// Runs the utility statements of one transaction that do not concern only the session: DDL, TRUNCATE, GRANT, COMMENT,
@@ -139,6 +143,7 @@ impl SchemaChanges {
         let action = action.map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
         editor.audit = action.as_ref().map(|action| action.details().clone()).unwrap_or_default();
         editor.password_generation = login.password_generation;
+        editor.is_insecure = login.is_insecure;
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {
             Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await,

@@ -58,7 +58,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) 
     let (mut password, mut member_of) = (None, BTreeSet::new());
     for option in tree::options(&statement.options)? {
         match (option.defname.as_str(), tree::child(&option.arg).ok()) {
-            ("password", _) => password = verifier(option)?,
+            ("password", _) => password = verifier(editor, option)?,
             ("canlogin", _) => login = is_enabled(option)?,
             ("superuser", _) => member_of.extend(is_enabled(option)?.then(|| ADMIN.to_owned())),
             ("addroleto", Some(NodeEnum::List(roles))) => {
@@ -85,12 +85,15 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
     if sets_password {
         let change = Change::SetPassword { user: name.clone(), password: Some(Verifier::unmatchable()) };
         editor.env().roles.check_actor(actor(editor), &change).map_err(change_error)?;
+        if !editor.is_member(ADMIN) {
+            (editor.services.admit_own_change)(&editor.env().user)?;
+        }
     } else {
         editor.check_admin("alter role")?;
     }
     for option in options {
         match option.defname.as_str() {
-            "password" => changes.push(Change::SetPassword { user: name.clone(), password: verifier(option)? }),
+            "password" => changes.push(Change::SetPassword { user: name.clone(), password: verifier(editor, option)? }),
             "superuser" => changes.push(membership(is_enabled(option)?, ADMIN, &name)),
             "canlogin" if is_enabled(option)? == can_log_in(editor, &name) => {}
             _ => check_default(option)?,
@@ -166,8 +169,14 @@ fn password(option: &DefElem) -> Option<String> {
     tree::option_text(option).ok().filter(|text| !text.is_empty())
 }
 
-fn verifier(option: &DefElem) -> Result<Option<Verifier>> {
+fn verifier(editor: &Editor<'_>, option: &DefElem) -> Result<Option<Verifier>> {
     let Some(text) = password(option) else { return Ok(None) };
+    if editor.is_insecure {
+        return Err(error!(
+            OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "passwords require TLS, and this node runs with --insecure"
+        ));
+    }
     let is_md5 = text.strip_prefix("md5").is_some_and(|hash| hash.len() == 32);
     tree::reject(&[(is_md5 || text.starts_with("SCRAM-SHA-256$"), "a password that is already hashed")])?;
     let password = Password::new(text).map_err(|error| error!(INVALID_PARAMETER_VALUE, "{error}"))?;

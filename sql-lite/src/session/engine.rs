@@ -51,6 +51,13 @@ pub trait Roles: Send + Sync + 'static {
     fn current(&self) -> Arc<auth::Catalog>;
     /// Reads them again, after a statement has changed them. A failure is ignored, because the node also polls.
     fn refresh(&self, deadline: Duration) -> BoxFuture<'_, ()>;
+    /// Counts a change of their own password by a user who is not an administrator. By default there is no limit.
+    ///
+    /// # Errors
+    /// Fails if the user has made too many changes, through any interface.
+    fn admit_own_change(&self, _user: &str) -> Result<(), SqlError> {
+        Ok(())
+    }
 }
 
 /// What an [`Engine`] needs from its node.
@@ -117,11 +124,13 @@ impl Engine {
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
         let EngineServices { router, roles, jobs, events, range_ids, stores } = services;
         let memory = NodeMemory::new(config.memory_bytes);
+        let limited = Arc::clone(&roles);
+        let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));
         Self(Arc::new(NodeState {
             catalog: Catalog::new(router.clone(), memory.clone()),
             router,
             roles,
-            ddl: DdlServices { jobs, events, range_ids, stores },
+            ddl: DdlServices { jobs, events, range_ids, stores, admit_own_change },
             memory,
             release_thread: config.release_thread,
             statistics: Statistics::default(),

@@ -184,6 +184,7 @@ impl Session {
 
     /// Returns the reported settings that have changed since the last call, for `ParameterStatus` messages.
     pub fn take_changed_settings(&mut self) -> Vec<(String, String)> {
+        self.shared.follow_roles();
         let current = self.shared.current_settings();
         let before = self.reported.replace(Arc::clone(&current));
         if before.as_ref().is_some_and(|before| Arc::ptr_eq(before, &current)) {
@@ -351,6 +352,7 @@ impl Session {
     fn begin_message(&self) -> (Arc<Shared>, Option<Duration>) {
         let shared = Arc::clone(&self.shared);
         shared.cancel.reset();
+        shared.follow_roles();
         shared.activity.lock().statement_time = shared.node.wall_time();
         let deadline = shared.current_settings().statement_timeout.map(|timeout| shared.node.now() + timeout);
         (shared, deadline)

@@ -109,6 +109,7 @@ pub(super) struct Request<'a> {
 impl<'a> Request<'a> {
     pub(super) fn new(session: &Arc<Shared>, client: Option<&'a mut dyn Client>) -> Self {
         session.cancel.reset();
+        session.follow_roles();
         let mut request = Self {
             outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
             usage: Usage::default(),

@@ -19,6 +19,8 @@ pub(super) struct SessionSettings {
     lasting: Arc<Settings>,
     /// The values in effect, including those of `SET LOCAL`.
     current: Arc<Settings>,
+    /// The value of `is_superuser` in all of them.
+    is_admin: bool,
 }
 
 impl SessionSettings {
@@ -34,7 +36,7 @@ impl SessionSettings {
             settings.set(&name, &value)?;
         }
         let initial = Arc::new(settings);
-        Ok(Self { lasting: Arc::clone(&initial), current: Arc::clone(&initial), initial })
+        Ok(Self { lasting: Arc::clone(&initial), current: Arc::clone(&initial), initial, is_admin })
     }
 
     pub(super) const fn current(&self) -> &Arc<Settings> {
@@ -76,6 +78,14 @@ impl SessionSettings {
         }
         self.current = Arc::new(current);
         Ok(())
+    }
+
+    pub(super) fn set_admin(&mut self, is_admin: bool) {
+        if std::mem::replace(&mut self.is_admin, is_admin) != is_admin {
+            for settings in [&mut self.initial, &mut self.lasting, &mut self.current] {
+                Arc::make_mut(settings).set_admin(is_admin);
+            }
+        }
     }
 
     pub(super) fn set_modes(&mut self, modes: TransactionModes) {

@@ -103,6 +103,15 @@ impl Shared {
         }
     }
 
+    /// Updates `is_superuser` and the session's share of the memory, if the user has gained or lost the role `admin`.
+    pub(super) fn follow_roles(&self) {
+        let is_admin = self.node.is_admin(&self.user);
+        self.settings.lock().set_admin(is_admin);
+        if self.total_memory.consumer().is_privileged() != is_admin {
+            self.total_memory.move_to(&self.node.memory.budget.share(&Consumer::user(&self.user, is_admin)));
+        }
+    }
+
     /// Returns the settings that are in effect.
     pub(super) fn current_settings(&self) -> Arc<Settings> {
         Arc::clone(self.settings.lock().current())

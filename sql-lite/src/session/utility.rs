@@ -13,7 +13,7 @@ use super::transaction::{SqlTransaction, needs_block, resolve_as_of};
 use crate::context::{Environment, Settings, unknown_setting};
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Deferral, Oid};
+use crate::schema::{Deferral, Oid, Privilege};
 use crate::value::Type;
 
 /// Returns the options in a list.
@@ -119,6 +119,10 @@ fn constraints_named(name: &RangeVar, env: &Environment) -> Result<Vec<(Oid, boo
     let schemas =
         if schemaname.is_empty() { env.search_path() } else { vec![env.schema_id(schemaname).ok_or_else(no_schema)?] };
     for schema in schemas {
+        // The search path holds only schemas that the user may use.
+        if let Some(descriptor) = env.snapshot.get(schema).filter(|_| !schemaname.is_empty()) {
+            env.check_privilege(&env.user, descriptor, Privilege::Usage)?;
+        }
         let mut found = Vec::new();
         for table in env.snapshot.children(schema).filter_map(|id| env.snapshot.table(id)) {
             let keys = table.foreign_keys.iter().filter(|key| key.name == *relname);

@@ -5,7 +5,6 @@
 
 mod hashing;
 mod login;
-mod own_changes;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -20,12 +19,12 @@ use tonic::{Request, Response, Status};
 
 use self::hashing::HashingPool;
 use self::login::Logins;
-use self::own_changes::OwnChanges;
 use super::admin::protect::parse_span;
 use super::admission::{Admission, Admitted};
-use super::status::{error_status, internal, system_status};
+use super::status::{error_status, internal, retryable_status, system_status};
 use crate::auth::{Principal, audit};
 use crate::listener::ConnectionInfo;
+use crate::system::OwnChanges;
 
 /// Size limit of a request, in bytes: enough for a span of two long keys. `Login` is open to everybody.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -39,13 +38,12 @@ pub(crate) struct AuthService {
     /// Hashes new passwords. It is separate from the pool for logins, so that a flood of those cannot keep an
     /// administrator from changing a password.
     hashing: HashingPool,
-    own_changes: OwnChanges,
 }
 
 impl AuthService {
     pub(crate) fn new(admission: Admission) -> Self {
         let logins = Logins::new(Arc::clone(admission.context.login_throttle()));
-        Self { admission, logins, hashing: HashingPool::new(), own_changes: OwnChanges::default() }
+        Self { admission, logins, hashing: HashingPool::new() }
     }
 
     /// Derives the verifier of the new password that `request` contains, if any.
@@ -75,7 +73,8 @@ impl AuthService {
         // Any user can change their own account, which must not fill a nearly full disk.
         let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
         if !is_admin {
-            self.own_changes.admit(actor.user, Instant::now())?;
+            let counted = context.catalog().own_changes.admit(actor.user, Instant::now());
+            counted.map_err(|text| retryable_status(Reason::Overloaded, &text, OwnChanges::WINDOW))?;
         }
         let router =
             if is_admin { admitted.router.clone() } else { admitted.router.for_user(admitted.principal.user()) };

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum number of replaced keys that are still accepted. An invalid token costs one HMAC for each.
 const RETIRED_KEYS_MAX: usize = 8;
-/// Maximum number of tokens that are revoked individually. They take about 35 KiB.
+/// Maximum number of tokens that are revoked individually. That many entries take about 35 KiB.
 const LOGOUTS_MAX: usize = 1024;
 /// A logout is remembered for this many seconds after its token has expired, for nodes whose clocks are behind.
 const CLOCK_MARGIN_SECONDS: u64 = 300;
@@ -26,16 +26,17 @@ pub(super) struct Tokens {
     signing_key: Option<TokenKey>,
     /// The keys that have signed before, oldest first, each with the time from which it is rejected.
     retired: Vec<(TokenKey, u64)>,
-    /// By user.
+    /// The revoked tokens, by user name.
     logouts: BTreeMap<String, Logouts>,
 }
 
 /// The revoked tokens of one user.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Logouts {
-    /// The expiry and the nonce of each.
+    /// The expiry and the nonce of each revoked token.
     tokens: BTreeSet<(u64, u64)>,
-    /// All tokens that expire until this time are revoked too. It stands for entries that `tokens` had no space for.
+    /// All of the user's tokens that expire at or before this time are revoked too. This replaces the entries that were
+    /// evicted from `tokens` to stay within `LOGOUTS_MAX`.
     all_until: u64,
 }
 
@@ -56,19 +57,28 @@ impl Tokens {
         // Without a grace period the keys are deleted, so that the result depends on no clock.
         self.retired.retain(|(_, until)| *until > seconds(now));
         self.retired.drain(..self.retired.len().saturating_sub(RETIRED_KEYS_MAX));
+        if self.retired.is_empty() {
+            // No earlier token is valid, and `all_until` must not reject the new ones.
+            self.logouts.clear();
+        }
     }
 
-    /// Revokes the token of `claims`, and returns whether it was not revoked before.
+    /// Revokes the token of `claims`, and returns true. Returns false if `claims` has no token, or if the token was
+    /// already logged out, or if it expires later than any token that a node has issued.
     pub(super) fn log_out(&mut self, claims: &Claims, now: SystemTime) -> bool {
         let Some(token) = claims.token.filter(|_| !self.is_logged_out(claims)) else { return false };
+        // Such a token was forged with a stolen key. As `all_until`, its expiry would lock the user out for ever.
+        if seconds(claims.expires) > seconds(now) + TOKEN_LIFETIME.as_secs() + CLOCK_MARGIN_SECONDS {
+            return false;
+        }
         let horizon = seconds(now).saturating_sub(CLOCK_MARGIN_SECONDS);
         self.logouts.retain(|_, logouts| {
             logouts.tokens.retain(|(expires, _)| *expires > horizon);
             logouts.all_until > horizon || !logouts.tokens.is_empty()
         });
         self.logouts.entry(claims.user.clone()).or_default().tokens.insert((seconds(claims.expires), token.nonce));
-        // A logout must not fail or be forgotten for lack of space. Revoking more tokens than requested is safe, and
-        // it affects the user who takes the most space.
+        // A logout must not fail or be forgotten for lack of space. Revoking more tokens than requested is safe, so the
+        // user with the most entries has the oldest one replaced by `all_until`.
         if self.logouts.values().map(|logouts| logouts.tokens.len()).sum::<usize>() > LOGOUTS_MAX
             && let Some(largest) = self.logouts.values_mut().max_by_key(|logouts| logouts.tokens.len())
             && let Some((expires, _)) = largest.tokens.pop_first()
@@ -78,14 +88,16 @@ impl Tokens {
         true
     }
 
-    /// Checks the signature and the expiry of `token`. The caller must also call [`Self::check`].
+    /// Checks the signature and the expiry of `token`. The caller must also call [`Self::check`], which rejects
+    /// logged-out tokens and keys whose grace period has ended.
     pub(super) fn verify(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
         let keys = self.signing_key.iter().chain(self.retired.iter().map(|(key, _)| key));
         let mut results = keys.map(|key| key.verify(token, now));
         results.find(|result| !matches!(result, Err(TokenError::Invalid))).unwrap_or(Err(TokenError::Invalid))
     }
 
-    /// Returns `Revoked` if the token of `claims` was logged out, or if its key is not accepted at `now`.
+    /// Returns `Revoked` if the token of `claims` was logged out, or if its key is not accepted at `now`. Claims
+    /// without a token, such as those of a SQL session, always pass.
     pub(super) fn check(&self, claims: &Claims, now: SystemTime) -> Result<(), TokenError> {
         let Some(token) = claims.token else { return Ok(()) };
         let has_valid_key = self.signing_key.as_ref().is_some_and(|key| key.id() == token.key)
@@ -154,6 +166,20 @@ mod tests {
 
         (0..2 * RETIRED_KEYS_MAX).for_each(|_| tokens.rotate_key(at(130), TOKEN_LIFETIME));
         assert_eq!(tokens.retired.len(), RETIRED_KEYS_MAX);
+    }
+
+    #[test]
+    fn forged_logouts_do_not_lock_a_user_out_for_ever() {
+        let mut tokens = with_key();
+        for (expires, is_locked_out) in [(1 << 40, false), (3600, true)] {
+            for _ in 0..=LOGOUTS_MAX {
+                let forged = log_in(&tokens, "ann", expires);
+                tokens.log_out(&forged, at(0));
+            }
+            assert_eq!(is_accepted(&tokens, &sign(&tokens, "ann", 3600), 0), !is_locked_out, "{expires}");
+        }
+        tokens.rotate_key(at(0), Duration::ZERO);
+        assert!(is_accepted(&tokens, &sign(&tokens, "ann", 3600), 0));
     }
 
     #[test]

@@ -88,8 +88,13 @@ impl Settings {
     pub(crate) fn for_user(user: &str, is_admin: bool) -> Self {
         let mut settings = Self::default();
         settings.changed.insert_mut("session_authorization".to_owned(), user.to_owned());
-        settings.changed.insert_mut("is_superuser".to_owned(), kind::on_off(is_admin).to_owned());
+        settings.set_admin(is_admin);
         settings
+    }
+
+    /// Sets `is_superuser`, which no statement can.
+    pub(crate) fn set_admin(&mut self, is_admin: bool) {
+        self.changed.insert_mut("is_superuser".to_owned(), kind::on_off(is_admin).to_owned());
     }
 
     /// Returns what `SHOW name` prints, or `None` if there is no such setting.

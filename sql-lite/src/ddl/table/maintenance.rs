@@ -31,6 +31,8 @@ fn truncated_tables(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result
     let mut tables = Vec::new();
     for name in nodes!(statement.relations, RangeVar)? {
         let id = editor.named_table(name)?.header.id;
+        // Before the errors and notices below, which name other tables.
+        editor.check_privilege(id, Privilege::Truncate)?;
         if !tables.contains(&id) {
             tables.push(id);
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use flotilla_sql_lite::{ConnectOptions, Login};
+
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 
 /// Returns a cluster with the table `t`, a session of `root`, and one of the user `ann`.
@@ -241,5 +243,33 @@ fn only_an_identity_column_uses_its_sequence_without_a_privilege() {
         for call in ["nextval('u_k_seq')", "currval('u_k_seq')", "lastval()"] {
             assert_eq!(sql.error(&ann, &format!("SELECT {call}")), "42501", "{call}");
         }
+    });
+}
+
+#[test]
+fn a_denial_precedes_errors_that_describe_the_schema() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "CREATE TABLE child (k int REFERENCES t)");
+        sql.run(&root, "CREATE SCHEMA hidden; CREATE TABLE hidden.u (k int PRIMARY KEY)");
+        for statement in
+            ["TRUNCATE t", "SET CONSTRAINTS hidden.u_pkey IMMEDIATE", "SET CONSTRAINTS hidden.missing IMMEDIATE"]
+        {
+            assert_eq!(sql.error(&ann, statement), "42501", "{statement}");
+        }
+    });
+}
+
+#[test]
+fn an_insecure_node_accepts_no_password() {
+    with_stack(|| {
+        let (mut sql, _root, _ann) = with_user();
+        let login = Login { is_insecure: true, ..Login::default() };
+        let (user, database) = ("root".to_owned(), "flotilla".to_owned());
+        let root = sql.connect_with(1, ConnectOptions { user, login, database, ..ConnectOptions::default() }).unwrap();
+        for statement in ["CREATE USER bob PASSWORD 'secret'", "ALTER USER ann PASSWORD 'secret'"] {
+            assert_eq!(sql.error(&root, statement), "55000", "{statement}");
+        }
+        sql.run(&root, "ALTER USER ann PASSWORD NULL");
     });
 }

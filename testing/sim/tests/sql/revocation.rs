@@ -158,3 +158,17 @@ fn the_transaction_of_an_administrator_does_not_keep_the_privileges_of_other_own
         }
     });
 }
+
+#[test]
+fn is_superuser_follows_the_role_admin() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "GRANT admin TO ann");
+        assert_eq!(sql.run(&ann, "SHOW is_superuser"), ["on"]);
+        sql.run(&ann, "BEGIN");
+        sql.run(&root, "REVOKE admin FROM ann");
+        assert_eq!(sql.run(&ann, "SHOW is_superuser"), ["off"]);
+        sql.run(&ann, "ROLLBACK");
+        assert_eq!(sql.run(&ann, "SHOW is_superuser"), ["off"]);
+    });
+}

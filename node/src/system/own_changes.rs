@@ -5,33 +5,31 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use flotilla_proto::reason::Reason;
 use parking_lot::Mutex;
-use tonic::Status;
 
 use crate::rate_limit::RateLimit;
-use crate::rpc::status::retryable_status;
 
 const CHANGES_PER_WINDOW: u32 = 10;
-const WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of users whose changes are counted. It exceeds the number of users that can exist at a time.
 const USERS_MAX: usize = 16 << 10;
 
-/// The recent logouts and password changes of each user on this node.
+/// The recent logouts and password changes of each user on this node, through gRPC or SQL.
 #[derive(Default)]
-pub(super) struct OwnChanges(Mutex<BTreeMap<String, RateLimit>>);
+pub(crate) struct OwnChanges(Mutex<BTreeMap<String, RateLimit>>);
 
 impl OwnChanges {
-    /// Counts a change by `user`. Fails with `OVERLOADED` if that user has made too many.
-    pub(super) fn admit(&self, user: &str, now: Instant) -> Result<(), Status> {
+    /// The time after which a rejected user may try again.
+    pub(crate) const WINDOW: Duration = Duration::from_secs(10);
+
+    /// Counts a change by `user`. Fails with a message for the client if that user has made too many.
+    pub(crate) fn admit(&self, user: &str, now: Instant) -> Result<(), String> {
         let mut limits = self.0.lock();
         if limits.len() >= USERS_MAX {
             limits.clear();
         }
-        let limit = limits.entry(user.to_owned()).or_insert_with(|| RateLimit::new(CHANGES_PER_WINDOW, WINDOW));
+        let limit = limits.entry(user.to_owned()).or_insert_with(|| RateLimit::new(CHANGES_PER_WINDOW, Self::WINDOW));
         limit.admit(now).map(drop).ok_or_else(|| {
-            let text = format!("user {user:?} has logged out or changed the password too often; retry in {WINDOW:?}");
-            retryable_status(Reason::Overloaded, &text, WINDOW)
+            format!("user {user:?} has logged out or changed the password too often; retry in {:?}", Self::WINDOW)
         })
     }
 }
@@ -45,6 +43,6 @@ mod tests {
         let (changes, now) = (OwnChanges::default(), Instant::now());
         let admitted = (0..100).filter(|_| changes.admit("eve", now).is_ok()).count();
         assert_eq!(admitted, CHANGES_PER_WINDOW as usize);
-        assert!(changes.admit("ann", now).is_ok() && changes.admit("eve", now + 2 * WINDOW).is_ok());
+        assert!(changes.admit("ann", now).is_ok() && changes.admit("eve", now + 2 * OwnChanges::WINDOW).is_ok());
     }
 }
