@@ -92,6 +92,7 @@ async fn encrypted_backups_reach_a_shared_directory_and_that_of_each_node() {
         cli.check(&format!("restore {url} --key-file DIR/key --prefix a/ --into {number}/"), 0, "succeeded").await;
         cli.check(&format!("kv get {number}/1"), 0, "first").await;
     };
+    cli.check("backup create DIR --key-file DIR/key", 2, "in the directory of the backups").await;
     tokio::join!(check(0, "DIR/0"), check(1, "nodelocal://1DIR/1"), check(2, "nodelocal://2DIR/2"));
     cluster.shut_down().await;
 }
@@ -104,7 +105,6 @@ const MISTAKES: &[(&str, i32, &str)] = &[
     ("backup create /proc/backups", 2, "cannot write probes/"),
     ("backup create nodelocal://9DIR/b", 2, "has no node 9"),
     ("backup create DIR/k --key-file 5ec2e7", 2, "expected the absolute path"),
-    ("backup create DIR/k --key-file DIR/k/key", 2, "must not be in the directory"),
     ("backup create DIR/k --key-file DIR/key", 2, "put the file on every node"),
     ("backup verify DIR/none", 2, "there is no backup"),
     ("backup schedule set s DIR/s --every 1s --retain 1d", 2, "between 10s and 90d"),

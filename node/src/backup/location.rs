@@ -46,15 +46,12 @@ impl Location {
         location.map_err(|reason| StorageError::InvalidUrl(format!("invalid backup URL: {reason}")))
     }
 
-    /// Checks the path of the key file for this location. No error quotes it, because it may be the key itself.
-    pub(crate) fn check_key_file(&self, key_file: &str) -> Result<(), StorageError> {
-        let reason = match (self, directory(Path::new(key_file)).ok().filter(|path| path.is_absolute())) {
-            (_, None) => "expected the absolute path of a file on every node, without `..`",
-            (Self::Directory(root) | Self::NodeLocal(_, root), Some(path)) if path.starts_with(root) => {
-                "it must not be in the directory of the backups, where it would protect nothing"
-            }
-            _ => return Ok(()),
-        };
+    /// Checks the path of a key file. No error quotes it, because it may be the key itself.
+    pub(crate) fn check_key_file(key_file: &str) -> Result<(), StorageError> {
+        if directory(Path::new(key_file)).is_ok_and(|path| path.is_absolute()) {
+            return Ok(());
+        }
+        let reason = "expected the absolute path of a file on every node, without `..`";
         Err(StorageError::InvalidUrl(format!("invalid key file: {reason}")))
     }
 }

@@ -48,6 +48,8 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 const MESSAGE_BYTES_MAX: usize = FILE_BYTES_MAX as usize + (1 << 20);
 /// The number of files in one listing. A backup of this many files holds about 16 TiB.
 const LISTED_FILES_MAX: usize = 4 << 20;
+/// The jobs of a node hold about an eighth of its memory budget at most, which they take from the headroom.
+const MEMORY_DIVISOR: usize = 8;
 /// The number of threads that access directories. A hung network file system blocks no more than these.
 const DISK_THREADS_MAX: usize = 64;
 
@@ -65,13 +67,14 @@ impl NodeBackups {
         system: &System,
         sql: &Engine,
         peers: &Arc<Peers>,
+        memory_total: usize,
         job_runtime: Handle,
     ) -> Self {
         let System { router, jobs, events, .. } = system.clone();
         let disk_threads = Arc::new(Semaphore::new(DISK_THREADS_MAX));
         let (node, peers) = (events.node(), Arc::clone(peers));
         let provider = Arc::new(Provider { node, peers, disk_threads, had_credentials: AtomicBool::new(false) });
-        let (catalog, config) = (sql.restore_catalog(), BackupConfig::default());
+        let (catalog, config) = (sql.restore_catalog(), BackupConfig::within_memory(memory_total / MEMORY_DIVISOR));
         let service = Backups::new(router, jobs, events, cluster, Arc::clone(&provider) as _, catalog, config);
         Self { service, provider, job_runtime }
     }
@@ -111,9 +114,14 @@ impl StorageProvider for Provider {
         })
     }
 
-    fn read_key<'a>(&'a self, path: &'a str) -> StorageFuture<'a, BackupKey> {
+    fn read_key<'a>(&'a self, path: &'a str, url: &'a str) -> StorageFuture<'a, BackupKey> {
+        let backups = match Location::parse(url) {
+            Ok(Location::Directory(root) | Location::NodeLocal(_, root)) => Some(root),
+            _ => None,
+        };
         let file = PathBuf::from(path);
-        Box::pin(bounded("read the key", path, on_disk_thread(&self.disk_threads, move || key::read(&file))))
+        let read = move || key::read(&file, backups.as_deref());
+        Box::pin(bounded("read the key", path, on_disk_thread(&self.disk_threads, read)))
     }
 
     fn random(&self) -> [u8; 32] {

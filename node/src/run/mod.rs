@@ -516,7 +516,8 @@ impl Lifecycle {
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers);
         let job_runtime = self.job_thread.handle().clone();
-        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, &self.peers, job_runtime);
+        let memory = self.config.memory.total;
+        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, &self.peers, memory, job_runtime);
         member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));

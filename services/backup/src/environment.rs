@@ -7,12 +7,15 @@ use flotilla_kv::Router;
 use flotilla_system::RangeIds;
 use flotilla_types::NodeId;
 
+use crate::workers::WorkerPool;
 use crate::{SqlCatalog, StorageProvider};
 
 /// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// An estimate of a worker's memory: a file in its several encodings, or the files and rows that a restore merges.
+const WORKER_BYTES: usize = 32 << 20;
 
-/// The sizes and intervals of jobs. Only tests change them; operators use the cluster settings `backup.*`.
+/// The sizes and intervals of jobs. Operators use the cluster settings `backup.*` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupConfig {
     /// The size before compression at which a data file ends, in bytes.
@@ -21,11 +24,16 @@ pub struct BackupConfig {
     pub batch_bytes: usize,
     /// How often a job stores its progress and rereads the settings.
     pub checkpoint_interval: Duration,
+    /// The number of files or spans that all jobs of the node work on at a time. Must not be zero.
+    pub workers: usize,
 }
 
-impl Default for BackupConfig {
-    fn default() -> Self {
-        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval: Duration::from_secs(2) }
+impl BackupConfig {
+    /// Returns the configuration for jobs that may hold about `bytes` together. They get at least one worker.
+    #[must_use]
+    pub fn within_memory(bytes: usize) -> Self {
+        let workers = (bytes / WORKER_BYTES).max(1);
+        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval: Duration::from_secs(2), workers }
     }
 }
 
@@ -38,6 +46,7 @@ pub(crate) struct Environment {
     pub(crate) sql: Arc<dyn SqlCatalog>,
     pub(crate) range_ids: RangeIds,
     pub(crate) config: BackupConfig,
+    pub(crate) workers: WorkerPool,
 }
 
 impl Environment {

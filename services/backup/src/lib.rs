@@ -14,6 +14,7 @@
 //! | `access` | the checks that a collection belongs to this cluster, and that all nodes see it |
 //! | `encryption` | the key of a collection, and the encryption of one file |
 //! | `loading` | the spans that a restore is writing, which a backup of that time holds only in part |
+//! | `workers` | the limit on the memory of all jobs of a node |
 //! | `protection`, `throttle` | what a backup keeps from garbage collection, and how fast it runs |
 //!
 //! The crate does no I/O of its own and depends on no async runtime. It reaches the cluster through a
@@ -39,6 +40,7 @@ mod sql;
 mod storage;
 mod throttle;
 mod verify;
+mod workers;
 
 pub use collection::{BackupId, Manifest, is_collection_path, observe};
 pub use encryption::{BackupKey, KeyId};

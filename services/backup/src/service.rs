@@ -19,6 +19,7 @@ use crate::payload::{BACKUP, BackupMode, RESTORE, RestoreWork, VERIFY, VerifySco
 use crate::repair::RepairJob;
 use crate::restore::RestoreJob;
 use crate::verify::VerifyJob;
+use crate::workers::WorkerPool;
 use crate::{
     BackupConfig, BackupId, BackupLocation, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions, Schedules,
     SqlCatalog, StorageProvider, access, schedule,
@@ -55,7 +56,9 @@ impl Backups {
         config: BackupConfig,
     ) -> Self {
         let (cluster, node, range_ids) = (cluster.to_string(), events.node(), RangeIds::default());
-        Self { env: Arc::new(Environment { router, cluster, node, storage, sql, range_ids, config }), jobs, events }
+        let workers = WorkerPool::new(config.workers);
+        let env = Environment { router, cluster, node, storage, sql, range_ids, config, workers };
+        Self { env: Arc::new(env), jobs, events }
     }
 
     /// Returns a handle whose events name `user` as their cause.

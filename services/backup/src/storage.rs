@@ -93,8 +93,8 @@ pub trait StorageProvider: Send + Sync + 'static {
     /// Returns the storage at `url`. Creates nothing there.
     fn open<'a>(&'a self, url: &'a str) -> StorageFuture<'a, Arc<dyn Storage>>;
 
-    /// Reads the key file at `path` on this node. No error quotes its content.
-    fn read_key<'a>(&'a self, path: &'a str) -> StorageFuture<'a, BackupKey>;
+    /// Reads the key file at `path` on this node, for the backups at `url`. No error quotes its content.
+    fn read_key<'a>(&'a self, path: &'a str, url: &'a str) -> StorageFuture<'a, BackupKey>;
 
     /// Returns bytes from a cryptographically secure random number generator.
     fn random(&self) -> [u8; 32];

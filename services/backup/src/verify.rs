@@ -64,6 +64,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
     let Payload::<VerifyWork> { location, work } = context.job().payload()?;
     let collection = &access::reopen(env, &location, &work.collection).await?;
     let unchecked = access::check_shared_if_writable(env, collection).await?;
+    let workers = env.workers.take(context, CONCURRENT_READS).await?;
     let mut checkpoint: Checkpoint = context.job().checkpoint()?.unwrap_or_default();
     let (ids, mut is_checkpoint_due) = (select(collection, work.scope).await?, env.checkpoint_timer());
     for (position, &id) in ids.iter().enumerate() {
@@ -73,7 +74,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         let files = checkpoint.record(data_files(collection, id).await)?.unwrap_or_default();
         let count = files.len();
         let check = |data: DataFile| async move { collection.versions(&data).await.map(|_| data.file.bytes) };
-        let mut results = stream::iter(files).skip(checkpoint.next_file).map(check).buffered(CONCURRENT_READS);
+        let mut results = stream::iter(files).skip(checkpoint.next_file).map(check).buffered(workers.count());
         while let Some(result) = results.next().await {
             checkpoint.bytes += checkpoint.record(result)?.unwrap_or(0);
             checkpoint.next_file += 1;

@@ -88,7 +88,7 @@ impl BackupService {
 /// Describes a request in the audit log. Fails without doing so if `url` or `key_file` is invalid, as it may then hold
 /// a secret.
 fn check_and_audit<M: std::fmt::Debug>(request: &Request<M>, url: &str, key_file: Option<&str>) -> Result<(), Status> {
-    let checked = Location::parse(url).and_then(|url| key_file.map_or(Ok(()), |path| url.check_key_file(path)));
+    let checked = Location::parse(url).and_then(|_| key_file.map_or(Ok(()), Location::check_key_file));
     checked.map_err(|error| system_status(&error.into()))?;
     audit::describe_message(request);
     Ok(())

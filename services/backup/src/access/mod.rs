@@ -13,7 +13,7 @@ use flotilla_system::SystemError;
 
 pub(crate) use self::lineage::{check_lineage, record_backup};
 pub(crate) use self::sharing::{Unchecked, check_shared, check_shared_if_writable};
-use crate::collection::{Collection, LATEST};
+use crate::collection::{Collection, LATEST, is_collection_path};
 use crate::environment::Environment;
 use crate::{BackupLocation, Result};
 
@@ -33,6 +33,7 @@ pub(crate) async fn open_for_writing(
     is_incremental: bool,
 ) -> Result<(Collection, Unchecked)> {
     let mut collection = Collection::connect(&env.storage, location).await?;
+    check_not_inside_a_backup(collection.url())?;
     collection.identify().await?;
     collection.check_owner(&env.cluster)?;
     // This precedes the claim, so that a rejected request leaves no collection in the directory of one node.
@@ -58,4 +59,29 @@ pub(crate) async fn reopen(env: &Environment, location: &BackupLocation, id: &st
         env.node.0,
         collection.url()
     )))
+}
+
+/// Fails if `url` is in the directory of a backup, whose files are deleted when that backup expires.
+fn check_not_inside_a_backup(url: &str) -> Result<()> {
+    let segments: Vec<_> = url.split(['/', '?']).collect();
+    if segments.windows(2).any(|pair| pair[0] == "data" && is_collection_path(&pair.join("/"))) {
+        let problem = "is inside the data of another backup, and would be deleted with it";
+        return Err(SystemError::Rejected(format!("{url} {problem}: use another URL")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_inside_the_data_of_a_backup_is_rejected() {
+        for url in ["/a/data/2026-03-01T12-00-00.250Z", "s3://b/data/2026-03-01T12-00-00.250Z?region=r"] {
+            assert!(check_not_inside_a_backup(url).is_err(), "{url}");
+        }
+        for url in ["/data/backups", "/a/data", "/a/2026-03-01T12-00-00.250Z"] {
+            assert_eq!(check_not_inside_a_backup(url), Ok(()), "{url}");
+        }
+    }
 }

@@ -1,8 +1,9 @@
 //! Computes the rows at one timestamp from the files of a chain of backups.
 //!
-//! The files are read in the order of their first keys, and each of them once. When the next file starts at key k, all
+//! The files are read in the order of their first keys, normally once each. When the next file starts at key k, all
 //! versions of the keys below k have been seen, so their rows are final. Memory therefore holds only the files that
-//! overlap one key, which is about one per backup.
+//! overlap one key, which is about one per backup. If even those exceed the reader's limit, it drops the highest keys,
+//! and reads their files again when it has returned the others.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,10 @@ use crate::Result;
 
 /// The number of files that a reader requests at a time.
 const READ_AHEAD: usize = 2;
+/// The memory for the rows of one reader, in bytes.
+pub(crate) const MERGE_BYTES: usize = 16 << 20;
+/// The memory of a row besides its key and value, in bytes.
+const ROW_OVERHEAD: usize = 128;
 
 /// The data that a chain of backups holds for one timestamp.
 pub(crate) struct BackupView {
@@ -42,20 +47,25 @@ impl BackupView {
         Ok(Self { collection, files, backups: chain.len(), cluster, at })
     }
 
-    /// Returns a reader of the rows in `span`.
-    pub(crate) fn reader(&self, span: KeySpan) -> RowReader {
-        let files: Vec<_> = self.files.iter().filter(|file| file.keys.overlaps(&span)).cloned().collect();
+    /// Returns a reader of the rows in `span`, which holds at most `bytes_max` of them, or one.
+    pub(crate) fn reader(&self, span: KeySpan, bytes_max: usize) -> RowReader {
+        let all: Vec<_> = self.files.iter().filter(|file| file.keys.overlaps(&span)).cloned().collect();
         let collection = self.collection.clone();
-        let read = move |file: DataFile| {
+        let open = move |rest: &KeySpan| -> Files {
+            let files: Vec<_> = all.iter().filter(|file| file.keys.overlaps(rest)).cloned().collect();
             let collection = collection.clone();
-            async move { collection.versions(&file).await.map(|versions| (file.keys.start, versions)) }
+            let read = move |file: DataFile| {
+                let collection = collection.clone();
+                async move { collection.versions(&file).await.map(|versions| (file.keys.start, versions)) }
+            };
+            stream::iter(files).map(read).buffered(READ_AHEAD).boxed()
         };
-        RowReader::new(stream::iter(files).map(read).buffered(READ_AHEAD).boxed(), span, self.at)
+        RowReader::new(Box::new(open), span, self.at, bytes_max)
     }
 
     /// Returns all rows of a span that fits in memory.
     pub(crate) async fn rows(&self, span: KeySpan) -> Result<Vec<Row>> {
-        let (mut reader, mut rows) = (self.reader(span), Vec::new());
+        let (mut reader, mut rows) = (self.reader(span, MERGE_BYTES), Vec::new());
         while let Some(row) = reader.next().await? {
             rows.push(row);
         }
@@ -64,39 +74,61 @@ impl BackupView {
 
     /// Returns the value of `key`, or `None` if it did not exist.
     pub(crate) async fn value(&self, key: Key) -> Result<Option<Bytes>> {
-        Ok(self.reader(KeySpan::point(key)).next().await?.map(|row| row.value))
+        Ok(self.reader(KeySpan::point(key), MERGE_BYTES).next().await?.map(|row| row.value))
     }
 }
 
 /// The first key and the versions of each file, ordered by first key.
 type Files = BoxStream<'static, Result<(Key, Vec<Version>)>>;
 
+/// Starts to read the files that overlap a span.
+type OpenFiles = Box<dyn Fn(&KeySpan) -> Files + Send + Sync>;
+
 /// Returns the rows of a span in key order, with their original timestamps.
 pub(crate) struct RowReader {
+    open: OpenFiles,
     files: Files,
+    /// The keys of the current pass over the files. Its end is lowered when their rows do not fit.
     span: KeySpan,
+    /// The end of the last pass.
+    end: Key,
     at: Timestamp,
     /// For each key that has not been returned, the newest version at or below `at` in the files read so far.
     newest: BTreeMap<Key, (Timestamp, Option<Bytes>)>,
+    /// The memory of `newest`, and its limit.
+    bytes: usize,
+    bytes_max: usize,
     /// No unread file has a key below this.
     final_below: Key,
 }
 
+fn row_bytes(key: &Key, value: Option<&Bytes>) -> usize {
+    ROW_OVERHEAD + key.as_bytes().len() + value.map_or(0, Bytes::len)
+}
+
 impl RowReader {
-    fn new(files: Files, span: KeySpan, at: Timestamp) -> Self {
-        Self { files, span, at, newest: BTreeMap::new(), final_below: Key::MIN }
+    fn new(open: OpenFiles, span: KeySpan, at: Timestamp, bytes_max: usize) -> Self {
+        let (files, end) = (open(&span), span.end.clone());
+        Self { open, files, span, end, at, newest: BTreeMap::new(), bytes: 0, bytes_max, final_below: Key::MIN }
     }
 
     /// Returns the next row, or `None` at the end of the span.
     pub(crate) async fn next(&mut self) -> Result<Option<Row>> {
         loop {
             while let Some(entry) = self.newest.first_entry().filter(|entry| *entry.key() < self.final_below) {
-                if let (key, (timestamp, Some(value))) = entry.remove_entry() {
+                let (key, (timestamp, value)) = entry.remove_entry();
+                self.bytes -= row_bytes(&key, value.as_ref());
+                if let Some(value) = value {
                     return Ok(Some(Row { key, value, timestamp }));
                 }
             }
-            if self.final_below == Key::MAX {
-                return Ok(None);
+            if self.final_below >= self.span.end {
+                if self.span.end == self.end {
+                    return Ok(None);
+                }
+                self.span = KeySpan { start: self.span.end.clone(), end: self.end.clone() };
+                self.files = (self.open)(&self.span);
+                self.final_below = Key::MIN;
             }
             let (first_key, versions) = self.files.try_next().await?.unwrap_or((Key::MAX, Vec::new()));
             assert!(first_key >= self.final_below, "a file starts at {first_key}, below {}", self.final_below);
@@ -106,11 +138,23 @@ impl RowReader {
     }
 
     fn add(&mut self, Version { key, timestamp, value }: Version) {
-        if timestamp <= self.at && self.span.contains(&key) {
-            let newest = self.newest.entry(key).or_default();
-            if timestamp >= newest.0 {
-                *newest = (timestamp, value);
-            }
+        let is_hidden = self.newest.get(&key).is_some_and(|(newest, _)| *newest > timestamp);
+        if timestamp > self.at || !self.span.contains(&key) || is_hidden {
+            return;
+        }
+        // A slice would keep its whole file in memory.
+        let value = value.as_deref().map(Bytes::copy_from_slice);
+        self.bytes += row_bytes(&key, value.as_ref());
+        if let Some((_, old)) = self.newest.insert(key.detached(), (timestamp, value)) {
+            self.bytes -= row_bytes(&key, old.as_ref());
+        }
+        // One key stays, so that each pass advances.
+        while self.bytes > self.bytes_max
+            && self.newest.len() > 1
+            && let Some((last, (_, dropped))) = self.newest.pop_last()
+        {
+            self.bytes -= row_bytes(&last, dropped.as_ref());
+            self.span.end = last;
         }
     }
 }
@@ -131,7 +175,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_equal_a_full_replay(mut files in vec(btree_set((0..20u8, 0..9u8), 1..9), 0..9), at in 0..9u8) {
+        fn rows_equal_a_full_replay(
+            mut files in vec(btree_set((0..20u8, 0..9u8), 1..9), 0..9),
+            at in 0..9u8,
+            rows_max in 1..20usize,
+        ) {
             let replay = |key| {
                 let newest = files.iter().flatten().filter(|(other, time)| *other == key && *time <= at).max()?;
                 let Version { key, timestamp, value } = version(newest);
@@ -140,11 +188,18 @@ mod tests {
             let expected: Vec<_> = (2..18).filter_map(replay).collect();
 
             files.sort();
-            let files = files.into_iter().map(|file| file.iter().map(version).collect::<Vec<_>>());
-            let files = stream::iter(files.map(|versions| Ok((versions[0].key.clone(), versions))));
+            let files: Vec<Vec<Version>> = files.into_iter().map(|file| file.iter().map(version).collect()).collect();
+            let open = move |_: &KeySpan| -> Files {
+                stream::iter(files.clone()).map(|versions| Ok((versions[0].key.clone(), versions))).boxed()
+            };
             let span = KeySpan { start: Key::new(vec![2]), end: Key::new(vec![18]) };
-            let mut reader = RowReader::new(files.boxed(), span, Timestamp::from_wall(at.into()));
-            let actual: Vec<_> = std::iter::from_fn(|| block_on(reader.next()).unwrap()).collect();
+            let bytes_max = rows_max * (ROW_OVERHEAD + 2);
+            let mut reader = RowReader::new(Box::new(open), span, Timestamp::from_wall(at.into()), bytes_max);
+            let mut actual = Vec::new();
+            while let Some(row) = block_on(reader.next()).unwrap() {
+                prop_assert!(reader.bytes <= bytes_max);
+                actual.push(row);
+            }
             prop_assert_eq!(actual, expected);
         }
     }

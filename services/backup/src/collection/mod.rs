@@ -1,16 +1,18 @@
-//! A *collection* is the set of backups at one URL. They are all from one cluster, and have the same key or none.
+//! A *collection* is the set of backups at one URL. They are all from one cluster, and have the same encryption key or
+//! none.
 //!
 //! ```text
 //!  COLLECTION                the random id of the collection, and the cluster that it belongs to
 //!  LATEST                    the id of the newest backup, so that the loss of its manifest is noticed
 //!  manifests/ID              one per finished backup; refers to its last index file
-//!  data/ID/NAME.index        lists data files with their keys and checksums; refers to the previous index file
+//!  data/ID/NAME.index        lists data files with their spans and checksums; refers to the previous index file
 //!  data/ID/NAME.data         MVCC versions
 //!  probes/NAME               exists briefly, to check that all nodes see the collection
 //! ```
 //!
-//! A file is written before anything refers to it. Index and data files have unique names, so two owners of a job never
-//! overwrite each other's. Every read checks the file's checksum, and authenticates it if there is a key.
+//! A file is written before anything refers to it. Index and data files have unique names, so a node that adopts a job
+//! and the job's previous owner never overwrite each other's files. Every read checks the file's checksum, and
+//! authenticates it if there is a key.
 
 mod format;
 mod identity;
@@ -34,7 +36,7 @@ use self::identity::Identity;
 use self::manifest::IndexFile;
 pub use self::manifest::{BackupId, Manifest};
 pub(crate) use self::manifest::{DataFile, FileRef, IndexEntry, Layer, format_time};
-pub(crate) use self::merge::{BackupView, RowReader};
+pub(crate) use self::merge::{BackupView, MERGE_BYTES, RowReader};
 pub use self::probe::observe;
 use crate::encryption::DecryptError;
 use crate::{BackupKey, BackupLocation, FileSizes, KeyId, Result, Storage, StorageError, StorageProvider};
@@ -51,14 +53,15 @@ const SMALL_REQUESTS_MAX: usize = 16;
 pub(crate) struct Collection {
     storage: Arc<dyn Storage>,
     provider: Arc<dyn StorageProvider>,
-    /// Has the canonical URL.
+    /// The canonical URL of the collection, and the path of its key file.
     location: BackupLocation,
     key: Option<Arc<BackupKey>>,
     /// `None` before [`Self::identify`], and if no cluster has claimed the URL.
     identity: Option<Identity>,
 }
 
-/// The content of the file `LATEST`. It exists before the first manifest does, so its absence is damage.
+/// The content of the file `LATEST`. The file is written before the first manifest, so a collection that has manifests
+/// but no `LATEST` is damaged.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Latest {
@@ -98,15 +101,15 @@ pub fn is_collection_path(path: &str) -> bool {
     }
 }
 
-/// Reading.
+/// Methods that read the collection.
 impl Collection {
-    /// Reads the key and opens the storage, but reads no file of the collection. See [`Self::identify`].
+    /// Reads the encryption key and opens the storage, but reads no file of the collection. See [`Self::identify`].
     pub(crate) async fn connect(
         provider: &Arc<dyn StorageProvider>,
         location: &BackupLocation,
     ) -> std::result::Result<Self, StorageError> {
         let key = match &location.key_file {
-            Some(path) => Some(Arc::new(provider.read_key(path).await?)),
+            Some(path) => Some(Arc::new(provider.read_key(path, &location.url).await?)),
             None => None,
         };
         let storage = provider.open(&location.url).await?;
@@ -230,7 +233,8 @@ impl Collection {
         Ok(manifest)
     }
 
-    /// Reads the manifests of `ids`, oldest first. One that is damaged does not keep the others from being read.
+    /// Reads the manifests of `ids`, oldest first. A damaged manifest yields an error in its own entry. Only a
+    /// transient error fails the whole function.
     pub(crate) async fn manifests(&self, ids: BTreeSet<BackupId>) -> Result<Vec<(BackupId, Result<Manifest>)>> {
         let read = |id| async move {
             match self.manifest(id).await {
@@ -287,8 +291,8 @@ impl Collection {
         Ok(index)
     }
 
-    /// Checks that all files of a backup exist and have their sizes, without reading its data. Returns the other files
-    /// in its directory.
+    /// Checks that all files of a backup exist and have the recorded sizes, without reading the data files. Returns the
+    /// paths in the backup's directory to which the backup does not refer.
     pub(crate) async fn check_files_exist(&self, manifest: &Manifest) -> Result<Vec<String>> {
         let (index, mut unused) = (self.index(manifest).await?, self.data_paths(manifest.id).await?);
         let data_files = index.entries.iter().filter_map(|entry| Some(&entry.data.as_ref()?.file));
@@ -316,7 +320,7 @@ impl Collection {
     }
 }
 
-/// Writing. Each `name` must be unique.
+/// Methods that write the collection. A `name` argument becomes a file name, so the caller must never reuse one.
 impl Collection {
     /// Compresses `payload`, and encrypts it if there is a key.
     fn encode(&self, path: &str, payload: &[u8]) -> Bytes {
@@ -370,11 +374,19 @@ impl Collection {
     /// Deletes the files that interrupted attempts left behind, checks that all others exist, and writes the manifest.
     pub(crate) async fn commit(&self, manifest: &Manifest) -> Result<()> {
         let unused = self.check_files_exist(manifest).await?;
-        // A bucket that protects backups from deletion rejects this, and the files do no harm.
+        // A bucket that protects backups from deletion rejects the request. Unused files only take space, so the commit
+        // continues.
         if let Err(error) = self.delete_all(unused).await {
             tracing::warn!(%error, "cannot delete the unused files of a backup");
         }
         self.write(manifest_path(manifest.id), to_json(manifest)).await?;
+        match self.latest().await {
+            // A former owner of the job can get here after a later backup has finished.
+            Ok(newest) if newest > Some(manifest.id) => return Ok(()),
+            Err(error) if error.is_transient() => return Err(error),
+            // A damaged file is replaced.
+            _ => {}
+        }
         let latest = Latest { collection: manifest.collection.clone(), backup: Some(manifest.id) };
         self.write(LATEST.to_owned(), to_json(&latest)).await.map(drop)
     }

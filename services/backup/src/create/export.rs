@@ -89,8 +89,7 @@ impl Exporter<'_> {
 
     /// Runs `tasks` concurrently. Yields an entry for each file once it is durable, and whether it ends its task. The
     /// entries of one task stay in order.
-    pub(super) fn run(&self, tasks: Vec<Task>) -> BoxStream<'_, Result<(IndexEntry, bool)>> {
-        let concurrency = self.throttle.settings().backup_concurrency as usize;
+    pub(super) fn run(&self, tasks: Vec<Task>, concurrency: usize) -> BoxStream<'_, Result<(IndexEntry, bool)>> {
         stream::iter(tasks).flat_map_unordered(concurrency, |task| self.run_task(task)).boxed()
     }
 

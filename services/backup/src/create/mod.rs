@@ -31,7 +31,7 @@ use crate::{BackupId, Manifest, Result, access, loading, schedule};
 
 /// Limits how long a paused job can block MVCC garbage collection. The job fails if it is resumed too late.
 const PROTECTION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A restore holds one file of each backup of the chain in memory.
+/// A restore merges one file of each backup of the chain at a time, and reads them repeatedly if they do not fit.
 const INCREMENTALS_MAX: u32 = 100;
 
 #[derive(Serialize, Deserialize)]
@@ -213,8 +213,9 @@ async fn export(
     let exporter = Exporter { env, collection, throttle, start, end };
     env.router.wait_for(end.timestamp(), env.deadline()).await?;
     let tasks = exporter.remaining_tasks(&checkpoint.manifest).await?;
+    let workers = env.workers.take(context, throttle.settings().backup_concurrency as usize).await?;
     let total = checkpoint.tasks_done + tasks.len();
-    let (mut results, mut is_checkpoint_due) = (exporter.run(tasks), env.checkpoint_timer());
+    let (mut results, mut is_checkpoint_due) = (exporter.run(tasks, workers.count()), env.checkpoint_timer());
     while !checkpoint.is_exported {
         let (mut entries, mut outcome) = (Vec::new(), Ok(()));
         while outcome.is_ok() && !checkpoint.is_exported && (entries.is_empty() || !is_checkpoint_due()) {

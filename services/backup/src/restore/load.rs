@@ -17,7 +17,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::destination::split;
 use super::plan::Plan;
 use crate::Result;
-use crate::collection::{BackupView, RowReader};
+use crate::collection::{BackupView, MERGE_BYTES, RowReader};
 use crate::environment::Environment;
 use crate::throttle::Throttle;
 
@@ -25,7 +25,7 @@ const BATCH_ROWS_MAX: usize = 2048;
 /// The number of writes that one partition has in flight.
 const WRITES_IN_FLIGHT: usize = 4;
 const FILES_PER_PARTITION_MIN: usize = 4;
-/// Limits the memory of a restore. Each partition holds about one file of each backup in the chain.
+/// A partition merges about one file of each backup in the chain. A long chain gets fewer partitions with more memory.
 const OPEN_FILES_MAX: usize = 64;
 const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
@@ -70,13 +70,20 @@ pub(super) struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    /// Loads `partitions`. The reports of each arrive in key order.
-    pub(super) fn run(&self, partitions: &[KeySpan]) -> BoxStream<'_, Result<Loaded>> {
-        let streams = partitions.iter().enumerate().map(|(index, span)| self.load_partition(index, span.clone()));
-        stream::select_all(streams).boxed()
+    /// Loads `partitions`, `workers` at a time. The reports of each arrive in key order.
+    pub(super) fn run(&self, partitions: &[KeySpan], workers: usize) -> BoxStream<'_, Result<Loaded>> {
+        let merge_bytes = MERGE_BYTES * workers / partitions.len().clamp(1, workers);
+        // A former owner of the job may have had more workers.
+        let mut groups = Vec::new();
+        for (group, spans) in partitions.chunks(workers).enumerate() {
+            let numbered = (group * workers..).zip(spans);
+            let streams = numbered.map(|(index, span)| self.load_partition(index, span.clone(), merge_bytes));
+            groups.push(stream::select_all(streams));
+        }
+        stream::iter(groups).flatten().boxed()
     }
 
-    fn load_partition(&self, partition: usize, span: KeySpan) -> BoxStream<'_, Result<Loaded>> {
+    fn load_partition(&self, partition: usize, span: KeySpan, merge_bytes: usize) -> BoxStream<'_, Result<Loaded>> {
         let range_bytes = (self.throttle.settings().range_max_size.0 / 2) as usize;
         // The first partition starts in an empty range. Each other one needs a range of its own.
         let free_bytes = if partition == 0 { range_bytes } else { 0 };
@@ -90,7 +97,8 @@ impl Loader<'_> {
             let state = (reader, free_bytes.saturating_sub(batch.bytes));
             Ok(Some((self.write_batch(partition, batch), state)))
         };
-        stream::try_unfold((self.view.reader(span), free_bytes), next).try_buffered(WRITES_IN_FLIGHT).boxed()
+        let reader = self.view.reader(span, merge_bytes);
+        stream::try_unfold((reader, free_bytes), next).try_buffered(WRITES_IN_FLIGHT).boxed()
     }
 
     /// Returns the next rows to write, or `None` if there are no more.

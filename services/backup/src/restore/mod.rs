@@ -37,6 +37,7 @@ use crate::collection::{BackupView, format_time};
 use crate::environment::Environment;
 use crate::payload::{Payload, RestoreWork};
 use crate::throttle::Throttle;
+use crate::workers::Workers;
 use crate::{RestoreTarget, Result, SqlPlan, SqlSource, access, loading};
 
 /// The share of the reported progress that the verification takes.
@@ -231,6 +232,7 @@ struct Restore<'a> {
     metadata: Metadata,
     plan: Plan,
     throttle: Throttle<'a>,
+    workers: Workers,
     checkpoint: Checkpoint,
 }
 
@@ -242,6 +244,8 @@ impl<'a> Restore<'a> {
         target: &'a RestoreTarget,
         stored: Option<Checkpoint>,
     ) -> Result<Self> {
+        let throttle = Throttle::new(env).await?;
+        let workers = env.workers.take(context, throttle.settings().backup_concurrency as usize).await?;
         let metadata = Metadata::read(env, &view, target).await?;
         let first_sql_id = match (&stored, &metadata.sql) {
             (Some(stored), _) => stored.first_sql_id,
@@ -261,7 +265,7 @@ impl<'a> Restore<'a> {
             sequences: None,
             notes,
         });
-        Ok(Self { env, context, target, view, metadata, plan, throttle: Throttle::new(env).await?, checkpoint })
+        Ok(Self { env, context, target, view, metadata, plan, throttle, workers, checkpoint })
     }
 
     /// Runs the remaining stages, each of which ends by storing the next. Returns the last checkpoint.
@@ -286,17 +290,13 @@ impl<'a> Restore<'a> {
         self.context.update(self.checkpoint.advanced(stage, Vec::new())?.progress(fraction, status)).await
     }
 
-    fn concurrency(&self) -> usize {
-        self.throttle.settings().backup_concurrency as usize
-    }
-
     async fn verify(&self, mut files_done: usize) -> Result<()> {
         let destination = self.checkpoint.destination(self.env, self.context);
         destination.check_empty().await?;
         let BackupView { collection, files, .. } = &self.view;
         // A checksum alone would not reveal tampering.
         let reads = stream::iter(files_done..files.len()).map(|index| collection.versions(&files[index]).map_ok(drop));
-        let (mut reads, mut is_checkpoint_due) = (reads.buffered(self.concurrency()), self.env.checkpoint_timer());
+        let (mut reads, mut is_checkpoint_due) = (reads.buffered(self.workers.count()), self.env.checkpoint_timer());
         while reads.try_next().await?.is_some() {
             files_done += 1;
             if is_checkpoint_due() {
@@ -312,7 +312,7 @@ impl<'a> Restore<'a> {
     async fn take_offline(&self) -> Result<()> {
         self.checkpoint.destination(self.env, self.context).take_offline().await?;
         loading::begin(self.context, &self.checkpoint.destinations).await?;
-        let remaining = load::partitions(&self.view, self.concurrency());
+        let remaining = load::partitions(&self.view, self.workers.count());
         self.store(Stage::Loading { remaining }, VERIFY_FRACTION, "loading").await
     }
 
@@ -321,7 +321,8 @@ impl<'a> Restore<'a> {
         let (job, ephemeral_versions) = (self.context.job().id, &self.metadata.ephemeral_versions);
         let began = Timestamp::from_wall(self.checkpoint.began);
         let loader = Loader { env, job, began, view, plan, throttle, ephemeral_versions };
-        let (mut reports, mut is_checkpoint_due) = (loader.run(&remaining), env.checkpoint_timer());
+        let mut reports = loader.run(&remaining, self.workers.count());
+        let mut is_checkpoint_due = env.checkpoint_timer();
         while let Some(loaded) = reports.try_next().await? {
             remaining[loaded.partition].start = loaded.up_to;
             self.checkpoint.rows += loaded.rows;

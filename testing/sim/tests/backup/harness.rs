@@ -23,7 +23,7 @@ pub(super) use crate::coordination::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECO
 
 /// With these sizes, a hundred keys take many files, writes and checkpoints.
 pub(crate) const CONFIG: BackupConfig =
-    BackupConfig { file_bytes: 400, batch_bytes: 200, checkpoint_interval: Duration::from_millis(20) };
+    BackupConfig { file_bytes: 400, batch_bytes: 200, checkpoint_interval: Duration::from_millis(20), workers: 64 };
 pub(super) const RUNNER: RunnerConfig = RunnerConfig {
     lease_duration: Duration::from_secs(6),
     poll_interval: Duration::from_millis(500),

@@ -2,6 +2,8 @@
 
 use flotilla_backup::RestoreTarget;
 use flotilla_kv::TxnConfig;
+use flotilla_system::records;
+use flotilla_types::{ConditionalOp, ConditionalTxn};
 
 use super::harness::{BackupCluster, Content, DATA, GATEWAY, SECOND, assert_contains, copy_to};
 use super::schedules::{self, NAME, next_backup};
@@ -78,6 +80,22 @@ fn copy_of_a_cluster_cannot_continue_the_backups_of_the_original() {
     for incremental in [false, true] {
         assert_contains(copy.start_backup(incremental).unwrap_err(), "which this cluster did not take");
     }
+}
+
+#[test]
+fn backup_is_rejected_if_the_clock_is_behind_the_newest_one() {
+    let earlier = &mut BackupCluster::new(1);
+    earlier.advance(60 * SECOND);
+    let record = records::key(&format!("backup/collections/{}", earlier.full_backup().collection), &[]);
+    let value = earlier.ok(earlier.router().get(record.clone(), earlier.deadline())).row.unwrap().value;
+
+    // The same id and the same record make this the same cluster, with its clock set back.
+    let sim = &mut BackupCluster::build(1, TxnConfig::default(), earlier.storage.clone());
+    let txn = ConditionalTxn { success: vec![ConditionalOp::Write(record, Some(value))], ..ConditionalTxn::default() };
+    sim.ok(sim.router().transact(sim.id(), &txn, sim.deadline()));
+    let started = sim.start_backup(false);
+    assert_contains(sim.failure(started), "is ahead of this node's clock");
+    assert_eq!(sim.manifests().len(), 1);
 }
 
 #[test]

@@ -186,7 +186,7 @@ impl StorageProvider for Connection {
         Box::pin(std::future::ready(result))
     }
 
-    fn read_key<'a>(&'a self, path: &'a str) -> StorageFuture<'a, BackupKey> {
+    fn read_key<'a>(&'a self, path: &'a str, _: &'a str) -> StorageFuture<'a, BackupKey> {
         let key = self.storage.bucket().keys.get(&self.store).and_then(|text| BackupKey::parse(text.as_bytes()));
         Box::pin(std::future::ready(key.ok_or_else(|| StorageError::Permanent(format!("cannot read {path}")))))
     }
