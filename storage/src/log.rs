@@ -310,6 +310,14 @@ pub trait LogStore: Send + Sync + 'static {
     /// # Errors
     /// Any error is fatal, and the store must stop. A log file that has gone missing is an error too.
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal>;
+    /// Deletes old log files that [`Self::purge`] would keep because the log is still small. Their live entries are
+    /// copied first, which may briefly take as much space as the log has. Does nothing for a log without files.
+    ///
+    /// # Errors
+    /// See [`Self::purge`].
+    fn purge_early(&self) -> Result<(), LogFatal> {
+        Ok(())
+    }
     /// Returns the log's size on disk in bytes.
     fn used_bytes(&self) -> u64;
 }

@@ -137,7 +137,7 @@ pub struct EngineLog {
     purge_lock: Mutex<()>,
     memory: Mutex<Memory>,
     mark: Mutex<sync_mark::SyncMark>,
-    cleaned_max: usize,
+    sizes: Sizes,
 }
 
 impl EngineLog {
@@ -151,7 +151,7 @@ impl EngineLog {
     }
 
     /// Like [`EngineLog::open`], but purges old files once the log exceeds `purge_bytes`, which is clamped to between
-    /// 256 MiB and the default of 2 GiB. raft-engine deletes no file below that size, even if all entries are obsolete.
+    /// 256 MiB and the default of 2 GiB. Below that size, only [`LogStore::purge_early`] deletes files.
     ///
     /// # Errors
     /// See [`EngineLog::open`].
@@ -171,7 +171,7 @@ impl EngineLog {
         let tail = if found < synced { Tail::Lost { found, synced } } else { Tail::Intact };
         let (memory, mark) = (Mutex::new(memory), Mutex::new(mark));
         let (cleaned, purge_lock) = Default::default();
-        Ok((Self { engine, dir: dir.to_owned(), cleaned, purge_lock, memory, mark, cleaned_max: sizes.cleaned }, tail))
+        Ok((Self { engine, dir: dir.to_owned(), cleaned, purge_lock, memory, mark, sizes }, tail))
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
@@ -192,7 +192,7 @@ impl EngineLog {
             let head = self.memory().head(range);
             // Keep entries that were unreadable at startup (see `recover`): they may still be intact on disk.
             let is_empty = head.is_none_or(|head| head.is_empty() && head.last.index >= head.hard_last.index);
-            if cleaned.count < self.cleaned_max && is_empty {
+            if cleaned.count < self.sizes.cleaned && is_empty {
                 cleaned.count += 1;
                 out.add_command(range.0, Command::Clean);
             }
@@ -226,6 +226,23 @@ impl EngineLog {
         Ok(())
     }
 
+    /// Purges old files if those of the append queue exceed `bytes`, and returns the ranges that pin others.
+    fn purge_above(&self, bytes: u64) -> Result<Vec<RangeId>, LogFatal> {
+        let _no_purge = self.purge_lock.lock();
+        let (first, last) = self.engine.file_span(LogQueue::Append);
+        let mut pinning = Vec::new();
+        if (last - first + 1) * self.sizes.file > bytes {
+            pinning = catch_fatal("purge the log", || self.engine.purge_expired_files())?;
+        }
+        if self.engine.file_span(LogQueue::Append).0 != first {
+            let mut to_reclean = self.engine.raft_groups();
+            to_reclean.retain(is_range);
+            *self.cleaned() = Cleaned { count: 0, to_reclean };
+        }
+        self.check_files()?;
+        Ok(pinning.into_iter().filter(is_range).map(RangeId).collect())
+    }
+
     /// Fails if a log file was deleted by another process. raft-engine would keep using it through its descriptor, and
     /// lose its entries at the next start. The caller holds `purge_lock`, so raft-engine deletes no file meanwhile.
     fn check_files(&self) -> Result<(), LogFatal> {
@@ -257,7 +274,9 @@ fn config(dir: &Path, sizes: Sizes) -> Config {
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         batch_compression_threshold: ReadableSize(0),
         target_file_size: ReadableSize(sizes.file),
-        purge_threshold: ReadableSize(sizes.purge),
+        // This threshold cannot change later, so it is the lowest possible, and `purge_above` applies the real one.
+        purge_threshold: ReadableSize(sizes.file),
+        purge_rewrite_threshold: Some(ReadableSize(sizes.file.max(sizes.purge / 10))),
         enable_log_recycle: false,
         prefill_for_recycle: false,
         ..Config::default()
@@ -408,17 +427,13 @@ impl LogStore for EngineLog {
     }
 
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal> {
-        let oldest = || self.engine.file_span(LogQueue::Append).0;
-        let _no_purge = self.purge_lock.lock();
-        let before = oldest();
-        let pinning = catch_fatal("purge the log", || self.engine.purge_expired_files())?;
-        if oldest() != before {
-            let mut to_reclean = self.engine.raft_groups();
-            to_reclean.retain(is_range);
-            *self.cleaned() = Cleaned { count: 0, to_reclean };
-        }
-        self.check_files()?;
-        Ok(pinning.into_iter().filter(is_range).map(RangeId).collect())
+        self.purge_above(self.sizes.purge)
+    }
+
+    fn purge_early(&self) -> Result<(), LogFatal> {
+        // Pinning ranges are not reported. They would truncate entries that a follower still needs, and a follower with
+        // a full disk cannot receive a snapshot instead.
+        self.purge_above(self.sizes.file).map(drop)
     }
 
     fn used_bytes(&self) -> u64 {
@@ -463,7 +478,7 @@ impl Staged<'_> {
             LogOp::Truncate { range, through } => {
                 let head = self.head(*range)?;
                 let mut cleaned = self.log.cleaned();
-                let empties = through.index >= head.last.index && cleaned.count < self.log.cleaned_max;
+                let empties = through.index >= head.last.index && cleaned.count < self.log.sizes.cleaned;
                 cleaned.count += usize::from(empties);
                 let compact = Command::Compact { index: through.index.0 + 1 };
                 self.out.add_command(range.0, if empties { Command::Clean } else { compact });

@@ -156,6 +156,7 @@ impl Wiring {
             write_timer: Arc::clone(&self.write_timer),
             mailbox: Arc::clone(&self.mailbox),
             marks: Arc::clone(&self.marks),
+            low_space: Arc::clone(&self.low_space),
             boot: self.boot,
             on_failure: self.config.on_failure.clone(),
             metrics: metrics::FlushMetrics::new(),

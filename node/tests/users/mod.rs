@@ -8,6 +8,7 @@ use flotilla_client::{
     Access, Client, Discovery, Error, NewUser, Options, Password, Reason, ScanOptions, Span, TxnOptions,
 };
 use flotilla_node::run::Node;
+use flotilla_node::store::{RealSpace, SpaceProbe as _};
 use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_security::authority::Validity;
@@ -66,6 +67,20 @@ async fn users_log_in_on_every_node() {
     let mut auth = AuthClient::new(certs.channel(&second.node, None).await);
     auth.login(login("eve", "secret")).await.expect("the cached users stay in effect");
     second.node.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_still_lets_users_log_in() {
+    let certs = Certs::create();
+    // The watermark is at least three times the reserve. A node below it does not create the reserve file.
+    let reserve = RealSpace.space(&std::env::temp_dir()).unwrap().free;
+    let server = certs.start_initialized(|config| config.reserve_bytes = Some(reserve)).await;
+    let root = certs.client(&server.node, "root").await;
+    let is_rejected = async || (rejection(root.put("k", "v").await) == Some(Reason::DiskFull)).then_some(());
+    eventually("a put to be rejected", is_rejected).await;
+    root.create_user("ann", with_password("secret")).await.unwrap();
+    AuthClient::new(certs.channel(&server.node, None).await).login(login("ann", "secret")).await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 async fn changes_reach_the_other_node(certs: &Certs, root: &Client, [first, second]: [&Node; 2]) {

@@ -22,8 +22,8 @@ const QUOTAS_PER_HEADROOM: u64 = 8;
 
 /// How much of their quotas the accounts have used in the ranges that this store leads.
 ///
-/// An account has separate quotas for [`Purpose::FreeSpace`] and [`Purpose::Liveness`], so that a large `DELETE` does
-/// not end its user's sessions. There are thus at most two entries per user.
+/// An account has a quota for each [`Purpose`], so that a large `DELETE` neither blocks its user's `DROP` nor ends that
+/// user's sessions. There are thus at most three entries per user.
 #[derive(Debug, Default)]
 pub(super) struct DiskQuotas(BTreeMap<Origin, Usage>);
 
@@ -61,8 +61,9 @@ impl DiskQuotas {
         };
         let purpose = match purpose {
             Purpose::Data if footprint.has_values => return Err(RangeError::DiskFull { store, over_quota: false }),
-            Purpose::Data | Purpose::FreeSpace => Purpose::FreeSpace,
-            Purpose::Liveness => Purpose::Liveness,
+            // A `DROP` creates its job in a transaction of its own, which has no purpose.
+            Purpose::Data if footprint.is_system_only => Purpose::FreeSpace,
+            purpose => purpose,
         };
         let usage = self.0.entry(Origin { account, purpose }).or_default();
         if usage.try_add(footprint.bytes, headroom / QUOTAS_PER_HEADROOM, gc_ttl, ctx.mono) {

@@ -162,3 +162,19 @@ fn purge_reports_a_deleted_log_file() {
         assert!(log.purge().unwrap_err().to_string().contains(name));
     }
 }
+
+#[test]
+fn early_purge_deletes_files_below_the_threshold() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, value) = (open(dir.path(), 10), Bytes::from(vec![7; 5 << 10]));
+    for _ in 0..2 {
+        log.write(&LogBatch { ops: vec![LogOp::Meta { key: MetaKey::Boot, value: value.clone() }] }).unwrap();
+    }
+    let oldest = dir.path().join("0000000000000001.raftlog");
+    log.purge().unwrap();
+    assert!(oldest.exists());
+    log.purge_early().unwrap();
+    assert!(!oldest.exists());
+    drop(log);
+    assert_eq!(open(dir.path(), 10).meta(MetaKey::Boot), Some(value));
+}

@@ -18,6 +18,7 @@ use flotilla_storage::flush_mark;
 use flotilla_storage::log::LogStore;
 
 use super::flush_marks::FlushMarks;
+use crate::store::disk::LowSpace;
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::log::WriteTimer;
 use crate::store::metrics::FlushMetrics;
@@ -74,6 +75,7 @@ pub(crate) struct Flusher {
     pub(crate) write_timer: Arc<WriteTimer>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) marks: Arc<FlushMarks>,
+    pub(crate) low_space: Arc<LowSpace>,
     pub(crate) boot: u32,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: FlushMetrics,
@@ -266,6 +268,10 @@ impl Flusher {
         progress.purged_at = Instant::now();
         self.engine.check_health()?;
         let pinned = self.log.purge()?;
+        // The purge may have to copy the whole log, and running out of space in it would be fatal.
+        if self.low_space.headroom().is_some_and(|headroom| headroom >= self.log.used_bytes()) {
+            self.log.purge_early()?;
+        }
         self.metrics.log_bytes.set(self.log.used_bytes() as f64);
         self.metrics.engine_bytes.set(self.engine.used_bytes() as f64);
         if !pinned.is_empty() {
@@ -296,6 +302,7 @@ mod tests {
             write_timer: Arc::default(),
             mailbox: Arc::new(Mailbox::new(StoreId(1), 160 << 20)),
             marks: Arc::default(),
+            low_space: Arc::default(),
             boot: 1,
             on_failure: OnFailure::default(),
             metrics: FlushMetrics::new(),

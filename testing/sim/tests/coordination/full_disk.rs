@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use flotilla_coordination::CoordinationError::Kv;
 use flotilla_coordination::{Action, Member, NewTask, QueueStats, Retry};
-use flotilla_kv::{KvError, TxnOptions};
+use flotilla_kv::{KvError, ProtectRequest, TxnOptions};
 use flotilla_system::events::EventLog;
+use flotilla_system::jobs::{Control, JobState, Jobs, NewJob};
+use flotilla_system::records;
 use flotilla_system::settings::{self, Assignment};
-use flotilla_types::{StoreId, Write, keys};
+use flotilla_types::{Purpose, StoreId, Write, keys};
 
 use super::harness::{GATEWAY, HOUR, SECOND, Scenario, bytes, key, name};
 
@@ -118,6 +120,11 @@ fn full_disk_limits_each_user_and_stops_all_at_the_floor() {
     let error = delete(sim, "eve").unwrap_err();
     assert!(error.to_string().contains("quota"), "{error}");
     assert_eq!((delete(sim, "ann"), keep_alive(sim)), (Ok(()), Ok(())));
+    // `DROP` writes the catalog with a purpose, and its job to a system key.
+    for (purpose, key) in [(Purpose::FreeSpace, long_key.clone()), (Purpose::Data, keys::system("test"))] {
+        let router = sim.router().for_user("eve").for_purpose(purpose);
+        sim.ok(router.write(sim.id(), Write::Put { key, value: vec![0; 2000].into() }, sim.deadline()));
+    }
     assert!((0..200).any(|_| keep_alive(sim).is_err()), "keepalives have a quota too");
 
     sim.fill_disks(Some(0));
@@ -129,4 +136,22 @@ fn full_disk_limits_each_user_and_stops_all_at_the_floor() {
 
     sim.fill_disks(None);
     assert_eq!(delete(sim, "eve"), Ok(()));
+}
+
+#[test]
+fn full_disk_lets_an_operator_stop_a_job_and_release_a_protection_at_the_floor() {
+    let sim = &mut Scenario::new();
+    let (router, id) = (sim.router(), sim.id());
+    let (events, _writer) = EventLog::new(router.clone(), StoreId(GATEWAY).into());
+    let (jobs, new) = (&Jobs::new(router.clone(), events), &NewJob::new("test", "a job", &()).unwrap());
+    let create = |txn: records::Transaction| async move { jobs.create_in(&txn, new.clone()).await };
+    let job = sim.ok(records::transact(&router, sim.deadline(), create)).id;
+    let (spans, owner) = (vec![keys::user_span()], "test".to_owned());
+    sim.ok(router.protect(ProtectRequest { id, spans, timestamp: None, lifetime: HOUR, owner }, sim.deadline()));
+
+    sim.fill_disks(Some(0));
+    for (control, state) in [(Control::Pause, JobState::Paused), (Control::Cancel, JobState::Cancelling)] {
+        assert_eq!(sim.ok(jobs.control(job, control, sim.deadline())).state, state);
+    }
+    assert!(sim.ok(router.unprotect(id, sim.deadline())));
 }
