@@ -1,14 +1,16 @@
-//! The locks that ranges have confirmed, and the replacement of those that may have been lost
+//! Tracks the locks that a transaction has acquired, and acquires again those that may have been lost
 //! (docs/design/transactions.md, "Lost locks").
 //!
 //! The locking reads of a SERIALIZABLE transaction take *unreplicated* locks, which a split or a leader change drops.
 //! Another transaction can then lock the key. The refresh of the first transaction would notice a write of that key,
 //! but not a lock, nor a write that commits above the refresh. A READ COMMITTED transaction has no refresh of its own,
-//! and relies on nobody committing under a conflicting lock while it holds its own.
+//! so it relies on its locks: a transaction with a conflicting lock must either be visible to its later statements or
+//! commit at a higher timestamp.
 //!
-//! So a range rejects the refresh if its lease is newer than the transaction's read timestamp. The coordinator then
-//! acquires its unreplicated locks again, as replicated ones. That fails if another transaction holds one of them, and
-//! otherwise moves the commit above every transaction that has held one in the meantime.
+//! A range therefore rejects the refresh of a span with unreplicated locks, unless the range's lease starts below the
+//! transaction's read timestamp. The coordinator then acquires its unreplicated locks again, as replicated ones. That
+//! fails if another transaction holds one of them, and otherwise moves the commit above every transaction that has held
+//! one in the meantime.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +56,7 @@ impl HeldLocks {
         self.unreplicated.range(span.start.clone()..).next().is_some_and(|(key, _)| *key < span.end)
     }
 
-    /// Records that it no longer matters whether the unreplicated lock on `key` is lost.
+    /// Stops tracking the unreplicated lock on `key`, because a replicated lock or a write of the commit replaces it.
     pub(super) fn forget_unreplicated(&mut self, key: &Key) {
         self.unreplicated.remove(key);
     }
@@ -103,7 +105,8 @@ impl Txn {
         loop {
             let keys = self.held.unreplicated_keys(strength);
             let Some(first) = keys.first() else { return Ok(()) };
-            // A write may be in progress. A lock with its sequence number would look as if the write had been applied.
+            // Use sequence number zero. A write of this transaction may be in flight, and a lock with that write's
+            // sequence number would be mistaken for the applied write.
             let header = self.header(first, Seq::default(), batch.wait)?;
             let header = TxnHeader { durable: true, can_forward: false, ..header };
             let (responses, newest) = match self.read_concurrently(&header, &keys, batch).await {
