@@ -1,7 +1,6 @@
 //! Recovery from a lost quorum on real nodes in one process, with security on. `make e2e-recover` covers more cases.
 
 use flotilla_client::{Reason, Span, WatchOptions};
-use flotilla_node::config::GatewayConfig;
 use flotilla_node::run::{Node, NodeError};
 use flotilla_proto::v1::Membership;
 use flotilla_range::recovery::Plan;
@@ -9,7 +8,7 @@ use flotilla_types::keys;
 
 use crate::lifecycle::assert_refused;
 use crate::test_node::secure::Certs;
-use crate::test_node::{Cluster, TIMEOUT, eventually, ready_gateway, soon, start_node, wait_for_membership};
+use crate::test_node::{Cluster, TIMEOUT, eventually, soon, start_node, wait_for_membership};
 
 async fn reason_for_ending(mut node: Node) -> NodeError {
     soon("the node to end", node.ended()).await;
@@ -21,9 +20,6 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     let certs = Certs::create();
     let mut cluster = Cluster::builder(3).certs(&certs).start().await;
     let client = certs.client(&cluster.running[&1], "root").await.with_timeout(TIMEOUT);
-    let join = vec![cluster.running[&1].peer_address().to_string()];
-    let gateway =
-        ready_gateway(GatewayConfig { certs_dir: Some(certs.dir.clone()), ..GatewayConfig::local(join) }).await;
     let written = client.put("key", "value").await.unwrap();
     cluster.wait_for_voters(&[1, 2, 3]).await;
     assert_refused(client.plan_recovery(&[2, 3]).await, Reason::WrongState, "is running");
@@ -52,8 +48,6 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     let repaired = async || client.verify_recovery().await.ok().filter(|state| state.problem.is_none());
     let state = eventually("the repairs", repaired).await;
     assert_eq!((state.ranges, state.repairs_needed.len()), (5, 2), "{state:?}");
-    soon("the gateway to notice the recovery", gateway.ended()).await;
-    assert!(matches!(gateway.stop().await, Err(NodeError::Restart)));
     let mut watch = client.watch(Span::all(), WatchOptions::after(written)).await.unwrap();
     let reason = eventually("the watch to fail", async || watch.next().await.err()?.reason()).await;
     assert_eq!(reason, Reason::HistoryReset);

@@ -266,8 +266,10 @@ class Scenario:
         client, (first, second) = self.clients["a"], self.fences
 
         def is_valid(fence):
+            # Each client has its own message classes.
+            fields = {"name": fence.name, "token": {"wall": fence.token.wall, "logical": fence.token.logical}}
             try:
-                client.locks.Proclaim(fence=fence, value=b"x", timeout=self.timeout)
+                client.locks.Proclaim(fence=fields, value=b"x", timeout=self.timeout)
             except grpc.RpcError as error:
                 require("is not held" in error.details(), f"a fenced write failed with {flotilla_grpc.reason(error)}")
                 return False
