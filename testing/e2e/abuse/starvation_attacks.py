@@ -23,6 +23,10 @@ OPEN_MAX = 7000
 REQUESTS_PER_CONNECTION = 100
 
 
+class StepFailed(Failed):
+    """A step of `Kv.Txn` failed, which its response reports instead of the RPC's status."""
+
+
 def announce_large_messages(cluster, user, path):
     """Keeps 90 streams open that have sent only a length. They are replaced before the node ends them as stalled."""
     deadline, connections = time.monotonic() + HOLD_SECONDS, collections.deque()
@@ -111,6 +115,8 @@ def open_until_rejected(cluster, begin, count=OPEN_MAX):
                 channel = stack.enter_context(cluster.channel(ATTACKER))
                 for wait in [begin(channel, ATTACKER, stack) for _ in range(REQUESTS_PER_CONNECTION)]:
                     wait()
+        except StepFailed as error:
+            require(str(error).startswith("OVERLOADED"), f"after {number} requests, the attacker got {error}")
         except grpc.RpcError as error:
             expected = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
             require(error.code() in expected, f"after {number} requests, the attacker got {reason(error)}")
@@ -129,7 +135,14 @@ def many_transactions(cluster):
         requests.put(kv_pb2.TxnRequest(begin=kv_pb2.TxnBegin()))
         responses = kv_pb2_grpc.KvStub(channel).Txn(iter(requests.get, None), timeout=cluster.timeout)
         stack.callback(requests.put, None)
-        return lambda: next(responses)
+        # This also keeps the call alive. gRPC cancels one that nothing refers to.
+        stack.callback(responses.cancel)
+
+        def wait():
+            if (response := next(responses)).HasField("failure"):
+                raise StepFailed(f"{response.failure.reason}: {response.failure.message}")
+
+        return wait
 
     open_until_rejected(cluster, begin)
 
