@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A data structure is charged through its [`Reservation`]. A large value is charged from when it is built until
-//! nothing refers to it, whoever keeps it (see [`MemoryBudget::track`]).
+//! nothing refers to it, wherever it was kept (see [`MemoryBudget::track`]).
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};

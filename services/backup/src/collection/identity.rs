@@ -79,7 +79,7 @@ impl Collection {
         Ok(())
     }
 
-    /// Fails if any manifest is from another collection. Whoever copied that collection here may have replaced
+    /// Fails if any manifest is from another collection. Copying that collection here may have replaced
     /// `COLLECTION` and `LATEST` too, so it is unknown which backups the operator means.
     pub(crate) async fn check_unmixed(&self) -> Result<()> {
         let check = |id: BackupId| async move {
