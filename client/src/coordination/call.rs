@@ -115,18 +115,20 @@ impl Client {
         method: Method<M, T>,
         is_done: fn(&T) -> bool,
     ) -> Result<T, Error> {
-        let mut renewed = false;
+        let (mut client, mut renewed) = (self.clone(), false);
         loop {
-            let id = self.request_id().await?;
+            let id = client.request_id().await?;
             let message = |wait_ms| message(Some(bytes_of(id)), wait_ms);
-            let outcome = self.call_waiting(RetrySafety::Deduplicated(id), wait, message, method).await;
-            if self.should_renew_id(&outcome, &mut renewed) {
+            let outcome = client.call_waiting(RetrySafety::Deduplicated(id), wait, message, method).await;
+            if client.should_renew_id(&outcome, &mut renewed) {
                 continue;
             }
             let response = outcome?;
             if is_done(&response) || wait.left().is_zero() {
                 return Ok(response);
             }
+            // A resumed request now has its result, which a repetition with the same id would only return again.
+            client.resumed = None;
             // Over a long wait, the estimate of the cluster time may drift again.
             renewed = false;
         }

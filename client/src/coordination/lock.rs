@@ -127,6 +127,18 @@ impl Client {
         client
     }
 
+    /// Replaces the value of the holder that has `fence`, like [`LockGuard::proclaim`]. Use it with
+    /// [`Client::resuming`] to repeat such a request.
+    ///
+    /// # Errors
+    /// `FENCED` if the lock was lost. See also [`Error`].
+    pub async fn proclaim(&self, fence: &Fence, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
+        let (fence, value): (_, Bytes) = (v1::Fence::from(fence), value.into());
+        let request = |request_id| v1::ProclaimRequest { fence: Some(fence.clone()), value: value.clone(), request_id };
+        let response = self.call_once(request, rpc!(LocksClient::proclaim)).await?;
+        Ok(self.observe_timestamp(response.timestamp.as_ref()))
+    }
+
     /// Returns the current state of a lock or election.
     ///
     /// # Errors
@@ -226,11 +238,7 @@ impl LockGuard {
     /// # Errors
     /// `FENCED` if the lock was lost. See also [`Error`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
-        let (fence, value): (_, Bytes) = (v1::Fence::from(self.fence()), value.into());
-        let request = |request_id| v1::ProclaimRequest { fence: Some(fence.clone()), value: value.clone(), request_id };
-        let client = self.session().client();
-        let response = client.call_once(request, rpc!(LocksClient::proclaim)).await?;
-        Ok(client.observe_timestamp(response.timestamp.as_ref()))
+        self.session().client().proclaim(self.fence(), value).await
     }
 
     /// Releases the lock, or resigns as the leader.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_proto::v1::sessions_client::SessionsClient;
-use flotilla_types::milliseconds;
+use flotilla_types::{RequestId, milliseconds};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -53,7 +53,11 @@ pub enum SessionState {
 /// to wait for the TTL.
 #[derive(Clone)]
 #[must_use = "a session is closed when it is dropped"]
-pub struct Session(Arc<Inner>);
+pub struct Session {
+    inner: Arc<Inner>,
+    /// Sends the requests of this clone. See [`Session::resuming`].
+    client: Client,
+}
 
 struct Inner {
     client: Client,
@@ -90,7 +94,8 @@ impl Client {
         let (id, ttl) = (lease.session, Duration::from_millis(lease.ttl_ms).min(TIMEOUT_MAX));
         let confirmed_until = watch::Sender::new(Some(sent + ttl));
         let task = keep_alive(client.clone(), id.clone(), ttl, sent, confirmed_until.clone());
-        let session = Session(Arc::new(Inner { client, id, confirmed_until, runtime: Handle::current() }));
+        let inner = Arc::new(Inner { client: client.clone(), id, confirmed_until, runtime: Handle::current() });
+        let session = Session { inner, client };
         session.spawn(task);
         Ok(session)
     }
@@ -112,13 +117,19 @@ impl Session {
     /// Returns the session's 16-byte id.
     #[must_use]
     pub fn id(&self) -> Bytes {
-        self.0.id.clone()
+        self.inner.id.clone()
+    }
+
+    /// Returns a clone whose writes carry `id`, like [`Client::resuming`]. Use it to repeat exactly the request to a
+    /// group or a double barrier that has failed with [`Error::Ambiguous`].
+    pub fn resuming(&self, id: RequestId) -> Self {
+        Self { inner: Arc::clone(&self.inner), client: self.client.resuming(id) }
     }
 
     /// Returns the session's state, without sending a request.
     #[must_use]
     pub fn state(&self) -> SessionState {
-        match *self.0.confirmed_until.borrow() {
+        match *self.inner.confirmed_until.borrow() {
             Some(until) if Instant::now() < until => SessionState::Alive,
             Some(_) => SessionState::Unconfirmed,
             None => SessionState::Ended,
@@ -127,7 +138,7 @@ impl Session {
 
     /// Waits until the session is unconfirmed or has ended. Stop all work that relies on its locks and is not fenced.
     pub async fn unconfirmed(&self) {
-        let mut updates = self.0.confirmed_until.subscribe();
+        let mut updates = self.inner.confirmed_until.subscribe();
         loop {
             let Some(until) = updates.borrow_and_update().filter(|until| Instant::now() < *until) else { return };
             let _ = timeout_at(until, updates.changed()).await;
@@ -136,14 +147,14 @@ impl Session {
 
     /// Waits until the session is no longer unconfirmed. Returns true if it is alive, and false if it has ended.
     pub async fn confirmed(&self) -> bool {
-        let mut updates = self.0.confirmed_until.subscribe();
+        let mut updates = self.inner.confirmed_until.subscribe();
         let known = updates.wait_for(|until| until.is_none_or(|until| Instant::now() < until)).await;
         known.is_ok_and(|until| until.is_some())
     }
 
     /// Waits until the session is known to have ended. That takes a response from the cluster, or [`Session::close`].
     pub fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut updates = self.0.confirmed_until.subscribe();
+        let mut updates = self.inner.confirmed_until.subscribe();
         async move { drop(updates.wait_for(Option::is_none).await) }
     }
 
@@ -152,18 +163,18 @@ impl Session {
     /// # Errors
     /// See [`Error`]. The keepalives stop in any case, so the session then expires.
     pub async fn close(&self) -> Result<(), Error> {
-        self.0.confirmed_until.send_replace(None);
-        close(self.0.client.clone(), self.id()).await
+        self.inner.confirmed_until.send_replace(None);
+        close(self.inner.client.clone(), self.id()).await
     }
 
     pub(super) fn client(&self) -> &Client {
-        &self.0.client
+        &self.client
     }
 
     /// Runs `task` in the background until the session ends. The task must not hold a clone of the session.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended();
-        self.0.runtime.spawn(async move {
+        self.inner.runtime.spawn(async move {
             tokio::select! {
                 biased;
                 () = ended => {}

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_client::{
     Batch, Branch, ClaimOptions, Client, LockOptions, NewTask, Reason, Retry, Span, Transact, TxnOptions,
 };
+use flotilla_types::RequestId;
 
 use super::{LONG_TTL, reason, wait_for_waiters};
 use crate::test_node::{TIMEOUT, eventually, single_node_client, soon, start_initialized};
@@ -18,6 +19,7 @@ async fn recipes_work_through_the_sdk() {
     Box::pin(every_write_of_a_fenced_client_carries_the_fence(&client)).await;
     Box::pin(what_a_session_owns_ends_with_it(&client)).await;
     Box::pin(transactions_move_a_task_through_a_topic_once(&client)).await;
+    Box::pin(resumed_requests_take_effect_once(&client)).await;
     soon("the example", Box::pin(super::example::tour(client))).await.unwrap();
     server.node.stop().await.unwrap();
 }
@@ -103,6 +105,28 @@ async fn what_a_session_owns_ends_with_it(client: &Client) {
     assert_eq!(soon("an empty group", observer.next()).await.unwrap(), []);
     eventually("the keys to be deleted", async || (keys().await == 0).then_some(())).await;
     assert_eq!(reason(owned.put("a", "").await), Some(Reason::SessionExpired));
+}
+
+async fn resumed_requests_take_effect_once(client: &Client) {
+    let (name, session) = ("resumed", client.session(LONG_TTL).await.unwrap());
+    let guard = session.try_lock(name).await.unwrap().unwrap();
+    let [join, proclaim, claim] = [1, 2, 3].map(|n| RequestId::new(guard.fence().token.wall / 1_000_000, 1, n));
+    let joined_at = session.resuming(join).join_group(name, "m", "").await.unwrap();
+    session.leave_group(name, "m").await.unwrap();
+    assert_eq!(session.resuming(join).join_group(name, "m", "").await.unwrap(), joined_at);
+    assert!(client.group_members(name).await.unwrap().is_empty());
+
+    client.resuming(proclaim).proclaim(guard.fence(), "old").await.unwrap();
+    guard.proclaim("new").await.unwrap();
+    client.resuming(proclaim).proclaim(guard.fence(), "old").await.unwrap();
+    assert_eq!(client.lock_state(name).await.unwrap().holder.unwrap().value, "new");
+
+    // This id has found no task and never will, so the wait has to continue with a new one.
+    let queue = client.resuming(claim).queue(name);
+    assert!(queue.claim(ClaimOptions { wait: Duration::ZERO, ..ClaimOptions::default() }).await.unwrap().is_empty());
+    client.queue(name).enqueue([NewTask::new("x")]).await.unwrap();
+    assert_eq!(soon("a task", queue.claim(ClaimOptions::default())).await.unwrap().len(), 1);
+    session.close().await.unwrap();
 }
 
 async fn transactions_move_a_task_through_a_topic_once(client: &Client) {
