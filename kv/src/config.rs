@@ -55,7 +55,8 @@ pub struct TxnConfig {
     pub buffer_bytes_max: usize,
     /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
     pub buffer_memory_max: usize,
-    /// Maximum memory for the locked keys of all transactions that are charged to a user, in bytes.
+    /// Maximum memory for the locked keys of all transactions that are charged to a user, in bytes. Their read
+    /// spans may hold a quarter as much again.
     pub lock_memory_max: usize,
     /// Whether a transaction within one range commits with a single write (one-phase commit).
     pub one_phase: bool,

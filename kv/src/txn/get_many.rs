@@ -121,7 +121,7 @@ impl Txn {
                     KeyRead::Absent => {}
                     KeyRead::Skipped => continue,
                 }
-                self.reads.insert(KeySpan::point(key));
+                self.record_read(KeySpan::point(key));
             }
             Ok(rows)
         })

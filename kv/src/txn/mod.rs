@@ -43,6 +43,7 @@ mod skip_locked;
 mod writes;
 
 use std::collections::BTreeSet;
+use std::iter::zip;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -206,6 +207,8 @@ struct Reads {
 
 /// Size of the read spans, in bytes, above which they are condensed.
 const READS_BYTES: usize = 256 << 10;
+/// Size, in bytes, to which read spans are reduced if they have to be widened. A refresh sends a request for each span.
+const WIDENED_READS_BYTES: usize = READS_BYTES / 16;
 
 /// Number of most recent read spans that an unbuffered write searches for its key, to recognise a read-modify-write.
 /// The range rejects such a write at once if the key has changed since the read. Missing an older read is safe: it only
@@ -229,26 +232,49 @@ impl Reads {
         self.spans.iter().rev().take(RECENT_READS).any(|span| span.contains(key))
     }
 
-    /// Merges overlapping spans. If the result is still too large, replaces it with a single covering span.
+    /// Merges overlapping spans. If the result is still too large, also closes the narrowest gaps between spans.
+    ///
+    /// A gap counts as narrower if its bounds have a longer common prefix, so the gaps between indexes are closed last.
+    /// A span across two indexes would conflict with every insert into the first.
     fn condense(&mut self) {
         self.spans.sort();
+        self.join(|end, start| start <= end);
+        if self.bytes <= READS_BYTES / 2 {
+            return;
+        }
+        let common_prefix = |a: &Key, b: &Key| zip(a.as_bytes(), b.as_bytes()).take_while(|(a, b)| a == b).count();
+        let gap = |a: &Key, b: &Key| (common_prefix(a, b), a.as_bytes().len() + b.as_bytes().len());
+        let mut gaps: Vec<_> = self.spans.windows(2).map(|pair| gap(&pair[0].end, &pair[1].start)).collect();
+        gaps.sort_unstable();
+        let (mut bytes, mut prefix_min) = (self.bytes, usize::MAX);
+        while bytes > WIDENED_READS_BYTES
+            && let Some((prefix, saved)) = gaps.pop()
+        {
+            (bytes, prefix_min) = (bytes - saved, prefix);
+        }
+        self.join(|end, start| common_prefix(end, start) >= prefix_min);
+    }
+
+    /// Merges adjacent spans, which must be sorted, if `joins` accepts the end of one and the start of the next.
+    fn join(&mut self, joins: impl Fn(&Key, &Key) -> bool) {
         let mut joined: Vec<KeySpan> = Vec::new();
         for span in std::mem::take(&mut self.spans) {
             match joined.last_mut() {
-                Some(last) if span.start <= last.end => last.end = span.end.max(last.end.clone()),
+                Some(last) if joins(&last.end, &span.start) => last.end = span.end.max(last.end.clone()),
                 _ => joined.push(span),
             }
         }
-        let size_of_spans = |spans: &[KeySpan]| -> usize {
-            spans.iter().map(|span| span.start.as_bytes().len() + span.end.as_bytes().len()).sum()
-        };
-        if size_of_spans(&joined) > READS_BYTES / 2
-            && let (Some(first), Some(last)) = (joined.first(), joined.last())
-        {
-            joined = vec![KeySpan { start: first.start.clone(), end: last.end.clone() }];
-        }
-        self.bytes = size_of_spans(&joined);
+        self.bytes = joined.iter().map(|span| span.start.as_bytes().len() + span.end.as_bytes().len()).sum();
         self.spans = joined;
+    }
+
+    /// Replaces the spans with a single one that covers them. That can only make a refresh fail more often.
+    fn merge_all(&mut self) {
+        let cover = |a: KeySpan, b: KeySpan| KeySpan { start: a.start.min(b.start), end: a.end.max(b.end) };
+        if let Some(span) = std::mem::take(&mut self.spans).into_iter().reduce(cover) {
+            self.bytes = span.start.as_bytes().len() + span.end.as_bytes().len();
+            self.spans.push(span);
+        }
     }
 }
 
@@ -345,6 +371,15 @@ impl Txn {
         assert!(self.buffer.is_empty(), "transaction {} is charged to a user after its first write", self.id);
         let (buffer, lock_memory) = self.router.shared.txn_memory.for_consumer(consumer);
         (self.buffer, self.lock_memory) = (buffer, Some(lock_memory));
+    }
+
+    /// Records that `span` was read. Merges all reads into one span if the user's share of memory does not cover them.
+    fn record_read(&mut self, span: KeySpan) {
+        self.reads.insert(span);
+        let (count, bytes) = (self.reads.spans.len(), self.reads.bytes);
+        if self.lock_memory.as_mut().is_some_and(|memory| memory.cover_reads(count, bytes).is_err()) {
+            self.reads.merge_all();
+        }
     }
 
     /// Returns the handle for querying the transaction's outcome, or `None` if it has not written or locked a key.

@@ -379,6 +379,8 @@ impl Txn {
         let value = |key: &Key| found.get(key).map(|row| &row.value);
         let succeeded = conditional.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
         self.succeeded = (!conditional.compares.is_empty()).then_some(succeeded);
+        // The writes may wait for locks, and must not keep the compared values meanwhile.
+        drop(found);
         let branch = conditional.branch(succeeded);
         if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) {
             // Another attempt may take the other branch, before or after this one. The record decides which counts.
@@ -442,13 +444,20 @@ impl Txn {
         succeeded: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let (mut rows, mut unsent) = (Vec::new(), BTreeMap::new());
+        let (mut rows, mut unsent, mut read_bytes) = (Vec::new(), BTreeMap::new(), 0);
         for step in branch {
             if !matches!(step, ConditionalOp::Write(..)) {
                 self.write_in_order(std::mem::take(&mut unsent), deadline).await?;
             }
             rows.push(match step.clone() {
-                ConditionalOp::Get(key) => self.get(key, Wait::Block, deadline).await?,
+                ConditionalOp::Get(key) => {
+                    let row = self.get(key, Wait::Block, deadline).await?;
+                    read_bytes += row.as_ref().map_or(0, |row| row.value.len());
+                    if read_bytes > ConditionalTxn::READ_BYTES_MAX {
+                        return Err(KvError::ResultTooLarge { max: ConditionalTxn::READ_BYTES_MAX as u64 });
+                    }
+                    row
+                }
                 ConditionalOp::Write(key, value) => {
                     unsent.insert(key, value);
                     None

@@ -127,7 +127,7 @@ impl Txn {
                 self.track_locks(keys)?;
                 self.count_bytes(bytes)?;
                 rest.start = done.end.clone();
-                self.reads.insert(done);
+                self.record_read(done);
             }
             Ok((removed, None))
         })
@@ -221,7 +221,7 @@ impl Txn {
                 result.truncate(request.reverse, rows_max, bytes_max);
             }
             // Record each piece immediately, because the next piece may trigger a refresh that must include it.
-            self.reads.insert(covered(&requested, &result, request.reverse));
+            self.record_read(covered(&requested, &result, request.reverse));
             if builder.add(&requested, result) || self.router.shared.clock.mono() >= cutoff {
                 return Ok(builder.into_chunk(self.timestamps.map(|timestamps| timestamps.read).unwrap_or_default()));
             }
@@ -251,7 +251,7 @@ impl Txn {
                 Err(error) => matches!(error, KvError::Invalid { .. }),
             };
             if reads && observed {
-                self.reads.insert(span.clone());
+                self.record_read(span.clone());
             }
             let (result, locked) = done?;
             if locked.is_some() {
@@ -383,7 +383,8 @@ impl Txn {
         if done.is_err() && call.locks && self.state.is_active() && self.seq > before {
             // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
             self.ignore(SeqRange { from: self.seq, to: self.seq });
-            self.heartbeat.locks().insert(first.clone());
+            self.track_locks([first.clone()])?;
+            self.count_bytes(first.as_bytes().len())?;
         }
         done
     }

@@ -261,7 +261,7 @@ impl Txn {
 
     fn record_increment(&mut self, key: Key, reply: RangeReply, outcome: &mut WriteOutcome) -> Result<(), KvError> {
         let (TxnOpResult::Number(value), _) = self.handle_reply(reply)? else { return Err(self.unexpected_reply()) };
-        self.reads.insert(KeySpan::point(key.clone()));
+        self.record_read(KeySpan::point(key.clone()));
         outcome.numbers.insert(key, value);
         Ok(())
     }

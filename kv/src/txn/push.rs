@@ -138,9 +138,12 @@ impl Router {
     /// Resolves an ended transaction's locks in `spans` in the background. If the transaction committed, then replaces
     /// its record with a dedup record.
     fn spawn_span_cleanup(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, spans: Vec<KeySpan>) {
-        if spans.is_empty() {
+        let Some(first) = spans.first() else { return };
+        // A large transaction is pushed once for every few locks. With a task for each push, the tasks would scan the
+        // same locks and saturate the range's leader.
+        let Some(running) = self.shared.cleanup_limiter.start_span_cleanup(meta.id, first.start.clone()) else {
             return;
-        }
+        };
         let router = self.clone();
         let task = async move {
             let until = router.shared.clock.mono() + RESOLVE_TIMEOUT;
@@ -153,6 +156,7 @@ impl Router {
             if matches!(outcome, Outcome::Committed { .. }) {
                 drop(router.send_to_record(RecordOp::Collect { meta }, until).await);
             }
+            drop(running);
         };
         self.spawn_cleanup(task);
     }

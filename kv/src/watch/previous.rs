@@ -31,6 +31,8 @@ impl Router {
             let mut values = loop {
                 match self.values_before(&batch).await {
                     Err(KvError::ResultTooLarge { .. }) => batch.shorten(batch.events.len() / 2),
+                    // The values of many ranges together may exceed the user's share of memory on every attempt.
+                    Err(KvError::Overloaded { .. }) if batch.events.len() > 1 => batch.shorten(batch.events.len() / 2),
                     result => break result?,
                 }
             };

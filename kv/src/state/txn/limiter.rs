@@ -1,11 +1,13 @@
 //! Limits on background transaction cleanup, so that it does not crowd out foreground requests. Both the number of
 //! concurrent tasks and the rate of lock resolution for large transactions are bounded.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::nanoseconds;
+use flotilla_types::{Key, TxnId, nanoseconds};
+use parking_lot::Mutex;
 
 /// Maximum number of concurrent cleanup tasks, so that an unavailable range cannot exhaust the memory of every gateway.
 /// Further cleanups are skipped and left to the requests that run into their locks.
@@ -21,9 +23,31 @@ pub(crate) struct CleanupLimiter {
     running: Arc<()>,
     /// The monotonic time, in nanoseconds, at which the next batch of locks may be resolved.
     next: AtomicU64,
+    /// The transaction and the first key of each running [`SpanCleanup`].
+    span_cleanups: Arc<Mutex<BTreeSet<(TxnId, Key)>>>,
+}
+
+/// Marks a search for the locks of one transaction as running, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct SpanCleanup {
+    running: Arc<Mutex<BTreeSet<(TxnId, Key)>>>,
+    id: (TxnId, Key),
+}
+
+impl Drop for SpanCleanup {
+    fn drop(&mut self) {
+        self.running.lock().remove(&self.id);
+    }
 }
 
 impl CleanupLimiter {
+    /// Registers a search for the locks of `txn` in the spans from `start`. Returns `None` if one is running already.
+    pub(crate) fn start_span_cleanup(&self, txn: TxnId, start: Key) -> Option<SpanCleanup> {
+        let id = (txn, start);
+        let is_new = self.span_cleanups.lock().insert(id.clone());
+        is_new.then(|| SpanCleanup { running: Arc::clone(&self.span_cleanups), id })
+    }
+
     /// Returns a permit for one task, or `None` if `max` permits are already taken.
     pub(crate) fn try_acquire(&self, max: usize) -> Option<Arc<()>> {
         let permit = Arc::clone(&self.running);
@@ -54,6 +78,17 @@ mod tests {
             cleanup_limiter.try_acquire(ROLLBACKS_MAX).is_none(),
             "every running task counts against the rollback limit"
         );
+    }
+
+    #[test]
+    fn the_same_spans_of_a_transaction_are_cleaned_up_by_one_task_at_a_time() {
+        let cleanup_limiter = CleanupLimiter::default();
+        let start = |txn: u8, key: u8| cleanup_limiter.start_span_cleanup(TxnId([txn; 16]), Key::new(vec![key]));
+        let first = start(1, 1).unwrap();
+        let others = [(1, 1), (1, 1), (2, 1), (1, 2)].map(|(txn, key)| start(txn, key).is_some());
+        assert_eq!(others, [false, false, true, true]);
+        drop(first);
+        assert!(start(1, 1).is_some());
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The memory that the open transactions of a gateway need for their write buffers and for the keys of their locks.
-//! Each user has a share of both.
+//! The memory that the open transactions of a gateway need for their write buffers, for the keys of their locks and for
+//! the spans that they have read. Each user has a share of all three.
 
 use flotilla_types::budget::{Budget, Consumer, Exhausted, Reservation, Share};
 
@@ -8,7 +8,11 @@ use crate::TxnConfig;
 
 /// Approximate memory that the coordinator needs for one lock in addition to its key, in bytes.
 const LOCK_OVERHEAD_BYTES: usize = 128;
-/// Memory for locks is reserved in multiples of this, rounded down, so that a small transaction is never rejected.
+/// Approximate memory of one read span in addition to its keys, in bytes.
+const SPAN_OVERHEAD_BYTES: usize = 192;
+/// The limit for locks divided by this is the limit for read spans.
+const READS_DIVISOR: usize = 4;
+/// Memory is reserved in multiples of this, rounded down, so that a small transaction is never rejected.
 const GRANULE_BYTES: usize = 4 << 10;
 
 /// The budgets of all transactions of a gateway.
@@ -19,6 +23,7 @@ pub(crate) struct TxnMemory {
     node_buffers: Share,
     buffer_bytes_max: usize,
     locks: Budget,
+    reads: Budget,
 }
 
 impl TxnMemory {
@@ -29,6 +34,7 @@ impl TxnMemory {
             buffers,
             buffer_bytes_max: config.buffer_bytes_max,
             locks: Budget::new(config.lock_memory_max),
+            reads: Budget::new(config.lock_memory_max / READS_DIVISOR),
         }
     }
 
@@ -44,15 +50,17 @@ impl TxnMemory {
 
     /// Returns an empty write buffer and the accounting of locks for a transaction of `consumer`.
     pub(crate) fn for_consumer(&self, consumer: &Consumer) -> (WriteBuffer, LockMemory) {
-        let locks = LockMemory { memory: self.locks.share(consumer).reservation(), key_bytes_max: 0 };
+        let [memory, reads] = [&self.locks, &self.reads].map(|budget| budget.share(consumer).reservation());
+        let locks = LockMemory { memory, reads, key_bytes_max: 0 };
         (WriteBuffer::new(self.buffer_bytes_max, &self.buffers.share(consumer)), locks)
     }
 }
 
-/// The memory that is reserved for the locks of one transaction.
+/// The memory that is reserved for the locks and the read spans of one transaction.
 #[derive(Debug)]
 pub(crate) struct LockMemory {
     memory: Reservation,
+    reads: Reservation,
     /// The size of the longest locked key.
     key_bytes_max: usize,
 }
@@ -61,6 +69,15 @@ impl LockMemory {
     /// Records that a key of `bytes` is locked.
     pub(crate) fn observe_key(&mut self, bytes: usize) {
         self.key_bytes_max = self.key_bytes_max.max(bytes);
+    }
+
+    /// Sets the memory for reads to that of `count` spans with `key_bytes` in total. Releases it if that fails.
+    pub(crate) fn cover_reads(&mut self, count: usize, key_bytes: usize) -> Result<(), Exhausted> {
+        let needed = count * SPAN_OVERHEAD_BYTES + key_bytes;
+        let bytes = needed - needed % GRANULE_BYTES;
+        let grown = self.reads.try_grow(bytes.saturating_sub(self.reads.amount()));
+        self.reads.resize(if grown.is_ok() { bytes } else { 0 });
+        grown
     }
 
     /// Reserves memory for `count` locks. `written_bytes` is the size of all locked keys and written values.

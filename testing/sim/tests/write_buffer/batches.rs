@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{BatchOp, Isolation, Strength, Wait, Write};
+use flotilla_types::{BatchOp, ConditionalOp, ConditionalTxn, Isolation, Strength, Wait, Write};
 
 use super::{LONG, key, run, stored, two_ranges, value};
 
@@ -45,6 +45,20 @@ fn batched_read_sees_one_snapshot_and_needs_no_restart_beside_a_writer() {
         let values: Vec<_> = rows.into_iter().map(|row| row.unwrap().value).collect();
         assert!(values.iter().all(|value| *value == values[0]), "{isolation:?}: {values:?}");
     }
+}
+
+#[test]
+fn repeated_reads_count_towards_the_size_limit_of_a_one_shot() {
+    run(&mut two_ranges(TxnConfig::default()), |router, deadline| async move {
+        let write = Write::Put { key: key("a"), value: vec![7; 256 << 10].into() };
+        router.write(router.request_id()?, write, deadline).await?;
+        let mut success = vec![ConditionalOp::Get(key("a")); 129];
+        success.push(ConditionalOp::Get(key("z")));
+        let txn = ConditionalTxn { success, ..ConditionalTxn::default() };
+        let error = router.transact(router.request_id()?, &txn, deadline).await.err();
+        assert_eq!(error, Some(KvError::ResultTooLarge { max: 32 << 20 }));
+        Ok(())
+    });
 }
 
 #[test]
@@ -108,6 +122,23 @@ fn only_one_of_two_concurrent_inserts_succeeds() {
         );
         assert_eq!(["y", "z"].map(|name| stored(&mut cluster, name).is_some()), results.map(|result| result.is_ok()));
     }
+}
+
+#[test]
+fn large_inserts_of_different_keys_into_two_indexes_do_not_conflict() {
+    // The reads of one batch are too large to be tracked exactly.
+    fn batch(first: usize) -> Vec<KeyWrite> {
+        let names = (first..first + 500).flat_map(|n| ["a", "z"].map(|index| format!("{index}/{n:0100}")));
+        names.map(|name| KeyWrite { key: key(&name), value: value("new"), must_be_absent: true }).collect()
+    }
+    run(&mut two_ranges(TxnConfig::default()), |router, deadline| async move {
+        let (mut slow, mut fast) = (router.begin(TxnOptions::default())?, router.begin(TxnOptions::default())?);
+        slow.write_many(batch(0), Wait::Block, deadline).await?;
+        fast.write_many(batch(500), Wait::Block, deadline).await?;
+        let committed = fast.commit(deadline).await?;
+        slow.forward_to(committed.at, deadline).await?;
+        slow.commit(deadline).await
+    });
 }
 
 #[test]

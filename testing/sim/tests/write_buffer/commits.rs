@@ -196,6 +196,28 @@ fn locks_of_one_user_leave_memory_for_the_locks_of_others() {
 }
 
 #[test]
+fn reads_beyond_a_users_share_of_memory_are_validated_as_one_span() {
+    let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
+    run(&mut two_ranges(config), |router, deadline| async move {
+        let charged = router.charged_to(&flotilla_types::budget::Consumer::user("alice", false));
+        // The share for reads is 24 KiB, and the span of one key has twice its length.
+        for (length, is_merged) in [(1000, false), (10_000, true)] {
+            let mut txn = charged.begin(TxnOptions::default())?;
+            for name in ["a", "c"] {
+                txn.get(key(&name.repeat(length)), Wait::Block, deadline).await?;
+            }
+            put(&router, "b", deadline).await?;
+            // This write must land above the other one, so the commit refreshes the reads.
+            put(&router, "z", deadline).await?;
+            txn.write(key("z"), value("1"), Wait::Block, deadline).await?;
+            let committed = txn.commit(deadline).await;
+            assert_eq!(matches!(committed, Err(KvError::RetryTxn { .. })), is_merged, "{committed:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn buffered_writes_count_against_the_limits() {
     let config = TxnConfig { locks_max: 2, bytes_max: 100, buffer_memory_max: 520, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
