@@ -353,3 +353,21 @@ fn page_of_tombstone_gc_is_dropped_when_a_snapshot_replaces_the_replica() {
     world.move_to(&[1, 2, 3]);
     assert!(world.pool(follower).queued[0].0.is_cancelled());
 }
+
+#[test]
+fn iteration_leaves_reads_to_the_pool_once_their_replies_are_large() {
+    let mut world = World::new();
+    world.write(1, put("large", &"x".repeat(1 << 20))).unwrap();
+    let (at, follower) = (now(&world), world.follower());
+    world.run_busy_for(Duration::from_secs(5));
+    world.pool(follower).stalled.push(ReadClass::Point);
+    let at = ReadAt::Timestamp { timestamp: at, limit: at };
+    let read = Command::Read { at, read: Read::Get { key: user("large") } };
+    let callers: Vec<_> = (0..24).map(|_| world.submit(follower, read.clone())).collect();
+    world.run_until_queued(follower);
+    assert!(callers.iter().filter(|caller| world.responses.contains_key(*caller)).count() <= 16);
+    world.resume_pool(follower);
+    for caller in callers {
+        assert!(matches!(response(&mut world, caller).unwrap().reply, Reply::Get(Some(_))));
+    }
+}

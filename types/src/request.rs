@@ -468,15 +468,17 @@ fn covering_span<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeyS
 }
 
 impl RangeRequest {
-    /// Estimates the memory that the request occupies, in bytes. Keys are small and limited at admission, so only
-    /// values are measured.
+    /// Estimates the memory that the request occupies, in bytes. A single key is limited at admission, so only values
+    /// and lists of keys are measured.
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         let values = match &self.command {
             Command::Write { write, .. } => write_size(write),
-            Command::Restore { op: RestoreOp::Load(rows), .. } => rows.iter().map(|(_, value)| 64 + value.len()).sum(),
+            Command::Restore { op: RestoreOp::Load(rows), .. } => {
+                rows.iter().map(|(key, value)| key_size(key) + value.len()).sum()
+            }
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
-            Command::Txn { op: TxnOp::GetMany { keys, .. }, .. } => 64 * keys.len(),
+            Command::Txn { op: TxnOp::GetMany { keys, .. }, .. } => keys.iter().map(key_size).sum(),
             Command::Txn { op: TxnOp::Batch { writes }, .. } => writes_size(writes),
             Command::Txn { op: TxnOp::Commit(commit), .. } => {
                 writes_size(&commit.writes) + 64 * (commit.locks.len() + commit.read_spans().len())
@@ -488,23 +490,30 @@ impl RangeRequest {
     }
 }
 
+/// Returns the memory of a key in a list. The minimum covers the list's element.
+fn key_size(key: &Key) -> usize {
+    key.as_bytes().len().max(64)
+}
+
 fn writes_size(writes: &[(Key, Option<Bytes>)]) -> usize {
-    writes.iter().map(|(_, value)| 64 + length(value)).sum()
+    writes.iter().map(|(key, value)| key_size(key) + length(value)).sum()
 }
 
 fn write_size(write: &Write) -> usize {
     let batch_op_size = |op: &BatchOp| match op {
-        BatchOp::Put { value, .. } => 64 + value.len(),
-        BatchOp::Delete { .. } => 64,
+        BatchOp::Put { key, value } => key_size(key) + value.len(),
+        BatchOp::Delete { key } => key_size(key),
     };
-    let conditional_op_size =
-        |step: &ConditionalOp| if let ConditionalOp::Write(_, value) = step { 64 + length(value) } else { 64 };
+    let conditional_op_size = |step: &ConditionalOp| match step {
+        ConditionalOp::Write(key, value) => key_size(key) + length(value),
+        ConditionalOp::Get(key) | ConditionalOp::Increment(key, _) => key_size(key),
+    };
     match write {
         Write::Put { value, .. } => value.len(),
         Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
         Write::Batch { ops } => ops.iter().map(batch_op_size).sum(),
         Write::ConditionalTxn(txn) => {
-            let compares = txn.compares.iter().map(|compare| 64 + length(&compare.expected));
+            let compares = txn.compares.iter().map(|compare| key_size(&compare.key) + length(&compare.expected));
             compares.chain(txn.success.iter().chain(&txn.failure).map(conditional_op_size)).sum()
         }
         _ => 0,

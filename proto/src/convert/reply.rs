@@ -126,8 +126,14 @@ impl TryFrom<wire::ScanReply> for ScanResult {
 
     fn try_from(scan: wire::ScanReply) -> Result<Self, WireError> {
         let rows = scan.rows.into_iter().map(Row::try_from).collect::<Result<_, _>>()?;
-        Ok(Self { rows, resume: scan.resume.map(Key::new) })
+        Ok(Self { rows, resume: scan.resume.map(retained_key) })
     }
+}
+
+/// Copies a key that a transaction keeps until it ends, as a lock or as the bound of a read. A slice would keep the
+/// whole response in memory, and with it every chunk of a long scan.
+fn retained_key(key: bytes::Bytes) -> Key {
+    Key::new(key).detached()
 }
 
 fn op_result_out(result: TxnOpResult) -> txn_reply::Result {
@@ -158,8 +164,8 @@ fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
         OpResult::Compared(wire::Compared { swapped, actual }) => TxnOpResult::Compared { swapped, actual },
         OpResult::Number(value) => TxnOpResult::Number(value),
         OpResult::Deleted(deleted) => TxnOpResult::Deleted {
-            keys: deleted.keys.into_iter().map(Key::new).collect(),
-            resume: deleted.resume.map(Key::new),
+            keys: deleted.keys.into_iter().map(retained_key).collect(),
+            resume: deleted.resume.map(retained_key),
         },
         OpResult::Refreshed(refreshed) => TxnOpResult::Refreshed { resume: refreshed.resume.map(Key::new) },
         OpResult::IntentFound(found) => TxnOpResult::IntentFound(found),
@@ -239,4 +245,17 @@ fn queried_in(queried: wire::QueryReply) -> Result<Reply, WireError> {
         }
     };
     Ok(Reply::Queried { status, waits_for: txn::wait_edges_in(queried.waits_for)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resume_key_does_not_keep_its_frame() {
+        let frame = bytes::Bytes::from(vec![0x10; 1024]);
+        let scan = ScanResult::try_from(wire::ScanReply { rows: Vec::new(), resume: Some(frame.slice(..4)) }).unwrap();
+        assert!(frame.is_unique());
+        assert_eq!(scan.resume, Some(Key::new(vec![0x10; 4])));
+    }
 }

@@ -73,6 +73,8 @@ pub struct TimestampCache {
     old: Points,
     /// The highest span read of each segment, by start key. Zero if no read was above the low-water mark.
     segments: BTreeMap<Key, ReadStamp>,
+    /// The total size of the keys of `segments`.
+    key_bytes: usize,
     /// Maximum number of segments, and of point reads per generation.
     segments_max: usize,
     /// The read timestamp at which the generations were last rotated.
@@ -81,6 +83,8 @@ pub struct TimestampCache {
 
 /// Default capacity in segments. A segment takes about 100 bytes.
 const SEGMENTS_MAX: usize = 4096;
+/// Maximum size of the segments' keys, in bytes.
+const KEY_BYTES_MAX: usize = 1 << 20;
 
 impl Default for TimestampCache {
     fn default() -> Self {
@@ -89,6 +93,7 @@ impl Default for TimestampCache {
             young: Points::NONE,
             old: Points::NONE,
             segments: BTreeMap::new(),
+            key_bytes: 0,
             segments_max: SEGMENTS_MAX,
             rotated_at: Timestamp::ZERO,
         }
@@ -122,10 +127,19 @@ impl TimestampCache {
             read.raise(at, owner);
         }
         if self.segments.len() > self.segments_max {
-            let mut reads: Vec<_> = self.segments.values().map(|read| read.at).collect();
-            reads.sort_unstable();
-            self.evict(reads[reads.len() / 2]);
+            self.evict_oldest(self.segments.len() / 2);
         }
+        // Up to half of the segments are gaps between reads, and sort first.
+        while self.key_bytes > KEY_BYTES_MAX {
+            self.evict_oldest(self.segments.len() * 3 / 4);
+        }
+    }
+
+    /// Evicts the oldest segments, up to the one at position `last` in the order of their timestamps.
+    fn evict_oldest(&mut self, last: usize) {
+        let mut reads: Vec<_> = self.segments.values().map(|read| read.at).collect();
+        reads.sort_unstable();
+        self.evict(reads[last]);
     }
 
     /// Returns the lowest timestamp at which `writer` may write to `span`: above all reads by others, and at or above
@@ -170,7 +184,10 @@ impl TimestampCache {
     fn split_at(&mut self, key: &Key) {
         let before = self.segments.range::<Key, _>(..=key).next_back();
         let read = before.map_or_else(ReadStamp::default, |(_, read)| *read);
-        self.segments.entry(key.detached()).or_insert(read);
+        if before.is_none_or(|(start, _)| start != key) {
+            self.key_bytes += key.as_bytes().len();
+            self.segments.insert(key.detached(), read);
+        }
     }
 
     /// Evicts span reads at or below `through`, and merges adjacent segments that become equal.
@@ -184,6 +201,7 @@ impl TimestampCache {
             before = *read;
             keep
         });
+        self.key_bytes = self.segments.keys().map(|key| key.as_bytes().len()).sum();
     }
 }
 
@@ -242,6 +260,17 @@ mod tests {
             assert_eq!(cache.floor(&KeySpan::point(key), None), now.next());
             assert!(cache.low_water <= now.minus(CLOSED_TIMESTAMP_LAG));
             assert!(cache.young.reads.len() + cache.old.reads.len() <= 20 && cache.segments.len() <= 42);
+        }
+    }
+
+    #[test]
+    fn long_keys_are_evicted_early() {
+        let mut cache = TimestampCache::default();
+        for n in 1..200_u8 {
+            let span = KeySpan::prefix(keys::user(&[n; 16 << 10]));
+            cache.read(&span, at(n.into()), None);
+            assert_eq!(cache.floor(&span, None), at(n.into()).next());
+            assert!(cache.segments.keys().map(|key| key.as_bytes().len()).sum::<usize>() <= KEY_BYTES_MAX);
         }
     }
 

@@ -58,6 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
+use flotilla_storage::engine::nonblocking::NonBlocking;
 use flotilla_storage::log::{LogEntry, LogOp};
 use flotilla_types::{RangeChanges, RangeId, ReplicaId, ReportCursor, StoreId};
 
@@ -68,7 +69,7 @@ use crate::iteration::IterationOutput;
 use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
 pub use crate::replica::LockStats;
-use crate::replica::Replica;
+use crate::replica::{MeteredReader, Replica};
 use crate::stats::leader::SplitLimits;
 use crate::stats::measure::MeasureError;
 use appends::LogAppends;
@@ -89,6 +90,10 @@ pub use status::RangeStatus;
 use table::ReplicaTable;
 use truncate::LogTruncator;
 use verdicts::Verdicts;
+
+/// Bytes that one iteration may read from the caches, for all ranges together. Its replies exist at the same time, so
+/// further reads go to the read pool, which limits the results that wait.
+const ITERATION_READ_BYTES_MAX: u64 = 16 << 20;
 
 /// The settings of a [`RaftStore`].
 #[derive(Debug, Clone)]
@@ -135,6 +140,9 @@ impl RaftStore {
     pub fn step(&mut self, events: Vec<Event>, now: Now, engine: Readers<'_>, support: &dyn Support) -> Vec<Effect> {
         let (may_campaign, busy) = (self.health.may_campaign(), self.health.is_busy());
         let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy };
+        let metered = MeteredReader::new(engine.cached);
+        let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
+        let engine = Readers { cached: &limited, blocking: engine.blocking };
         let mut out = IterationOutput::default();
         self.replay_splits(ctx, engine, &mut out);
         self.sleep.start_once(ctx, &mut self.replicas);

@@ -32,8 +32,8 @@ mod tests;
 pub(crate) mod truncation;
 
 pub(crate) use follower_read::{FollowerRead, FollowerResult};
-pub(crate) use leader::ChangeTracker;
 pub use leader::LockStats;
+pub(crate) use leader::{ChangeTracker, MeteredReader};
 pub(crate) use sleep::Supporter;
 
 use std::time::Duration;

@@ -14,6 +14,8 @@ use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Strength, Timestamp, 
 
 /// Maximum number of unreplicated locks per range, a few megabytes. Further locks are replicated.
 const UNREPLICATED_MAX: usize = 16 << 10;
+/// Maximum size of their keys and anchors, in bytes.
+const UNREPLICATED_KEY_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of aborted transactions that a leader remembers per range.
 const ABORTED_MAX: usize = 4096;
 
@@ -23,29 +25,40 @@ pub(crate) struct UnreplicatedLocks {
     by_key: BTreeMap<Key, Vec<LockRecord>>,
     /// Transaction ids begin with their issue time, so the oldest transaction sorts first.
     by_txn: BTreeSet<(TxnId, Key)>,
+    /// The total of [`key_bytes`].
+    key_bytes: usize,
+}
+
+/// Returns the size of a lock's key and of its transaction's anchor.
+fn key_bytes(key: &Key, lock: &LockRecord) -> usize {
+    key.as_bytes().len() + lock.txn.anchor.as_bytes().len()
 }
 
 impl UnreplicatedLocks {
-    pub(crate) const NONE: Self = Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new() };
+    pub(crate) const NONE: Self = Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new(), key_bytes: 0 };
 
     pub(crate) fn is_empty(&self) -> bool {
         self.by_txn.is_empty()
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.by_txn.len() >= UNREPLICATED_MAX
+        self.by_txn.len() >= UNREPLICATED_MAX || self.key_bytes >= UNREPLICATED_KEY_BYTES_MAX
     }
 
     /// Adds a lock, replacing the transaction's previous lock on `key`.
-    pub(crate) fn insert(&mut self, key: &Key, lock: LockRecord) {
+    pub(crate) fn insert(&mut self, key: &Key, mut lock: LockRecord) {
+        self.release(lock.txn.id, key);
+        // A slice of a forwarded request would keep its whole frame in memory.
+        let key = key.detached();
+        lock.txn.anchor = lock.txn.anchor.detached();
+        self.key_bytes += key_bytes(&key, &lock);
         let locks = self.by_key.entry(key.clone()).or_default();
-        locks.retain(|other| other.txn.id != lock.txn.id);
         // Several existing locks are all shared, so one comparison is enough.
         if let Some(other) = locks.first() {
             let are_shared = lock.strength == Strength::Shared && other.strength == Strength::Shared;
             assert!(are_shared, "two transactions hold conflicting locks on {key}: {other:?} and {lock:?}");
         }
-        self.by_txn.insert((lock.txn.id, key.clone()));
+        self.by_txn.insert((lock.txn.id, key));
         locks.push(lock);
     }
 
@@ -55,7 +68,9 @@ impl UnreplicatedLocks {
             return false;
         }
         let Some(locks) = self.by_key.get_mut(key) else { unreachable!("the lock of {txn} on {key} is not indexed") };
-        locks.retain(|lock| lock.txn.id != txn);
+        for lock in locks.extract_if(.., |lock| lock.txn.id == txn) {
+            self.key_bytes -= key_bytes(key, &lock);
+        }
         if locks.is_empty() {
             self.by_key.remove(key);
         }
@@ -72,6 +87,8 @@ impl UnreplicatedLocks {
     pub(crate) fn retain_span(&mut self, span: &KeySpan) {
         self.by_key.retain(|key, _| span.contains(key));
         self.by_txn.retain(|(_, key)| span.contains(key));
+        let sizes = self.by_key.iter().flat_map(|(key, locks)| locks.iter().map(move |lock| key_bytes(key, lock)));
+        self.key_bytes = sizes.sum();
     }
 
     /// Examines the first `max` locks, oldest transaction first, and returns those acquired before `time`, grouped by

@@ -585,6 +585,22 @@ mod tests {
     }
 
     #[test]
+    fn long_keys_limit_the_unreplicated_locks() {
+        let long = |n: u32| Key::new(format!("{n:016384}"));
+        let lock = LockRecord { strength: Strength::Exclusive, ..intent(txn(1), None) };
+        let mut locks = UnreplicatedLocks::default();
+        for n in (0..255).chain(0..256) {
+            assert!(!locks.is_full());
+            locks.insert(&long(n), lock.clone());
+        }
+        assert!(locks.is_full());
+        assert!(locks.release(txn(1).id, &long(0)) && !locks.is_full());
+        locks.insert(&long(0), lock);
+        locks.retain_span(&KeySpan { start: long(1), end: Key::MAX });
+        assert!(!locks.is_full());
+    }
+
+    #[test]
     fn read_that_requests_an_intent_is_invalid() {
         let case = Case::new(|_| intent(txn(1), Some("mine")));
         // This key has no lock, so the read would have to acquire one.

@@ -9,7 +9,7 @@ use flotilla_storage::mvcc;
 
 /// Wraps a [`Reader`] and counts the key and value bytes of its MVCC point lookups and cursor reads. Plain `get`s are
 /// not counted.
-pub(super) struct MeteredReader<'a> {
+pub(crate) struct MeteredReader<'a> {
     engine: &'a dyn Reader,
     point_bytes: Cell<u64>,
     scan_bytes: Cell<u64>,
@@ -17,7 +17,7 @@ pub(super) struct MeteredReader<'a> {
 }
 
 impl<'a> MeteredReader<'a> {
-    pub(super) const fn new(engine: &'a dyn Reader) -> Self {
+    pub(crate) const fn new(engine: &'a dyn Reader) -> Self {
         Self { engine, point_bytes: Cell::new(0), scan_bytes: Cell::new(0), scan_steps: Cell::new(0) }
     }
 
@@ -31,9 +31,14 @@ impl<'a> MeteredReader<'a> {
         self.scan_bytes.get()
     }
 
+    /// Returns the bytes of point lookups and cursors together.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.point_bytes() + self.scan_bytes()
+    }
+
     /// Returns the cost of all reads in bytes, including a fixed charge for each cursor step.
     pub(super) const fn cost(&self) -> usize {
-        (self.point_bytes() + self.scan_bytes()) as usize + self.scan_steps.get() * mvcc::STEP_COST_BYTES
+        self.bytes() as usize + self.scan_steps.get() * mvcc::STEP_COST_BYTES
     }
 }
 

@@ -45,6 +45,7 @@ mod write_group;
 
 pub use abandoned_locks::LockStats;
 pub(crate) use change_tracker::ChangeTracker;
+pub(crate) use metered_reader::MeteredReader;
 
 use std::time::Duration;
 
@@ -62,7 +63,6 @@ use self::dedup_gc::DedupGc;
 use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
-use self::metered_reader::MeteredReader;
 use self::pool_tasks::DetachedRequest;
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::{Requests, Sequencer};
