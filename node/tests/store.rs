@@ -19,7 +19,8 @@ use flotilla_storage::keys;
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::rocks::RocksEngine;
 use flotilla_types::{
-    ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor, SplitAdvice, StoreId,
+    ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReplicaKind, ReportCursor,
+    SplitAdvice, StoreId,
 };
 
 use crate::world::{self, Cluster, config, put, start, store_dir};
@@ -475,7 +476,7 @@ async fn full_disk_is_fatal_and_prevents_the_next_start() {
 }
 
 #[tokio::test]
-async fn snapshot_is_aborted_when_disk_space_is_low() {
+async fn nearly_full_store_accepts_only_small_snapshots_of_its_voters() {
     let dir = tempfile::tempdir().unwrap();
     let opened = store_dir(dir.path(), CLUSTER, &[1], 1);
     let disk = Arc::new(FakeDisk((1 << 30).into()));
@@ -483,9 +484,14 @@ async fn snapshot_is_aborted_when_disk_space_is_low() {
     let (store, handle) = world::try_start(opened, StoreConfig { space, ..config() }).await.unwrap();
     let descriptor = handle.inspect_range(world::USER).await.unwrap().descriptor;
     let (range, spans) = (descriptor.range, keys::spans(descriptor.range, &descriptor.span));
-    let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message: Bytes::new() };
-    let id = SnapshotId { from: StoreId(2), number: 1 };
-    let mut snapshot = handle.receive_snapshot(SnapshotHeader { id, descriptor, envelope }).unwrap();
+    let id = |number| SnapshotId { from: StoreId(2), number };
+    let receive = |number, kind| {
+        let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message: Bytes::new() };
+        let mut descriptor = descriptor.clone();
+        descriptor.replicas[0].kind = kind;
+        handle.receive_snapshot(SnapshotHeader { id: id(number), descriptor, envelope })
+    };
+    let mut snapshot = receive(1, ReplicaKind::Learner).unwrap();
     disk.0.store(4 << 20, std::sync::atomic::Ordering::Relaxed);
     let low_space = async {
         while !handle.is_disk_full() {
@@ -496,8 +502,13 @@ async fn snapshot_is_aborted_when_disk_space_is_low() {
     let (sender, mut batch) = (MemoryEngine::new(), WriteBatch::default());
     batch.put(spans[3].0.clone(), Bytes::from_static(b"v"));
     sender.write(&batch).unwrap();
-    let frame = FrameWriter::new(&sender, id, spans).next_frame().unwrap().unwrap();
-    assert_eq!(snapshot.frame(frame).await, Err(IncomingSnapshotError::Full));
+    let frame = FrameWriter::new(&sender, id(2), spans).next_frame().unwrap().unwrap();
+    assert_eq!(snapshot.frame(frame.clone()).await, Err(IncomingSnapshotError::Full));
+    drop(snapshot);
+    assert!(matches!(receive(3, ReplicaKind::Learner), Err(RangeError::DiskFull { .. })));
+    let mut snapshot = receive(2, ReplicaKind::Voter).unwrap();
+    assert_eq!(snapshot.frame(frame).await, Ok(()));
+    assert_eq!(snapshot.frame(vec![0; 1 << 20].into()).await, Err(IncomingSnapshotError::Full));
     drop(snapshot);
     world::close(store).await;
 }

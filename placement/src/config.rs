@@ -98,7 +98,7 @@ impl Default for Settings {
 pub enum StoreState {
     /// The store is healthy, and can receive replicas and leaders.
     Up,
-    /// The store's disk is nearly full. It receives no new replicas.
+    /// The store's disk is nearly full. It receives no new replicas, and its own move to stores that have room.
     Full,
     /// The store syncs its log much more slowly than the others. It gives up its leaders, and receives replicas only
     /// for repairs.

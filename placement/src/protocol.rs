@@ -115,6 +115,8 @@ pub enum Reason {
     Policy,
     /// The range has more replicas than its policy requires.
     OverReplicated,
+    /// A replica is on a store that is running out of disk space.
+    LowDiskSpace,
     /// The leader is on a slow or draining store, or outside the localities to which the policy pins it.
     MisplacedLeader,
     /// The range contains a key at which the policy changes.
@@ -150,6 +152,7 @@ impl Reason {
             Self::UnderReplicated => "under-replicated",
             Self::Policy => "policy",
             Self::OverReplicated => "over-replicated",
+            Self::LowDiskSpace => "low-disk-space",
             Self::MisplacedLeader => "misplaced-leader",
             Self::SplitAtPolicy => "split-at-policy",
             Self::SplitBySize => "split-by-size",

@@ -251,8 +251,8 @@ pub enum Effect {
     /// Take an engine snapshot now, and run [`measure`](crate::stats::measure::measure) on it in the background. Always
     /// report [`Event::Measured`], even on failure.
     Measure(Box<MeasureJob>),
-    /// Compact the span of a replica whose destruction is durable, to reclaim its disk space. Another replica may own
-    /// the span by now, and its data must be preserved.
+    /// Compact the span of a replica whose destruction or replacement by a snapshot is durable, to reclaim its disk
+    /// space. Another replica may own the span by now, and its data must be preserved.
     Reclaim {
         /// The span, in logical keys.
         span: KeySpan,

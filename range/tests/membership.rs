@@ -179,6 +179,17 @@ fn snapshot_receiver_recovers_from_crash_at_every_step() {
 }
 
 #[test]
+fn only_a_full_store_compacts_the_data_that_a_snapshot_replaces() {
+    for full in [false, true] {
+        let mut world = World::with(&[1], 2);
+        write_some(&mut world, 0, 10);
+        world.fill(StoreId(2), full);
+        world.move_to(&[1, 2]);
+        assert_eq!(world.counts.contains_key("reclaimed spans"), full);
+    }
+}
+
+#[test]
 fn snapshot_that_contradicts_its_announced_position_quarantines_the_receiver() {
     let cases: [AlterState; 4] = [
         |applied, _| applied.pos.index.0 += 1,

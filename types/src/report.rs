@@ -30,7 +30,9 @@ pub struct StoreHealth {
     pub capacity_bytes: u64,
     /// The free space of the store's file system, in bytes.
     pub available_bytes: u64,
-    /// Whether free space is below the watermark, so that the store rejects snapshots.
+    /// The free space below which the disk counts as nearly full, in bytes.
+    pub watermark_bytes: u64,
+    /// Whether free space is below the watermark, so that the store rejects new replicas.
     pub disk_full: bool,
     /// The mean duration of recent syncs of the Raft log. Zero if there were none.
     pub log_sync: Duration,

@@ -99,8 +99,8 @@ pub(crate) struct DiskMonitor {
     pub(crate) reserve: Reserve,
     pub(crate) reserve_bytes: u64,
     pub(crate) probe: Arc<dyn SpaceProbe>,
-    /// The result of the latest check, for the store's health report.
-    pub(crate) latest: Arc<Mutex<Space>>,
+    /// The result of the latest check and its watermark in bytes, for the store's health report.
+    pub(crate) latest: Arc<Mutex<(Space, u64)>>,
 }
 
 /// The result of a disk space check.
@@ -145,7 +145,7 @@ impl DiskMonitor {
 
     fn read_space(&self) -> io::Result<Space> {
         let space = self.probe.space(&self.dir)?;
-        *self.latest.lock() = space;
+        *self.latest.lock() = (space, watermark(space.total, self.reserve_bytes));
         Ok(space)
     }
 

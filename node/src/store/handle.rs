@@ -51,8 +51,8 @@ pub(crate) struct Shared {
     pub(crate) hashes: Arc<HashResults>,
     /// The number of CPU cores available to the process.
     pub(crate) cpus: u32,
-    /// The disk space at the latest check.
-    pub(crate) space: Arc<Mutex<Space>>,
+    /// The disk space at the latest check, and its watermark in bytes.
+    pub(crate) space: Arc<Mutex<(Space, u64)>>,
     pub(crate) write_timer: Arc<WriteTimer>,
     /// Number of raftstore iterations so far.
     pub(crate) iterations: Arc<AtomicU64>,
@@ -177,8 +177,8 @@ impl StoreHandle {
     /// Starts receiving a snapshot.
     ///
     /// # Errors
-    /// Too many transfers are in flight, the engine is behind on compactions, the disk is nearly full, or the store is
-    /// stopping.
+    /// Too many transfers are in flight, the engine is behind on compactions, the disk is too full for a new replica,
+    /// or the store is stopping.
     pub fn receive_snapshot(&self, header: SnapshotHeader) -> Result<IncomingSnapshot, RangeError> {
         let incoming = self.shared.incoming.load_full().ok_or_else(|| self.shared.mailbox.stopped())?;
         incoming.admit(header)
@@ -217,11 +217,12 @@ impl StoreHandle {
     #[must_use]
     pub fn health(&self) -> StoreHealth {
         let shared = &self.shared;
-        let space = *shared.space.lock();
+        let (space, watermark_bytes) = *shared.space.lock();
         StoreHealth {
             cpus: shared.cpus,
             capacity_bytes: space.total,
             available_bytes: space.free,
+            watermark_bytes,
             disk_full: self.is_disk_full(),
             log_sync: shared.write_timer.recent_mean(Instant::now()),
             declines_leadership: shared.draining.load(Ordering::Relaxed) || shared.suspended.load(Ordering::Relaxed),
@@ -316,7 +317,7 @@ impl StoreHandle {
         tokio::time::timeout(remaining, drained).await.is_ok_and(|drained| drained.is_ok())
     }
 
-    /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.
+    /// Returns whether free disk space is below the watermark, in which case the store rejects new replicas.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.low_space.is_low())

@@ -56,8 +56,8 @@ pub(crate) struct Wiring {
     pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<LowSpace>,
-    /// The disk space at the latest check.
-    space: Arc<Mutex<Space>>,
+    /// The disk space at the latest check, and its watermark in bytes.
+    space: Arc<Mutex<(Space, u64)>>,
     /// Whether the store is suspended because its clock is not trusted.
     suspended: Arc<AtomicBool>,
     leaderless: Arc<Mutex<Leaderless>>,

@@ -106,7 +106,8 @@ impl Relief<'_> {
         voters.retain(|voter| !cx.history.replica_is_cooling(slot, *voter, cx.now));
         // Replacing the leader's own replica would cost a second transfer.
         voters.sort_by_key(|voter| *voter == self.from);
-        let options = view.stores.iter().map(|store| store.id).filter(|to| !range.is_on(*to)).filter_map(|to| {
+        let others = view.stores.iter().map(|store| store.id).filter(|to| !range.is_on(*to));
+        let options = others.filter(|to| view.has_room(range, *to)).filter_map(|to| {
             let received = self.outcome(range, to)?;
             let replaced = voters.iter().find(|voter| {
                 !cx.history.replica_is_cooling(slot, to, cx.now)

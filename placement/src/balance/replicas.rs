@@ -105,6 +105,7 @@ fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> O
     let mut fits: BTreeMap<Domain, bool> = BTreeMap::new();
     let peers = view.stores.iter().filter(|store| {
         store.is_balance_target()
+            && (range.is_on(store.id) || view.has_room(range, store.id))
             && *fits.entry(store.location.domain()).or_insert_with(|| {
                 view.rules(range).policy.admits(&store.location.locality)
                     && fit_after_swap(view, range, from.id, store.id) <= fit

@@ -125,7 +125,8 @@ impl Operators {
                     if let Some(from) = operator.transfers_from {
                         history.record_transfer(slot, from, now);
                     }
-                    for store in operator.affected_stores.iter().filter(|_| operator.reason > Reason::Diversity) {
+                    let has_cooldown = operator.reason > Reason::Diversity || operator.reason == Reason::LowDiskSpace;
+                    for store in operator.affected_stores.iter().filter(|_| has_cooldown) {
                         history.record_replica_move(slot, *store, now + settings.move_cooldown);
                     }
                     let message = format!("{} ({})", operator.description, operator.reason);

@@ -93,10 +93,10 @@ impl Polled {
     }
 }
 
-/// A store's state or stability changed.
+/// A store's state or stability changed, or it started or stopped shedding replicas.
 pub(super) struct Transition {
     pub(super) store: StoreId,
-    /// False if only its stability changed, or if this driver has only just learned its state.
+    /// False if its state is the same, or if this driver has only just learned it.
     pub(super) is_state_change: bool,
 }
 
@@ -162,7 +162,7 @@ impl Poller {
         self.stores.values().any(|polled| polled.failing_since.is_some_and(|since| now - since < SETTLING_TIME))
     }
 
-    /// Updates the state of every store. Returns the stores whose state or stability changed.
+    /// Updates the state of every store. Returns the transitions.
     pub(super) fn update_states(
         &mut self,
         stores: &mut Stores,
@@ -206,7 +206,7 @@ impl Poller {
 
         let mut transitions = Vec::new();
         for store in stores.iter_mut() {
-            let before = (store.state, store.is_stable);
+            let before = (store.state, store.is_stable, store.sheds_replicas);
             (store.state, store.is_stable) = match self.stores.get_mut(&store.id) {
                 None => (StoreState::Removed, false),
                 Some(polled) => {
@@ -227,7 +227,8 @@ impl Poller {
                     }
                 }
             };
-            if before != (store.state, store.is_stable) {
+            store.update_shedding();
+            if before != (store.state, store.is_stable, store.sheds_replicas) {
                 let is_state_change = before.0 != store.state && !first_seen.contains(&store.id);
                 transitions.push(Transition { store: store.id, is_state_change });
             }

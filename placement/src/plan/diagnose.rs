@@ -24,9 +24,9 @@ pub struct Problems {
 /// The result of [`diagnose`].
 pub(crate) struct Diagnosis {
     pub(crate) problems: Problems,
-    /// At most one need each for the replicas, the leader and the span. They are independent, so that a range whose
-    /// replicas cannot be repaired is still split.
-    pub(crate) needs: SmallVec<[Reason; 3]>,
+    /// At most one need each for the replicas, disk space, the leader and the span. They are independent, so that a
+    /// range whose replicas cannot be repaired is still split.
+    pub(crate) needs: SmallVec<[Reason; 4]>,
 }
 
 /// Finds the problems of a range, and the kinds of operator that it needs.
@@ -69,6 +69,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
             () => None,
         });
     }
+    needs.extend(range.stores().any(|store| view.stores.get(store).sheds_replicas).then_some(Reason::LowDiskSpace));
     needs.extend(leader::need(view, range));
     needs.extend(match range.details().split {
         Some(SplitAdvice::Size(_)) => Some(Reason::SplitBySize),

@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use flotilla_types::{ConfTarget, StoreId};
+use flotilla_types::{ConfTarget, RangeId, StoreId};
 
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle};
@@ -40,7 +40,11 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
         return Ok(ConfTarget { voters: healthy(voters), learners: healthy(learners) });
     }
     let priority = if reason == Reason::Diversity { Priority::Balance } else { Priority::Repair };
-    let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority };
+    let is_optional = matches!(reason, Reason::Diversity | Reason::LowDiskSpace);
+    let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority, is_optional };
+    if reason == Reason::LowDiskSpace {
+        return planner.shed(&voters);
+    }
     let obstacle = match planner.next_voters(&voters) {
         Ok(voters) => {
             let learners = planner.learners_to_keep(&voters, planner.rules.non_voters());
@@ -55,7 +59,9 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
     };
     match planner.next_learners(&voters, &learners) {
         Ok(learners) => Ok(target(voters, learners)),
-        Err(other) => Err(if other.is_temporary() { other } else { obstacle }),
+        Err(other) if other.is_temporary() => Err(other),
+        Err(_) if obstacle == Obstacle::NoStore && planner.skips_a_full_store() => Err(Obstacle::NoSpace),
+        Err(_) => Err(obstacle),
     }
 }
 
@@ -94,6 +100,8 @@ struct Planner<'a> {
     range: &'a Range,
     rules: &'a Rules,
     priority: Priority,
+    /// Whether the range is as safe without the change, which then needs a stable target with plenty of disk space.
+    is_optional: bool,
 }
 
 impl Planner<'_> {
@@ -148,6 +156,7 @@ impl Planner<'_> {
                 (
                     live_and_staying,
                     self.fit(&without(&voters, *store)),
+                    !self.store(*store).sheds_replicas,
                     is_caught_up,
                     is_leader,
                     Reverse(self.fullness(*store)),
@@ -217,6 +226,36 @@ impl Planner<'_> {
         Ok(replaced(voters, leaving, store))
     }
 
+    /// Moves one replica from a store that is short of disk space. The fit must not get worse, or a repair would move
+    /// the replica back.
+    fn shed(&self, voters: &[StoreId]) -> Result<ConfTarget, Obstacle> {
+        if voters.iter().any(|store| !self.view.is_live(*store)) {
+            return Err(Obstacle::VoterUnreachable);
+        }
+        // The driver runs on this range's leader. It would be deposed halfway through the move, and leave two voters.
+        if self.range.descriptor.range == RangeId::SYSTEM && voters.len() == 1 {
+            return Err(Obstacle::WouldWeaken);
+        }
+        let learners = self.learners_to_keep(voters, self.rules.non_voters());
+        let holders: StoreList = voters.iter().chain(&learners).copied().collect();
+        let rate = |from: StoreId, to: StoreId| {
+            let voters = replaced(voters, from, to);
+            (self.fit(&voters), self.non_voter_fit(&voters, &replaced(&learners, from, to)))
+        };
+        let can_move = |from: StoreId| self.candidates(&holders).any(|to| rate(from, to.id) <= rate(from, from));
+        let sources = holders.iter().copied().filter(|store| self.store(*store).sheds_replicas && can_move(*store));
+        // One new store can take only one replica of each range, so full stores must take turns. Their planned bytes
+        // decide, because their free space rises only after a compaction.
+        let urgency = |store: &StoreId| {
+            let used = self.view.tallies.get(*store).planned.bytes as f64 / self.store(*store).replica_weight();
+            // Positive floats are ordered like their bits.
+            (self.store(*store).health.disk_full, used.to_bits(), self.fullness(*store))
+        };
+        let from = sources.max_by_key(urgency).ok_or(Obstacle::NoSpace)?;
+        let to = self.choose(&holders, &[], Some(from), |to| rate(from, to))?;
+        Ok(target(replaced(voters, from, to), replaced(&learners, from, to)))
+    }
+
     /// Returns at most `limit` of the learners that are of use and that `voters` does not promote.
     fn learners_to_keep(&self, voters: &[StoreId], limit: usize) -> StoreList {
         let initializing = &self.range.details().initializing;
@@ -264,11 +303,33 @@ impl Planner<'_> {
     fn candidates(&self, excluded: &[StoreId]) -> impl Iterator<Item = &Store> + Clone {
         self.view.stores.iter().filter(move |store| {
             // A slow replica is better than none.
-            let is_usable = match self.priority {
-                Priority::Balance => store.is_balance_target(),
-                Priority::Repair => matches!(store.state, StoreState::Up | StoreState::Slow),
+            let is_usable = if self.is_optional {
+                store.is_balance_target()
+            } else {
+                matches!(store.state, StoreState::Up | StoreState::Slow)
             };
-            is_usable && !excluded.contains(&store.id) && self.rules.policy.admits(&store.location.locality)
+            let is_admitted = self.rules.policy.admits(&store.location.locality);
+            is_usable && is_admitted && !excluded.contains(&store.id) && self.has_room(store)
+        })
+    }
+
+    fn has_room(&self, store: &Store) -> bool {
+        // A learner needs no further space to become a voter.
+        let is_present = self.range.is_on(store.id);
+        if self.is_optional {
+            !store.sheds_replicas && (is_present || self.view.has_room(self.range, store.id))
+        } else {
+            is_present || self.view.has_room_for_repair(self.range, store.id)
+        }
+    }
+
+    /// Returns whether a store is no candidate only because it lacks disk space.
+    fn skips_a_full_store(&self) -> bool {
+        self.view.stores.iter().any(|store| {
+            matches!(store.state, StoreState::Up | StoreState::Full)
+                && self.rules.policy.admits(&store.location.locality)
+                && !self.range.is_on(store.id)
+                && !self.has_room(store)
         })
     }
 
@@ -298,7 +359,8 @@ impl Planner<'_> {
         let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));
         // Waiting for budget beats settling for a worse store, from which the replica would have to move again.
         let choice = affordable.filter(|store| rate(store.id) == best).min_by_key(|store| {
-            let preference = (!self.range.is_on(store.id), !store.is_balance_target());
+            let is_nearly_full = !self.view.has_room(self.range, store.id);
+            let preference = (!self.range.is_on(store.id), is_nearly_full, !store.is_balance_target());
             (preference, self.fullness(store.id), self.cx.tiebreak(self.slot, store.id))
         });
         choice.map(|store| store.id).ok_or(Obstacle::SnapshotBudget)

@@ -64,7 +64,8 @@ impl Scatter {
                     let mut next: StoreList = voters.clone();
                     next[at] = store.id;
                     let is_free = !range.is_on(store.id) && !voters.contains(&store.id) && store.is_balance_target();
-                    store.id == from || (is_free && rules.fit(&view.locate(&next)) <= fit)
+                    let has_room = view.has_room(range, store.id);
+                    store.id == from || (is_free && has_room && rules.fit(&view.locate(&next)) <= fit)
                 });
                 let best = candidates.min_by_key(|store| {
                     let share = ((replicas.get(store.id) + 1) as f64 / store.replica_weight()).to_bits();
@@ -119,6 +120,7 @@ impl Destination {
             voters.contains(from)
                 && !range.is_on(*to)
                 && view.stores.get(*to).is_balance_target()
+                && view.has_room(range, *to)
                 && fit_after_swap(view, range, *from, *to).0 <= fit_after_swap(view, range, *from, *from).0
         };
         if let Some((from, to)) = self.moves.iter().filter(|_| is_sound).find(is_due) {

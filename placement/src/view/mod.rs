@@ -78,6 +78,21 @@ impl View {
         self.stores.get(store).state.is_live()
     }
 
+    /// Returns whether `store` has the disk space for a new replica of the range that is not a repair.
+    pub(crate) fn has_room(&self, range: &Range, store: StoreId) -> bool {
+        self.stores.get(store).has_room(self.incoming_bytes(range, store))
+    }
+
+    /// Returns whether `store` has the disk space for a new replica of the range that is a repair.
+    pub(crate) fn has_room_for_repair(&self, range: &Range, store: StoreId) -> bool {
+        self.stores.get(store).has_room_for_repair(self.incoming_bytes(range, store))
+    }
+
+    /// Estimates the size of the range plus that of the snapshots in flight to `store`, which its last report omits.
+    fn incoming_bytes(&self, range: &Range, store: StoreId) -> u64 {
+        range.size_bytes.saturating_mul(1 + self.tallies.get(store).snapshots_received as u64)
+    }
+
     /// Returns the range's leader, unless it is unknown or its store has failed.
     pub(crate) fn live_leader(&self, range: &Range) -> Option<StoreId> {
         range.leader.filter(|leader| self.is_live(*leader))

@@ -12,6 +12,13 @@ use crate::{FailureDomain, Member, Membership, StoreState};
 /// The round trip that is assumed between two datacenters if none or a shorter one was measured.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 
+/// Thresholds of free space, as multiples of a store's watermark. Replicas start to move away below the first, so that
+/// the store usually stays above the watermark, and stop at the second. An optional move must leave its target above
+/// the third, or the replica would soon have to move again.
+const SHED_BELOW: f64 = 1.5;
+const SHED_UNTIL: f64 = 1.75;
+const RECEIVE_ABOVE: f64 = 2.0;
+
 /// The unit whose loss successor lists prepare for: a datacenter if the cluster has several, otherwise a rack if it
 /// has several, and otherwise a single store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -27,6 +34,8 @@ pub(crate) struct Store {
     pub(crate) state: StoreState,
     /// Whether the store has responded without a failure for a while. A flapping store gets no work for balance.
     pub(crate) is_stable: bool,
+    /// Whether the store is live and so short of disk space that its replicas move away.
+    pub(crate) sheds_replicas: bool,
     pub(crate) health: StoreHealth,
 }
 
@@ -39,6 +48,7 @@ impl Store {
             membership: Membership::Active,
             state: StoreState::Suspect,
             is_stable: false,
+            sheds_replicas: false,
             health: StoreHealth::default(),
         }
     }
@@ -50,6 +60,29 @@ impl Store {
 
     pub(crate) fn accepts_snapshots(&self) -> bool {
         self.state.is_live() && !self.health.disk_full
+    }
+
+    /// Derives `sheds_replicas` from the store's state and its last report.
+    pub(crate) fn update_shedding(&mut self) {
+        let is_short = !self.stays_above(if self.sheds_replicas { SHED_UNTIL } else { SHED_BELOW }, 0);
+        self.sheds_replicas = is_short && self.state.is_live() && !self.is_leaving();
+    }
+
+    /// Returns whether the store can take `bytes` more for a repair, which may fill it up to the watermark.
+    pub(super) fn has_room_for_repair(&self, bytes: u64) -> bool {
+        self.stays_above(1.0, bytes)
+    }
+
+    /// Returns whether the store can take `bytes` more without coming close to shedding replicas.
+    pub(super) fn has_room(&self, bytes: u64) -> bool {
+        self.stays_above(RECEIVE_ABOVE, bytes)
+    }
+
+    /// Returns whether `watermarks` times the watermark stays free after `bytes` more. A disk of unknown size has room.
+    fn stays_above(&self, watermarks: f64, bytes: u64) -> bool {
+        let StoreHealth { capacity_bytes, available_bytes, watermark_bytes, disk_full, .. } = self.health;
+        let needed = bytes as f64 + watermarks * watermark_bytes as f64;
+        !disk_full && (capacity_bytes == 0 || available_bytes as f64 >= needed)
     }
 
     /// Returns whether the store may receive replicas and leaders for the sake of balance.

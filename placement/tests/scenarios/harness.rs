@@ -13,6 +13,7 @@ pub(crate) const HEALTH: StoreHealth = StoreHealth {
     cpus: 8,
     capacity_bytes: 1 << 40,
     available_bytes: 1 << 39,
+    watermark_bytes: 1024 * MIB,
     disk_full: false,
     log_sync: Duration::from_millis(2),
     declines_leadership: false,

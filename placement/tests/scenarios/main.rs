@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod balance;
+mod disk_space;
 mod failures;
 mod harness;
 mod lifecycle;

@@ -318,6 +318,10 @@ impl RaftStore {
         let (descriptor, successors, lease) = (state.descriptor.clone(), state.successors.clone(), state.lease);
         let applied = state.applied.pos;
         out.effects.extend(self.replicas.restore(range, state));
+        if self.health.is_disk_full() {
+            // The replaced data takes space until a compaction, and an idle store starts none by itself.
+            out.effects.push(Effect::Reclaim { span: descriptor.span.clone() });
+        }
         if let Some(group) = self.schedule_group(range) {
             out.append(range, &mut group.restored(ctx, &descriptor, &successors, &lease));
             let announced = group.applied();

@@ -484,6 +484,7 @@ impl World {
                     }
                     Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
                     Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
+                    Effect::Reclaim { .. } => *self.counts.entry("reclaimed spans").or_default() += 1,
                     Effect::Compact(span) => self.compactions.push(span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::Flush => self.flushes.push(store),

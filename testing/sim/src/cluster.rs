@@ -369,6 +369,12 @@ impl Cluster {
         self.run_for(Duration::from_secs(1));
     }
 
+    /// Does the same as [`Cluster::fill_disks`] for the disk of one store.
+    pub fn fill_disk(&mut self, store: u64, headroom: Option<u64>) {
+        self.world.set_disk_headroom(StoreId(store), headroom);
+        self.run_for(Duration::from_secs(1));
+    }
+
     /// Saves an image of a store's Raft log for [`Cluster::lose_log_tail`].
     pub fn save_log(&mut self, store: u64) {
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {

@@ -235,6 +235,7 @@ impl Host {
             cpus: 4,
             capacity_bytes: CAPACITY_BYTES,
             available_bytes: if self.disk_headroom.is_some() { 0 } else { CAPACITY_BYTES },
+            watermark_bytes: CAPACITY_BYTES / 128,
             disk_full: self.disk_headroom.is_some(),
             log_sync: self.disk.sync_mean,
             declines_leadership: self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),

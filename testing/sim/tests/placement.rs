@@ -1,13 +1,14 @@
-//! The placement driver on nine stores in three datacenters: ranges split and balance by themselves, and the loss of a
-//! datacenter moves exactly the leaders that what-if predicts.
+//! The placement driver on stores in three datacenters: ranges split and balance by themselves, replicas leave a full
+//! store, and the loss of a datacenter moves exactly the leaders that what-if predicts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_kv::KvError;
 use flotilla_placement::ClusterSnapshot;
 use flotilla_placement::whatif::{Loss, Outcome, predict};
 use flotilla_sim::Cluster;
-use flotilla_types::{Locality, keys};
+use flotilla_types::{Locality, StoreId, keys};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -41,6 +42,24 @@ fn assert_even(outcome: &Outcome, ranges: u64) {
     let counts: Vec<_> = live.map(|datacenter| datacenter.leaders.count).collect();
     let share = ranges / counts.len() as u64;
     assert!(counts.iter().all(|count| count.abs_diff(share) <= 3), "{ranges} leaders are divided {counts:?}");
+}
+
+#[test]
+fn replicas_leave_a_full_store_once_others_have_room() {
+    let (mut cluster, key) = (Cluster::with_driver(1, 6, Duration::from_millis(5), &[]), keys::user(b"k"));
+    assert_eq!(cluster.put(1, &key, "old", 10 * SECOND).unwrap().result, Ok(()));
+    settle(&mut cluster);
+    let full = cluster.leader(&key).unwrap();
+    cluster.fill_disks(Some(1 << 30));
+    settle(&mut cluster);
+    let rejected = cluster.put(1, &key, "new", 10 * SECOND).unwrap().result;
+    assert!(matches!(rejected, Err(KvError::DiskFull { .. })), "{rejected:?}");
+
+    (1..=6).filter(|store| *store != full).for_each(|store| cluster.fill_disk(store, None));
+    let view = settle(&mut cluster);
+    assert!(view.ranges.iter().all(|range| range.descriptor.on_store(StoreId(full)).is_none()), "{view:#?}");
+    assert_eq!(cluster.put(1, &key, "new", 10 * SECOND).unwrap().result, Ok(()));
+    assert_eq!(cluster.failures(), [""; 0]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use flotilla_range::event::Event;
 use flotilla_range::message::SnapshotHeader;
 use flotilla_range::snapshot::receiver::{self, SnapshotReceiver, file_prefix};
 use flotilla_storage::engine::{Engine, EngineError};
-use flotilla_types::{RangeError, SNAPSHOTS_RECEIVED_MAX, StoreId};
+use flotilla_types::{RangeError, ReplicaKind, SNAPSHOTS_RECEIVED_MAX, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
@@ -23,6 +23,8 @@ use crate::store::workers::is_backlogged;
 use crate::store::workers::rate_limiter::RateLimiter;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Below the watermark, one snapshot may take the disk's headroom divided by this.
+const SNAPSHOTS_PER_HEADROOM: u64 = 8;
 
 /// The reason why an incoming transfer failed. Its files are deleted, and the leader sends a new snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -33,8 +35,8 @@ pub enum IncomingSnapshotError {
     /// The transfer ended before its trailer.
     #[error("the snapshot ended before its last frame")]
     Truncated,
-    /// Free disk space is below the watermark.
-    #[error("the disk is too full for another replica")]
+    /// Free disk space is below the watermark, and the snapshot is too large or is for a learner.
+    #[error("the disk is too full for the snapshot")]
     Full,
     /// The store is stopping, or the I/O queue is full.
     #[error("the store is stopping or too busy to receive the snapshot")]
@@ -56,10 +58,21 @@ pub(crate) struct ReceiveManager {
 }
 
 impl ReceiveManager {
+    /// Returns whether the disk can take a snapshot of at least `bytes`.
+    ///
+    /// Below the watermark, a voter still gets a snapshot that fits: if it has missed the deletion of its range's data,
+    /// nothing else frees that space. A learner is usually a new replica, which belongs on another disk.
+    fn has_room(&self, header: &SnapshotHeader, bytes: u64) -> bool {
+        self.low_space.headroom().is_none_or(|headroom| {
+            let is_voter = header.descriptor.on_store(self.store).is_some_and(|it| it.kind != ReplicaKind::Learner);
+            is_voter && bytes < headroom / SNAPSHOTS_PER_HEADROOM
+        })
+    }
+
     /// Admits a transfer. Fails with `DiskFull`, or with `Overloaded` if the engine is backlogged or too many transfers
     /// are in flight.
     pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<IncomingSnapshot, RangeError> {
-        if self.low_space.is_low() {
+        if !self.has_room(&header, 0) {
             return Err(RangeError::DiskFull { store: self.store, over_quota: false });
         }
         if is_backlogged(self.engine.as_ref()) {
@@ -80,7 +93,7 @@ impl ReceiveManager {
             prefix: file_prefix(header.id),
             engine: Arc::clone(&self.engine),
         };
-        Ok(IncomingSnapshot { incoming: self, header, staging: Some(Box::new(staging)), handed_over: false })
+        Ok(IncomingSnapshot { incoming: self, header, staging: Some(Box::new(staging)), bytes: 0, handed_over: false })
     }
 }
 
@@ -90,6 +103,8 @@ pub struct IncomingSnapshot {
     header: SnapshotHeader,
     /// `None` while an I/O thread is writing a frame.
     staging: Option<Box<Staging>>,
+    /// The size of the frames that have arrived.
+    bytes: u64,
     /// Whether the complete snapshot was handed to the raftstore.
     handed_over: bool,
 }
@@ -109,7 +124,8 @@ impl IncomingSnapshot {
     /// # Errors
     /// The transfer has failed. Report the error to the sender.
     pub async fn frame(&mut self, frame: Bytes) -> Result<(), IncomingSnapshotError> {
-        if self.incoming.low_space.is_low() {
+        self.bytes += frame.len() as u64;
+        if !self.incoming.has_room(&self.header, self.bytes) {
             return Err(IncomingSnapshotError::Full);
         }
         let pause = self.incoming.limiter.reserve(frame.len(), Instant::now());

@@ -25,6 +25,9 @@ const PENDING_MAX: usize = 4096;
 const NEIGHBOURS: usize = 16;
 /// Minimum number of reclaimable bytes that justifies a manual compaction.
 const RECLAIM_BYTES_MIN: u64 = 4 << 20;
+/// Replaces `RECLAIM_BYTES_MIN` for destroyed replicas while the disk is below the watermark. Otherwise a store with
+/// small ranges would stay full after they have moved away.
+const LOW_SPACE_DESTROYED_BYTES_MIN: u64 = 64 << 10;
 /// A range is compacted only if at least one in this many of its bytes is garbage. Otherwise it waits for more garbage
 /// or for an automatic compaction.
 const GARBAGE_RATIO_DIVISOR: u64 = 5;
@@ -148,7 +151,7 @@ impl Reclaim {
         self.state().stopped = true;
     }
 
-    /// Queues the span of a destroyed replica.
+    /// Queues the span of a replica that was destroyed, or replaced by a snapshot.
     pub(crate) fn add_destroyed(&self, span: KeySpan) {
         let waiting = &mut self.state().destroyed;
         if waiting.len() < PENDING_MAX {
@@ -195,7 +198,8 @@ impl Reclaim {
             match next {
                 Some(Job::Destroyed(span)) => {
                     let span = keys::version_span(&span);
-                    if engine.approximate_bytes(std::slice::from_ref(&span)).iter().sum::<u64>() >= RECLAIM_BYTES_MIN {
+                    let least = if self.low_space.is_low() { LOW_SPACE_DESTROYED_BYTES_MIN } else { RECLAIM_BYTES_MIN };
+                    if engine.approximate_bytes(std::slice::from_ref(&span)).iter().sum::<u64>() >= least {
                         engine.reclaim(&span);
                     }
                 }

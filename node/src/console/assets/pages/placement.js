@@ -17,6 +17,7 @@ const REASONS = {
   "under-replicated": "Too few replicas",
   policy: "The replicas violate their policy",
   "over-replicated": "Too many replicas",
+  "low-disk-space": "A replica's node is running out of disk space",
   "misplaced-leader": "The leader's node is slow, draining or not preferred",
   "split-at-policy": "A policy's span starts or ends in the range",
   "split-by-size": "The range is too large",
