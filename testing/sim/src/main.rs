@@ -14,6 +14,10 @@ use clap::Parser;
 use flotilla_sim::{Options, Report, SqlSeeds, run};
 use parking_lot::Mutex;
 
+/// With the system allocator, about a fifth of a seed's CPU time goes to allocation.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Run simulated Flotilla clusters under random faults and check their correctness.
 ///
 /// Each seed is one deterministic run: the same seed always produces the same trace. The exit status is nonzero if any
