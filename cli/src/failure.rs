@@ -145,10 +145,10 @@ impl Failure {
     #[must_use]
     pub fn status(&self) -> u8 {
         match self {
-            Self::Cluster(flotilla_client::Error::Rejected {
-                reason: Reason::Unauthenticated | Reason::PermissionDenied,
-                ..
-            }) => 3,
+            Self::Cluster(
+                flotilla_client::Error::Rejected { reason: Reason::Unauthenticated | Reason::PermissionDenied, .. }
+                | flotilla_client::Error::CertificateRejected { .. },
+            ) => 3,
             Self::Usage(_)
             | Self::Cluster(_)
             | Self::Certificate(_)

@@ -78,8 +78,15 @@ pub enum Error {
         /// A description of the problem.
         message: &'static str,
     },
-    /// The certificates or the password cannot be loaded, the client and the nodes do not accept each other's
-    /// certificates, or a password would have been sent without TLS. No request was sent.
+    /// The nodes rejected the client's certificate, because it has expired, is revoked or comes from another CA. No
+    /// request was executed.
+    #[error("{message}")]
+    CertificateRejected {
+        /// A description of the problem, and how to fix it.
+        message: String,
+    },
+    /// The certificates or the password cannot be loaded, the TLS handshake failed for another reason, or a password
+    /// would have been sent without TLS. No request was sent.
     #[error("{message}")]
     Tls {
         /// A description of the problem, and how to fix it.

@@ -118,7 +118,7 @@ mod txn;
 mod txn_handle;
 
 pub use admin::readiness::{Readiness, readiness};
-pub use admin::{Access, BackupKind, BackupLocation, NewUser, RestoreTarget, ScheduleOptions};
+pub use admin::{Access, BackupKind, NewUser, RestoreTarget, ScheduleOptions};
 pub use client::Client;
 pub use coordination::barrier::{Barrier, DoubleBarrier};
 pub use coordination::group::GroupObserver;
@@ -146,4 +146,4 @@ pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, 
 pub use txn_handle::TxnHandle;
 
 /// Domain types that appear in the SDK's interface.
-pub use flotilla_types::{Isolation, Priority, Timestamp};
+pub use flotilla_types::{BackupLocation, Isolation, Priority, Timestamp};

@@ -355,6 +355,17 @@ groups:
           summary: "{{ $labels.instance }} cannot load its certificate files and keeps using the previous ones."
           runbook_url: docs/guides/runbook.md#flotillacertificatereloadfailing
 
+      - alert: FlotillaRevocationListOutdated
+        expr: |
+          flotilla_certificates_revoked
+            < on (cluster, file) group_left () max by (cluster, file) (flotilla_certificates_revoked)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.file }} of {{ $labels.instance }} lacks revocations that another process has."
+          runbook_url: docs/guides/runbook.md#flotillarevocationlistoutdated
+
       - alert: FlotillaAuthenticationFailures
         expr: sum by (cluster) (increase(flotilla_auth_failures_total{reason!="permission_denied"}[5m])) > 50
         for: 5m

@@ -556,6 +556,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaCertificateReloadFailing", instance="a"}', value: 1}
 
+  - name: FlotillaRevocationListOutdated
+    interval: 1m
+    input_series:
+      - series: flotilla_certificates_revoked{job="flotilla", instance="a", file="ca.crl"}
+        values: 2+0x60 1+0x30
+      - series: flotilla_certificates_revoked{job="flotilla", instance="b", file="ca.crl"}
+        values: 2+0x91
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRevocationListOutdated", instance="a"}', value: 1}
+
   - name: FlotillaAuthenticationFailures
     interval: 1m
     input_series:

@@ -56,3 +56,4 @@ pub mod system;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::pg::fuzz as pg_fuzz;
+pub use self::sql_threads::count_thread_bytes_with;

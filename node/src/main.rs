@@ -119,6 +119,7 @@ impl Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    flotilla_node::count_thread_bytes_with(thread_bytes);
     // Nodes and gateways log the notice, but the demo shows no log.
     if cfg!(unoptimised) && matches!(cli.command, Command::Demo(_)) {
         let _ = writeln!(std::io::stderr(), "note: {UNOPTIMISED_NOTICE}");
@@ -171,6 +172,25 @@ fn purge_allocator() {
     if error != 0 {
         tracing::debug!(error, "cannot purge the allocator");
     }
+}
+
+/// Returns the bytes that this thread has allocated less those that it has freed, or zero if jemalloc does not count.
+#[expect(unsafe_code, reason = "jemalloc has only a C interface")]
+fn thread_bytes() -> usize {
+    fn counter(name: &std::ffi::CStr) -> *const u64 {
+        let (mut address, mut size) = (std::ptr::null::<u64>(), size_of::<*const u64>());
+        let output = (&raw mut address).cast();
+        // SAFETY: the name is a C string, and its value is one pointer. A failure leaves `address` null.
+        unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), output, &raw mut size, std::ptr::null_mut(), 0) };
+        address
+    }
+    thread_local! {
+        static COUNTERS: [*const u64; 2] = [counter(c"thread.allocatedp"), counter(c"thread.deallocatedp")];
+    }
+    // SAFETY: the counters exist for as long as this thread does, and no other thread writes them.
+    let read = |address: *const u64| if address.is_null() { 0 } else { unsafe { address.read_volatile() } };
+    let [allocated, freed] = COUNTERS.with(|counters| counters.map(read));
+    allocated.wrapping_sub(freed) as usize
 }
 
 fn fail(message: &str, status: u8) -> ExitCode {

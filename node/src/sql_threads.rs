@@ -1,10 +1,13 @@
 //! Threads for code of the SQL layer.
 
+use std::cell::Cell;
 use std::io;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
-use flotilla_sql_lite::{STACK_BYTES, TIME_SLICE};
+use flotilla_sql_lite::{STACK_BYTES, clear_pattern_cache};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 /// The number of polls after which a busy thread looks for I/O events. A poll can take milliseconds here, so tokio's
@@ -12,22 +15,107 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 const EVENT_INTERVAL: u32 = 8;
 /// The time that another thread gets to take over the tasks of a released one.
 const HANDOVER: Duration = Duration::from_millis(1);
+/// The interval at which a paused statement checks whether it has been interrupted.
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of released threads. Each belongs to a session or a job, and those have limits of their own. At
+/// tokio's default of 512, further statements would pause on the threads that serve all other sessions.
+const RELEASED_THREADS_MAX: usize = 1 << 20;
+/// The time from which a poll counts as slow. Ordinary short statements stay far below it.
+const SLOW_POLL: Duration = Duration::from_millis(2);
+/// The time after which an unused thread exits, and thereby frees its stack and its caches.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// An address near the top of the stack, if this thread belongs to [`SqlThreads`].
+    static STACK_TOP: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+static THREAD_BYTES: OnceLock<fn() -> usize> = OnceLock::new();
+
+/// Lets the SQL layer limit temporary memory. `read` returns the bytes that the calling thread has allocated less those
+/// that it has freed, which only the program that has chosen the allocator can know. Call this before a node starts.
+pub fn count_thread_bytes_with(read: fn() -> usize) {
+    THREAD_BYTES.get_or_init(|| read);
+}
+
+/// Calls the argument of [`count_thread_bytes_with`], or returns zero if there is none.
+pub(crate) fn thread_bytes() -> usize {
+    THREAD_BYTES.get().map_or(0, |read| read())
+}
 
 /// Moves the other tasks of this thread to a new one, for a statement that computes without yielding. The statement
-/// keeps its thread until it yields.
-///
-/// The operating system would give each such thread as much CPU time as those that send heartbeats. So the caller also
-/// sleeps, for longer the more others do, which limits all of them together to about one core.
-pub(crate) fn release_thread() {
-    static SLEEPING: AtomicU32 = AtomicU32::new(0);
+/// keeps its thread until it yields. It first sleeps for `pause`, unless it is interrupted.
+pub(crate) fn release_thread(pause: Duration, is_interrupted: &dyn Fn() -> bool) {
     if !Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
         return;
     }
+    // Any number of threads can be released, so none may keep what earlier statements have left on it.
+    clear_pattern_cache();
+    discard_unused_stack();
     tokio::task::block_in_place(|| {
-        let others = SLEEPING.fetch_add(1, Ordering::Relaxed);
-        std::thread::sleep(HANDOVER + TIME_SLICE * others);
-        SLEEPING.fetch_sub(1, Ordering::Relaxed);
+        std::thread::sleep(HANDOVER);
+        let mut left = pause;
+        while !left.is_zero() && !is_interrupted() {
+            std::thread::sleep(left.min(PAUSE_CHECK_INTERVAL));
+            left = left.saturating_sub(PAUSE_CHECK_INTERVAL);
+        }
     });
+}
+
+/// Returns an address in the newest frame of the stack, which grows downwards.
+#[inline(never)]
+fn stack_address() -> usize {
+    let local = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&local)).addr()
+}
+
+/// Returns the pages below the current frame to the kernel. A deeply nested statement touches tens of megabytes.
+#[expect(unsafe_code, reason = "the standard library does not expose `madvise`")]
+fn discard_unused_stack() {
+    /// Covers the frames of the call, and the thread-local storage, which takes a part of the stack's size.
+    const MARGINS: (usize, usize) = (64 << 10, STACK_BYTES / 16);
+    let (Some(top), page) = (STACK_TOP.get(), rustix::param::page_size()) else { return };
+    let (start, end) = ((top - STACK_BYTES + MARGINS.1).next_multiple_of(page), stack_address() - MARGINS.0);
+    let length = end.saturating_sub(start) / page * page;
+    // SAFETY: the range is within this thread's stack, and below all of its frames. A failure changes nothing.
+    unsafe { libc::madvise(std::ptr::without_provenance_mut(start), length, libc::MADV_DONTNEED) };
+}
+
+/// Detects that a future keeps its thread for long. Unlike the steps that statements count, this covers all work.
+#[derive(Default)]
+pub(crate) struct PollTimer(Mutex<Polls>);
+
+#[derive(Default)]
+struct Polls {
+    /// The start of the latest poll.
+    started: Option<Instant>,
+    was_slow: bool,
+}
+
+impl Polls {
+    fn update(&mut self) {
+        self.was_slow |= self.started.is_some_and(|started| started.elapsed() >= SLOW_POLL);
+    }
+}
+
+impl PollTimer {
+    /// Runs `work`, and measures each poll.
+    pub(crate) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        std::future::poll_fn(|context| {
+            self.0.lock().started = Some(Instant::now());
+            let polled = work.as_mut().poll(context);
+            self.0.lock().update();
+            polled
+        })
+        .await
+    }
+
+    /// Returns whether a poll since the last call was slow, including the current one. Only `work` may call this.
+    pub(crate) fn take_was_slow(&self) -> bool {
+        let mut polls = self.0.lock();
+        polls.update();
+        std::mem::take(&mut polls.was_slow)
+    }
 }
 
 /// A tokio runtime whose threads have the deep stack that nested expressions need. Its work never delays the node's
@@ -44,7 +132,8 @@ impl SqlThreads {
     /// Starts `count` threads called `name`.
     pub(crate) fn start(name: &str, count: usize) -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
-        builder.event_interval(EVENT_INTERVAL);
+        builder.event_interval(EVENT_INTERVAL).max_blocking_threads(RELEASED_THREADS_MAX);
+        builder.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_start(|| STACK_TOP.set(Some(stack_address())));
         let runtime =
             builder.worker_threads(count).thread_name(name).thread_stack_size(STACK_BYTES).enable_all().build()?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
@@ -66,9 +155,62 @@ impl Drop for SqlThreads {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc::{self, TryRecvError};
 
     use super::*;
+
+    #[test]
+    fn many_paused_tasks_leave_a_thread_for_others_and_can_be_interrupted() {
+        const TASKS: usize = 520;
+        let threads = SqlThreads::start("test", 1).unwrap();
+        let (paused, (end, ended)) = (Arc::new(AtomicUsize::new(0)), mpsc::channel());
+        for _ in 0..TASKS {
+            let (paused, end) = (Arc::clone(&paused), end.clone());
+            threads.handle().spawn(async move {
+                paused.fetch_add(1, Ordering::SeqCst);
+                release_thread(Duration::MAX, &|| paused.load(Ordering::SeqCst) == TASKS);
+                end.send(()).unwrap();
+            });
+        }
+        (0..TASKS).for_each(|_| ended.recv_timeout(Duration::from_secs(120)).unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_slow_poll_is_reported_during_it_and_after_it() {
+        let timer = PollTimer::default();
+        let work = async {
+            std::thread::sleep(SLOW_POLL);
+            assert!(timer.take_was_slow());
+            tokio::task::yield_now().await;
+            assert!(timer.take_was_slow());
+        };
+        timer.run(std::pin::pin!(work)).await;
+    }
+
+    #[test]
+    fn a_released_thread_returns_the_unused_part_of_its_stack() {
+        /// Touches a megabyte of the stack, and returns its lowest address.
+        #[inline(never)]
+        fn touch() -> usize {
+            let mut frame = [1_u8; 1 << 20];
+            std::hint::black_box(&mut frame).as_ptr().addr()
+        }
+        let (threads, (end, ended)) = (SqlThreads::start("test", 1).unwrap(), mpsc::channel());
+        threads.handle().spawn(async move {
+            let (memory, address) = (std::fs::File::open("/proc/self/mem").unwrap(), touch() as u64);
+            let read = || {
+                let mut byte = [9];
+                std::os::unix::fs::FileExt::read_exact_at(&memory, &mut byte, address).unwrap();
+                byte[0]
+            };
+            let before = read();
+            release_thread(Duration::ZERO, &|| false);
+            end.send((before, read())).unwrap();
+        });
+        assert_eq!(ended.recv_timeout(Duration::from_secs(120)), Ok((1, 0)));
+    }
 
     #[test]
     fn a_task_that_never_yields_does_not_block_the_only_thread() {
@@ -77,7 +219,7 @@ mod tests {
         threads.handle().spawn(async move {
             tokio::spawn(async move { drop(stop) });
             while stopped.try_recv() == Err(TryRecvError::Empty) {
-                release_thread();
+                release_thread(Duration::ZERO, &|| false);
             }
             end.send(()).unwrap();
         });

@@ -48,13 +48,13 @@ mod watch;
 
 pub use catalog::role_dependents;
 pub use codec::data_span;
-pub use context::Login;
+pub use context::{Login, ReleaseThread};
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
-pub use functions::{Signature, SignatureKind, signatures};
+pub use functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
-    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer, StatementTotals, TIME_SLICE,
+    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer, StatementTotals,
     TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

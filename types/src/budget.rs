@@ -176,7 +176,9 @@ impl Budget {
             accounts.swept = accounts.by_consumer.len();
         }
         let pools = Arc::clone(&self.0.pools);
-        let new = || Share(Arc::new(Account { pools, consumer: consumer.clone(), held: AtomicUsize::new(0) }));
+        let same_user = consumer.name().map(|name| Consumer::user(name, !consumer.is_privileged()));
+        let held = same_user.and_then(|other| accounts.by_consumer.get(&other)).map(|other| Arc::clone(&other.0.held));
+        let new = || Share(Arc::new(Account { pools, consumer: consumer.clone(), held: held.unwrap_or_default() }));
         accounts.by_consumer.entry(consumer.clone()).or_insert_with(new).clone()
     }
 }
@@ -189,8 +191,9 @@ pub struct Share(Arc<Account>);
 struct Account {
     pools: Arc<Pools>,
     consumer: Consumer,
-    /// What the consumer holds outside the reserve.
-    held: AtomicUsize,
+    /// What the consumer holds outside the reserve. [`Consumer::Admin`] and [`Consumer::User`] of one name share this,
+    /// because not every caller knows a user's roles.
+    held: Arc<AtomicUsize>,
 }
 
 impl Account {
@@ -380,6 +383,13 @@ mod tests {
         let mut admin = budget.share(&Consumer::user("root", true)).try_reserve(2).unwrap();
         assert_eq!(admin.try_grow(1), Err(Exhausted::Total));
         assert_eq!(fill(&budget, &Consumer::Node).len(), 6);
+    }
+
+    #[test]
+    fn a_user_has_one_share_with_and_without_the_role_admin() {
+        let budget = Budget::new(1600);
+        let held = [false, true].map(|is_admin| fill(&budget, &Consumer::user("alice", is_admin)));
+        assert_eq!(held.each_ref().map(Vec::len), [1200, 100]);
     }
 
     #[test]

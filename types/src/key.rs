@@ -99,12 +99,35 @@ impl Key {
             Some(_) => Keyspace::User,
         }
     }
+
+    /// Cuts the key of a SQL row or index entry, or of its addressing record, after the ids of its table and index. The
+    /// rest consists of column values, which need the privilege `SELECT`. Returns any other key unchanged.
+    #[must_use]
+    pub fn without_row_values(&self) -> Self {
+        // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/src/codec/key.rs).
+        const ZERO: u8 = 0x28;
+        let after_id = |at: usize| at + 1 + usize::from(self.0.get(at).map_or(0, |tag| tag.saturating_sub(ZERO)));
+        let keyspace = self.0.iter().take_while(|byte| matches!(byte, 0x01 | 0x02)).count();
+        match self.0[keyspace..] {
+            // Table 0 is the catalog.
+            [0x08, table, ..] if table != ZERO => {
+                Self(self.0.slice(..after_id(after_id(keyspace + 1)).min(self.0.len())))
+            }
+            _ => self.clone(),
+        }
+    }
 }
 
 impl fmt::Display for Key {
     /// Prints the keyspace by name and escapes unprintable bytes as `\xNN`. The extreme keys print as `Min` and `Max`,
     /// and the end of [`keys::user_span`] as `UserMax`.
+    ///
+    /// Keys end up in errors, logs and events, so only `{:#}` and `{:?}` print the values of a SQL row.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let public = self.without_row_values();
+        if !f.alternate() && public != *self {
+            return write!(f, "{public:#}<row>");
+        }
         if *self == Self::MIN {
             return f.write_str("Min");
         }
@@ -132,7 +155,7 @@ impl fmt::Display for Key {
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        write!(f, "{self:#}")
     }
 }
 
@@ -338,6 +361,14 @@ impl KeySpan {
         let end = self.end.clone().min(other.end.clone());
         Self::new(start, end).ok()
     }
+
+    /// Moves each bound that lies inside a SQL index outwards to the bound of that index. See
+    /// [`Key::without_row_values`].
+    #[must_use]
+    pub fn without_row_values(&self) -> Self {
+        let end = self.end.without_row_values();
+        Self { start: self.start.without_row_values(), end: if end == self.end { end } else { end.prefix_end() } }
+    }
 }
 
 impl fmt::Display for KeySpan {
@@ -348,7 +379,7 @@ impl fmt::Display for KeySpan {
 
 impl fmt::Debug for KeySpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        write!(f, "[{:?}, {:?})", self.start, self.end)
     }
 }
 
@@ -380,6 +411,20 @@ mod tests {
         assert!(span(b"a", b"c").overlaps(&span(b"b", b"d")));
         assert_eq!(span(b"a", b"c").intersection(&span(b"b", b"d")), Some(span(b"b", b"c")));
         assert!(KeySpan::new(keys::user(b"b"), keys::user(b"b")).is_err());
+    }
+
+    #[test]
+    fn the_values_of_a_sql_row_are_printed_only_on_request() {
+        let key = |bytes: &[u8]| Key::new(bytes.to_vec());
+        let row = key(b"\x08*@A*@Bsecret");
+        assert_eq!(format!("{row} {row:#}"), "/sql/*@A*@B<row> /sql/*@A*@Bsecret");
+        let record = keys::meta_record(&keys::SQL, &row).unwrap();
+        assert_eq!(record.without_row_values(), key(b"\x02\x08*@A*@B"));
+        let index = KeySpan::prefix(key(b"\x08*@A*@B"));
+        assert_eq!([KeySpan::point(row).without_row_values(), index.without_row_values()], [index.clone(), index]);
+        for other in [Key::MIN, keys::SQL, key(b"\x08*@"), key(b"\x08(descriptor"), keys::user(b"\x08*@A*@Bkey")] {
+            assert_eq!(other.without_row_values(), other);
+        }
     }
 
     #[test]

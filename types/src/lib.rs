@@ -25,6 +25,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod backup_location;
 pub mod budget;
 pub mod counter;
 mod descriptor;
@@ -50,6 +51,7 @@ mod settings;
 mod txn;
 mod version;
 
+pub use backup_location::BackupLocation;
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
 pub use feed::{

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use flotilla_security::tls::server_name;
+use flotilla_security::tls::{is_certificate_rejection, server_name};
 use postgres_protocol::message::backend::{DataRowBody, ErrorFields, Message};
 use postgres_protocol::message::frontend;
 use socket2::{SockRef, TcpKeepalive};
@@ -47,7 +47,7 @@ pub(super) struct Target {
 impl Target {
     /// Connects to the first address that is available. A rejected login is not repeated at the other addresses.
     pub(super) async fn connect(&self, database: &str) -> Result<Connection, Error> {
-        let mut failures = Vec::new();
+        let (mut failures, mut is_rejected) = (Vec::new(), false);
         for address in &self.addresses {
             let error = match self.within_timeout(self.log_in(address, database)).await {
                 Ok(connection) => return Ok(connection),
@@ -58,13 +58,17 @@ impl Target {
                 Some(error) => match error.as_db_error() {
                     Some(error) if unavailable.contains(error.code()) => error.message().to_owned(),
                     Some(error) => return Err(login_report(error).into_error("")),
-                    None => with_causes(error),
+                    None => {
+                        is_rejected |= rejects_certificate(error);
+                        with_causes(error)
+                    }
                 },
                 None => error.to_string(),
             };
             failures.push(format!("{address}: {reason}"));
         }
-        Err(Error::Unreachable(failures.join("; ")))
+        let failures = failures.join("; ");
+        Err(if is_rejected { Error::CertificateRejected(failures) } else { Error::Unreachable(failures) })
     }
 
     /// Sends a cancel request for the running query of `connection`.
@@ -110,6 +114,13 @@ impl Target {
         let name = server_name(address).map_err(io::Error::other)?;
         Ok(Box::new(TlsConnector::from(Arc::clone(tls)).connect(name, socket).await?))
     }
+}
+
+/// Returns whether a login failed because of the client's certificate. In TLS 1.3, the client learns that only when it
+/// reads from the connection.
+fn rejects_certificate(error: &tokio_postgres::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
+    cause.and_then(|cause| cause.downcast_ref()).is_some_and(is_certificate_rejection)
 }
 
 /// The state of the transaction after the last query.

@@ -20,6 +20,11 @@ pub(super) enum Error {
     #[error("error: cannot connect to {0}\nhint: check that --host is the --sql-listen address of a running node")]
     Unreachable(String),
     #[error(
+        "error: the node rejected the client certificate: {0}\n\
+         hint: an administrator can issue a new one with `flotilla cert create-client --overwrite`"
+    )]
+    CertificateRejected(String),
+    #[error(
         "error: the connection was lost: {0}\n\
          hint: the last statement may or may not have taken effect; a transaction that it did not commit is rolled back"
     )]
@@ -43,6 +48,7 @@ impl Error {
         match self {
             Self::InScript { error, .. } => error.status(),
             Self::Server { state, .. } if state.starts_with("28") || state == "42501" => 3,
+            Self::CertificateRejected(_) => 3,
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 141,
             _ => 2,
         }

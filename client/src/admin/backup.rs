@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_proto::v1::backups_client::BackupsClient;
 use flotilla_proto::v1::{self, restore_backup_request as wire};
-use flotilla_types::{Timestamp, milliseconds};
+use flotilla_types::{BackupLocation, Timestamp, milliseconds};
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
@@ -17,23 +17,6 @@ use crate::request_id::bytes_of;
 use crate::scan::Span;
 use crate::transport::progress::Channel;
 use crate::transport::retry::RetrySafety::{self, Deduplicated, Idempotent};
-
-/// Where the nodes find a collection of backups, and its key. A `&str` converts to the location of unencrypted backups.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupLocation {
-    /// An absolute directory that all nodes share, `nodelocal://NODE_ID/DIRECTORY` for a directory of one node, or
-    /// `s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]`.
-    pub url: String,
-    /// The absolute path of a file on every node that holds the encryption key, as 64 hexadecimal digits. The first
-    /// backup at a URL determines the key, or that there is none.
-    pub key_file: Option<String>,
-}
-
-impl From<&str> for BackupLocation {
-    fn from(url: &str) -> Self {
-        Self { url: url.to_owned(), key_file: None }
-    }
-}
 
 /// The kind of backup that [`Client::create_backup`] takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -27,8 +27,8 @@ pub fn descriptor(descriptor: &v1::RangeDescriptor) -> Value {
     let replicas: Vec<String> = descriptor.replicas.iter().map(replica).collect();
     json!({
         "range": descriptor.range_id,
-        "start": Key::new(descriptor.start.clone()).to_string(),
-        "end": Key::new(descriptor.end.clone()).to_string(),
+        "start": format!("{:#}", Key::new(descriptor.start.clone())),
+        "end": format!("{:#}", Key::new(descriptor.end.clone())),
         "generation": descriptor.generation,
         "replicas": replicas,
     })

@@ -73,14 +73,14 @@ pub fn hot_range(range: &v1::HotRange) -> Value {
     let span = key_span(&range.span.clone().unwrap_or_default());
     json!({
         "range": range.range_id,
-        "start": span.start.to_string(),
-        "end": span.end.to_string(),
+        "start": format!("{:#}", span.start),
+        "end": format!("{:#}", span.end),
         "leader": range.leader,
         "requests_per_second": whole(range.requests_per_second),
         "written_bytes_per_second": whole(range.written_bytes_per_second),
         "bytes": range.bytes,
         "split": finding(range.split()),
-        "key": range.key.clone().map(|key| Key::new(key).to_string()),
+        "key": range.key.clone().map(|key| format!("{:#}", Key::new(key))),
     })
 }
 

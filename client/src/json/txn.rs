@@ -38,5 +38,5 @@ fn id(bytes: &bytes::Bytes) -> Result<String, Error> {
 }
 
 fn key(bytes: &bytes::Bytes) -> String {
-    Key::new(bytes.clone()).to_string()
+    format!("{:#}", Key::new(bytes.clone()))
 }

@@ -42,8 +42,12 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 /// A TLS failure that a retry will not fix, such as an untrusted certificate.
 #[derive(Debug, Clone, Error)]
-#[error("{0}")]
-pub(super) struct TlsFailure(String);
+#[error("{message}")]
+pub(super) struct TlsFailure {
+    message: String,
+    /// Whether the node has rejected the client's certificate.
+    pub(super) is_rejection: bool,
+}
 
 /// A connector for a tonic `Endpoint`, whose URI has the scheme `http` with or without TLS.
 #[derive(Clone)]
@@ -194,7 +198,7 @@ fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 
 fn explain(error: &rustls::Error) -> TlsFailure {
     use CertificateError::{BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer};
-    TlsFailure(match error {
+    let message = match error {
         rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
             "the node's certificate was not signed by a CA in ca.crt; use the current ca.crt of this cluster".to_owned()
         }
@@ -228,7 +232,8 @@ fn explain(error: &rustls::Error) -> TlsFailure {
             "the server does not use TLS; if the node runs with --insecure, connect with --insecure too".to_owned()
         }
         _ => format!("TLS handshake failed: {error}"),
-    })
+    };
+    TlsFailure { message, is_rejection: tls::is_certificate_rejection(error) }
 }
 
 /// A TLS stream that records the node's rejection of the client certificate, and fails once the node's is revoked.

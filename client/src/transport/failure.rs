@@ -133,7 +133,9 @@ impl Failure {
     /// Classifies a status without a Flotilla reason, which comes from tonic, a proxy or a different service.
     fn without_reason(status: &Status, node: &str) -> Self {
         if let Some(failure) = causes(status).find_map(|cause| cause.downcast_ref::<TlsFailure>()) {
-            let (error, next) = (Error::Tls { message: format!("{node}: {failure}") }, Next::OtherNode);
+            let (message, next) = (format!("{node}: {failure}"), Next::OtherNode);
+            let error =
+                if failure.is_rejection { Error::CertificateRejected { message } } else { Error::Tls { message } };
             return Self { error, maybe_applied: false, next, node_overloaded: false, node_healthy: false };
         }
         let message = cause(status);

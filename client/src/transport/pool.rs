@@ -71,7 +71,8 @@ impl Connections {
             Err(_) => Failure::timed_out(address, timeout),
         };
         // A rejection of the check is a response too.
-        let responded = !matches!(failure.error, Error::Unreachable { .. } | Error::Tls { .. });
+        let responded =
+            !matches!(failure.error, Error::Unreachable { .. } | Error::Tls { .. } | Error::CertificateRejected { .. });
         if responded { Ok(()) } else { Err(Failure { maybe_applied: false, ..failure }) }
     }
 

@@ -422,7 +422,7 @@ impl<'a> RetryState<'a> {
                 pool.mark_failed(&node);
                 node.reconnect(began);
                 let known = self.incompatible.iter().any(|other| Arc::ptr_eq(other, &node));
-                if matches!(failure.error, Error::Tls { .. }) && !known {
+                if matches!(failure.error, Error::Tls { .. } | Error::CertificateRejected { .. }) && !known {
                     self.incompatible.push(Arc::clone(&node));
                 }
                 let (tried_all, waited) = (self.mark_tried(node), self.started.elapsed());

@@ -131,9 +131,14 @@ impl Principal {
         audit::auditor(self.user(), self.0.remote)
     }
 
+    /// Returns whether the credential is valid, and its user is a member of `admin`.
+    pub(crate) fn is_admin(&self) -> bool {
+        self.privileges().is_ok_and(|privileges| privileges.is_admin())
+    }
+
     /// Returns the party whose shares of the node's resources the request uses.
     pub(crate) fn consumer(&self) -> Consumer {
-        Consumer::user(self.user(), self.privileges().is_ok_and(|privileges| privileges.is_admin()))
+        Consumer::user(self.user(), self.is_admin())
     }
 
     /// Returns the name of the user, or `None` if the request has no credential.

@@ -48,7 +48,8 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 const MESSAGE_BYTES_MAX: usize = FILE_BYTES_MAX as usize + (1 << 20);
 /// The number of files in one listing. A backup of this many files holds about 16 TiB.
 const LISTED_FILES_MAX: usize = 4 << 20;
-/// The jobs of a node hold about an eighth of its memory budget at most, which they take from the headroom.
+/// The workers of a node's jobs hold about an eighth of its memory budget at most, and so does the metadata of its
+/// restores. Both take it from the headroom.
 const MEMORY_DIVISOR: usize = 8;
 /// The number of threads that access directories. A hung network file system blocks no more than these.
 const DISK_THREADS_MAX: usize = 64;

@@ -18,6 +18,11 @@ pub struct ListenerArgs {
     /// without a restart. Either this or --insecure is required.
     #[arg(long, env = "FLOTILLA_CERTS_DIR", value_name = "DIR")]
     pub certs_dir: Option<PathBuf>,
+    /// Do not start unless --certs-dir has these comma-separated revocation lists. Set it after the first revocation,
+    /// so that a lost file does not let a revoked certificate back in.
+    #[arg(long, env = "FLOTILLA_REQUIRE_CRL", value_name = "FILES", value_delimiter = ',')]
+    #[arg(value_parser = ["ca.crl", "client-ca.crl"])]
+    pub require_crl: Vec<String>,
     /// Run without encryption or authentication: anyone who can reach a port can read and write all data. For trials.
     #[arg(long, env = "FLOTILLA_INSECURE")]
     pub insecure: bool,
@@ -49,8 +54,13 @@ impl ListenerArgs {
     /// Returns the certificate directory, which is `None` with `--insecure`, and the limits.
     ///
     /// # Errors
-    /// Fails unless exactly one of `--certs-dir` and `--insecure` is given, or if a limit is zero.
+    /// Fails unless exactly one of `--certs-dir` and `--insecure` is given, if a required revocation list is
+    /// missing, or if a limit is zero.
     pub fn into_parts(self) -> Result<(Option<PathBuf>, ConnectionLimits), ConfigError> {
+        let is_present = |file: &String| self.certs_dir.as_ref().is_some_and(|dir| dir.join(file).is_file());
+        if let Some(file) = self.require_crl.iter().find(|file| !is_present(file)) {
+            return Err(ConfigError::NoRevocationList(file.clone()));
+        }
         let limits = ConnectionLimits { clients_max: self.connections_max, handshake_timeout: self.handshake_timeout };
         match (&self.certs_dir, self.insecure) {
             (None, false) => Err(ConfigError::NoCertificates),

@@ -6,9 +6,10 @@
 //!
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
+//! - the temporary memory of SQL function calls, which is limited to the size of the SQL share;
 //! - compactions, and the few snapshots in transit;
 //! - the state of connections and streams, and the locks of open transactions;
-//! - results between their read and their reservation.
+//! - range requests and their results, which `store::RangeMemory` limits.
 //!
 //! If the process nears its budget nevertheless, the watchdog in `run` cancels the largest consumers.
 

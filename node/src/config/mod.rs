@@ -247,6 +247,9 @@ pub enum ConfigError {
     /// Both `--certs-dir` and `--insecure` were given.
     #[error("--certs-dir and --insecure exclude each other; also check FLOTILLA_CERTS_DIR and FLOTILLA_INSECURE")]
     InsecureWithCertificates,
+    /// A file in `--require-crl` does not exist.
+    #[error("--certs-dir lacks {0}, which --require-crl names: copy it there with `flotilla cert trust`")]
+    NoRevocationList(String),
     /// A single node would be reachable from other machines, and neither `--certs-dir` nor `--insecure` was given.
     #[error(
         "--{option} {given} is not a loopback address: pass --certs-dir, or pass --insecure to let anyone who can \
@@ -537,6 +540,8 @@ mod tests {
         assert!(parse("--insecure").is_ok());
         assert_eq!(parse("").unwrap_err(), ConfigError::NoCertificates);
         assert_eq!(parse("--insecure --certs-dir certs").unwrap_err(), ConfigError::InsecureWithCertificates);
+        let missing = parse("--certs-dir certs --require-crl ca.crl").unwrap_err();
+        assert_eq!(missing, ConfigError::NoRevocationList("ca.crl".to_owned()));
         assert_eq!(parse("--certs-dir certs").unwrap().connections, ConnectionLimits::default());
         let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap();
         assert_eq!(joined.join, ["a:1", "b:2"]);

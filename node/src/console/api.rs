@@ -67,7 +67,7 @@ async fn cluster(State(console): ConsoleState, Extension(principal): Extension<P
         "version": env!("CARGO_PKG_VERSION"),
         "user": principal.authenticated_user(),
         "has_token": principal.actor().generation.is_some(),
-        "is_admin": principal.privileges().is_ok_and(|privileges| privileges.is_admin()),
+        "is_admin": principal.is_admin(),
         "health": health,
         "nodes": members.iter().map(|member| node(member, &peers)).collect::<Value>(),
     }))
@@ -88,10 +88,17 @@ async fn charts(State(console): ConsoleState, uri: Uri) -> Result<Json, ApiError
 }
 
 /// Returns a page of ranges. If `error` is set, the page has only ranges with a replica on this node.
-async fn list_ranges(State(console): ConsoleState, uri: Uri) -> Result<Json, ApiError> {
-    let parameters = Parameters::of(&uri);
+async fn list_ranges(
+    State(console): ConsoleState,
+    Extension(principal): Extension<Principal>,
+    uri: Uri,
+) -> Result<Json, ApiError> {
+    let (parameters, is_admin) = (Parameters::of(&uri), principal.is_admin());
+    let prefix = parameters.text("prefix").map(ranges::parse_key).unwrap_or_default();
+    // A series of longer prefixes would reveal a range's bounds.
+    let prefix = if is_admin { prefix } else { prefix.without_row_values() };
     let request = ListRangesRequest {
-        prefix: parameters.text("prefix").map(|text| ranges::parse_key(text).into_bytes()).unwrap_or_default(),
+        prefix: prefix.into_bytes(),
         range_id: parameters.number("range")?,
         store_id: parameters.number("node")?,
         problems_only: parameters.text("problems").is_some(),
@@ -102,20 +109,27 @@ async fn list_ranges(State(console): ConsoleState, uri: Uri) -> Result<Json, Api
         console.sources.check_driver()?;
         console.nodes.list_ranges(request).await
     };
-    let (page, error) = match from_driver.await {
+    let (mut page, error) = match from_driver.await {
         Ok(page) => (Some(page), None),
         Err(error) => {
             let local = console.sources.local_ranges().await;
             (local.current().map(|all| ranges::message(&query.page_of(all))), local.error.or(Some(error)))
         }
     };
+    if !is_admin {
+        page.iter_mut().for_each(ranges::hide_row_values);
+    }
     Ok(Json(json!({ "data": page.as_ref().map(ranges::to_json), "error": error })))
 }
 
-async fn placement(State(console): ConsoleState) -> Json {
+async fn placement(State(console): ConsoleState, Extension(principal): Extension<Principal>) -> Json {
     Json(console.sources.driver(Reader::Request).await.to_json(|summary| {
         let mut object = summary.status.as_ref().map_or_else(|| json!({}), documents::placement_status);
-        object["hot_ranges"] = summary.hot_ranges.iter().map(documents::hot_range).collect();
+        let mut hot_ranges = summary.hot_ranges.clone();
+        if !principal.is_admin() {
+            hot_ranges.iter_mut().for_each(messages::hide_row_values);
+        }
+        object["hot_ranges"] = hot_ranges.iter().map(documents::hot_range).collect();
         object
     }))
 }

@@ -47,6 +47,15 @@ fn problem_names(Problems { unavailable, under_replicated, over_replicated, viol
     names.into_iter().filter(|(present, _)| *present).map(|(_, name)| name.to_owned()).collect()
 }
 
+/// Removes the values of SQL rows from the bounds of the ranges, for a user outside `admin`.
+pub(super) fn hide_row_values(page: &mut wire::ListRangesResponse) {
+    for range in page.ranges.iter_mut().filter_map(|range| range.descriptor.as_mut()) {
+        let span = KeySpan { start: Key::new(range.start.clone()), end: Key::new(range.end.clone()) };
+        let KeySpan { start, end } = span.without_row_values();
+        (range.start, range.end) = (start.into_bytes(), end.into_bytes());
+    }
+}
+
 pub(super) fn to_json(page: &wire::ListRangesResponse) -> Value {
     let ranges = page.ranges.iter().map(|range| {
         let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), descriptor);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_security::rustls::pki_types::CertificateDer;
 use flotilla_security::rustls::{self, CertificateError};
@@ -24,12 +24,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// a CA is retired. Closed together, they would interrupt the heartbeats of the whole cluster. A revoked
 /// certificate gets no such delay, because its key may be in the wrong hands.
 const PEER_CLOSE_POLLS: u32 = 8;
+/// How long a peer's report that this node is revoked counts. Peers repeat it each time that this node dials them.
+const PEER_REPORT_LIFETIME: Duration = Duration::from_secs(30);
 
 const EXPIRED: &str = "node.crt has expired, so clients and peers reject this node; renew it with `flotilla cert \
                        create-node --overwrite`, which needs no restart";
 
 const REVOKED: &str = "ca.crl revokes node.crt, so peers reject this node; replace it with `flotilla cert create-node \
                        --overwrite`, which needs no restart";
+
+const REVOKED_BY_PEER: &str = "a peer rejects node.crt as revoked; replace it with `flotilla cert create-node \
+                               --overwrite`, which also installs the current ca.crl and needs no restart";
 
 /// Reports whether others can still accept this process's certificate. Cloning is cheap.
 #[derive(Clone, Default)]
@@ -39,8 +44,11 @@ impl CertificateStatus {
     /// Returns the reason why they cannot, or `None` if they can or the process runs without TLS.
     #[must_use]
     pub fn problem(&self) -> Option<&'static str> {
-        let Certificates { expired, revoked, .. } = self.0.as_deref()?;
-        expired.load(Ordering::Acquire).then_some(EXPIRED).or(revoked.load(Ordering::Acquire).then_some(REVOKED))
+        let certificates = self.0.as_deref()?;
+        let Certificates { expired, revoked, .. } = certificates;
+        let own = expired.load(Ordering::Acquire).then_some(EXPIRED);
+        let own = own.or(revoked.load(Ordering::Acquire).then_some(REVOKED));
+        own.or_else(|| certificates.is_revoked_by_peer().then_some(REVOKED_BY_PEER))
     }
 
     /// Makes later polls check for expiry at a time that is `ahead` of the wall clock. Handshakes are not affected.
@@ -55,6 +63,7 @@ impl CertificateStatus {
 pub(super) struct Trust {
     pub(super) certificate: CertificateInfo,
     chain: Vec<CertificateDer<'static>>,
+    owner: Weak<Certificates>,
     /// The port whose CA bundle verifies the chain.
     port: Port,
     /// The generation of the certificate set against which the chain was last verified.
@@ -72,6 +81,19 @@ impl Trust {
     pub(super) fn poll_withdrawn(&self, context: &Context<'_>) -> Poll<()> {
         self.reader.register(context.waker());
         if self.withdrawn.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Records that the other end has rejected this process's certificate as revoked, if that end is a node. The own
+    /// `ca.crl` may lack the revocation.
+    pub(super) fn note_own_revocation(&self) {
+        let Some(owner) = self.owner.upgrade().filter(|_| self.port == Port::Peer) else { return };
+        let generation = self.generation.load(Ordering::Relaxed);
+        if generation == owner.generation() {
+            if !owner.is_revoked_by_peer() {
+                tracing::error!("{REVOKED_BY_PEER}");
+            }
+            *owner.revoked_by_peer.lock() = Some((generation, Instant::now()));
+        }
     }
 
     fn withdraw(&self) {
@@ -96,6 +118,8 @@ pub(super) struct Certificates {
     expired: AtomicBool,
     /// Whether the lists in use revoke the node certificate.
     revoked: AtomicBool,
+    /// The generation whose node certificate a peer last rejected as revoked, and the time of that.
+    revoked_by_peer: Mutex<Option<(u64, Instant)>>,
     /// The CAs whose revocation lists were past their `nextUpdate` at the latest poll.
     overdue_lists: Mutex<Vec<String>>,
     /// For tests: offset added to the wall clock in each poll.
@@ -115,6 +139,7 @@ impl Certificates {
             advertised: Mutex::default(),
             expired: AtomicBool::new(false),
             revoked: AtomicBool::new(false),
+            revoked_by_peer: Mutex::default(),
             overdue_lists: Mutex::default(),
             clock_skew: Mutex::default(),
         })
@@ -166,12 +191,23 @@ impl Certificates {
         self.generation.load(Ordering::Acquire)
     }
 
+    fn is_revoked_by_peer(&self) -> bool {
+        let report = *self.revoked_by_peer.lock();
+        report.is_some_and(|(generation, at)| generation == self.generation() && at.elapsed() < PEER_REPORT_LIFETIME)
+    }
+
     /// Starts to track a `chain` that a handshake has verified against the set of `generation`. Returns `None` if the
     /// chain has no readable certificate.
-    pub(super) fn track(&self, port: Port, chain: &[CertificateDer<'static>], generation: u64) -> Option<Arc<Trust>> {
+    pub(super) fn track(
+        self: &Arc<Self>,
+        port: Port,
+        chain: &[CertificateDer<'static>],
+        generation: u64,
+    ) -> Option<Arc<Trust>> {
         let trust = Arc::new(Trust {
             certificate: CertificateInfo::parse("the presented certificate", chain.first()?).ok()?,
             chain: chain.to_vec(),
+            owner: Arc::downgrade(self),
             port,
             generation: AtomicU64::new(generation),
             grace_polls: AtomicU32::new(if port == Port::Peer { rand::random_range(0..PEER_CLOSE_POLLS) } else { 0 }),

@@ -8,6 +8,9 @@
 //! streams and megabytes of buffered input. A client without a certificate authenticates with a token in its request
 //! headers. Until a valid token arrives, this module applies much lower limits to the connection's requests in flight
 //! and to the bytes read from it.
+//!
+//! h2 decodes all input that it can get, and queues the headers of responses without limit. Neither is charged to a
+//! user, so the input of every connection is read in portions, and not at all while many responses cannot be sent.
 
 use std::convert::Infallible;
 use std::io;
@@ -51,6 +54,11 @@ const UNAUTHENTICATED_REQUESTS_MAX: usize = 32;
 const UNAUTHENTICATED_BURST_MAX: usize = 2 * UNAUTHENTICATED_REQUESTS_MAX;
 /// Number of bytes after which reading from an unauthenticated connection pauses until its requests have finished.
 const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
+/// Number of bytes after which a connection's task yields, so that the requests in them are admitted or rejected before
+/// more are decoded. Compressed headers can expand a hundredfold.
+const POLL_BYTES_MAX: usize = 64 << 10;
+/// Number of requests that a client may start while it does not read its socket. Reading then pauses until it does.
+const BLOCKED_REQUESTS_MAX: usize = 256;
 
 /// The keepalive of a port. A client is pinged when it has sent nothing for `interval`. Its connection is closed when
 /// that has made no [`Progress`] for `interval + timeout`.
@@ -109,8 +117,9 @@ pub async fn serve<H, F>(
     control.set_handshake_done();
     let requests = Arc::new(Requests::default());
     let input = Throttled::new(handshake, stream, Arc::clone(info), Arc::clone(&requests));
-    let info = Arc::clone(info);
+    let (info, counts) = (Arc::clone(info), Arc::clone(&requests));
     let service = service_fn(move |mut request: Request<Incoming>| {
+        requests.started.fetch_add(1, Ordering::Relaxed);
         if !info.secure {
             info.set_authenticated();
         }
@@ -123,13 +132,16 @@ pub async fn serve<H, F>(
     let stream = Keepalive::new(Coalescing::from(input), progress.clone(), pings.interval + pings.timeout);
     settings.timer(PingTimer(progress)).keep_alive_interval(pings.interval).keep_alive_timeout(PING_TIMEOUT_DISABLED);
     let mut connection = pin!(settings.serve_connection(TokioIo::new(stream), service));
-    let result = tokio::select! {
-        result = &mut connection => result,
-        () = control.closing.cancelled() => {
+    let (mut closing, mut is_closing) = (pin!(control.closing.cancelled()), false);
+    let result = std::future::poll_fn(|context| {
+        if !is_closing && closing.as_mut().poll(context).is_ready() {
+            is_closing = true;
             connection.as_mut().graceful_shutdown();
-            connection.await
         }
-    };
+        counts.poll_bytes.store(0, Ordering::Relaxed);
+        connection.as_mut().poll(context)
+    })
+    .await;
     if let Err(error) = result {
         tracing::debug!(remote = %control.info.remote, ?error, "gRPC connection failed");
     }
@@ -150,10 +162,15 @@ async fn read_handshake(stream: &mut Stream) -> io::Result<Option<Bytes>> {
     Ok(Some(bytes.into()))
 }
 
-/// Counts the requests in flight that began while their connection was unauthenticated.
+/// Counts the requests and the input of one connection.
 #[derive(Default)]
 struct Requests {
+    /// The number of requests in flight that began while the connection was unauthenticated.
     in_flight: AtomicUsize,
+    /// The number of requests that have started since a write was last completed.
+    started: AtomicUsize,
+    /// The number of bytes that have been read in the current poll of the connection's task.
+    poll_bytes: AtomicUsize,
     /// Wakes the task that reads the connection when a request makes progress, because reading may then resume.
     reader: AtomicWaker,
 }
@@ -268,10 +285,26 @@ impl Throttled {
         Poll::Ready(())
     }
 
+    fn poll_read_authenticated(&mut self, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.stream.is_write_blocked() && self.requests.started.load(Ordering::Relaxed) >= BLOCKED_REQUESTS_MAX {
+            self.requests.reader.register(context.waker());
+            return Poll::Pending;
+        }
+        if self.requests.poll_bytes.load(Ordering::Relaxed) >= POLL_BYTES_MAX {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = to.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, to))?;
+        self.requests.poll_bytes.fetch_add(to.filled().len() - before, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
+    }
+
     /// Runs a write, and wakes the reader if that ends a blocked write.
     fn write<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
         let was_blocked = self.stream.is_write_blocked();
         let result = ready!(write(Pin::new(&mut self.stream)));
+        self.requests.started.store(0, Ordering::Relaxed);
         if was_blocked && !self.stream.is_write_blocked() {
             self.requests.reader.wake();
         }
@@ -288,7 +321,7 @@ impl AsyncRead for Throttled {
             return Poll::Ready(Ok(()));
         }
         if self.info.is_authenticated() {
-            return Pin::new(&mut self.stream).poll_read(context, to);
+            return self.poll_read_authenticated(context, to);
         }
         if self.requests.in_flight.load(Ordering::Acquire) >= UNAUTHENTICATED_BURST_MAX {
             return Poll::Ready(Err(io::Error::other("the client started too many requests without authenticating")));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use flotilla_security::rustls::{self, AlertDescription};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
@@ -92,9 +93,20 @@ impl AsyncRead for Stream {
             // The other end closed the socket without a TLS close_notify. That is an ordinary end of the stream here,
             // because every protocol on top delimits its messages and so detects truncation.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            Err(error) if is_revocation_alert(&error) => {
+                if let Some(trust) = &self.trust {
+                    trust.note_own_revocation();
+                }
+                Poll::Ready(Err(error))
+            }
             result => Poll::Ready(result),
         }
     }
+}
+
+fn is_revocation_alert(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::CertificateRevoked)))
 }
 
 impl AsyncWrite for Stream {

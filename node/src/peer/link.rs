@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 
 use super::outbox::{ByteSize, Outbox};
 use super::reachability::Reachability;
+use crate::store::{RangeMemory, ResultOwner};
 
 /// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
 /// Raft resends dropped messages.
@@ -78,6 +79,7 @@ impl ByteSize for HeartbeatItem {
 /// A forwarded request that awaits its response.
 struct Waiting {
     response: oneshot::Sender<Result<RangeReply, SendError>>,
+    owner: ResultOwner,
     progress: AttemptProgress,
     /// The number of the frame that carries the request, or `None` while the request is queued.
     frame: Option<u64>,
@@ -198,16 +200,17 @@ impl Link {
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (response, outcome) = oneshot::channel();
-        self.waiting.lock().insert(id, Waiting { response, progress, frame: None });
+        let owner = ResultOwner::of(&request);
+        self.waiting.lock().insert(id, Waiting { response, owner, progress, frame: None });
         let request =
             ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
         if self.raft.queued().1 > self.requests_bytes_max {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
-            self.complete(id, Err(SendError::Range(error)));
+            self.fail(id, SendError::Range(error));
         } else if !self.raft.push([RaftItem::Request(Box::new(request))]).is_empty() {
             let reason = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
-            self.complete(id, Err(SendError::NotSent(format!("{}: {reason}", self.peer))));
+            self.fail(id, SendError::NotSent(format!("{}: {reason}", self.peer)));
         }
         (Pending { link: self, id }, outcome)
     }
@@ -230,12 +233,21 @@ impl Link {
         }
     }
 
-    /// Completes the pending request `id`. Does nothing if the request is no longer pending.
-    pub(super) fn complete(&self, id: u64, result: Result<RangeReply, SendError>) {
+    /// Completes the pending request `id`, and charges its result to `memory`. Does nothing if the request is no longer
+    /// pending.
+    pub(super) fn complete(&self, id: u64, result: Result<RangeReply, SendError>, memory: &RangeMemory) {
+        let waiting = self.waiting.lock().remove(&id);
+        if let Some(Waiting { response, owner, .. }) = waiting {
+            let result = result.and_then(|reply| memory.charge_result(owner, reply).map_err(SendError::Range));
+            // The send fails if the caller has stopped waiting.
+            let _ = response.send(result);
+        }
+    }
+
+    fn fail(&self, id: u64, error: SendError) {
         let waiting = self.waiting.lock().remove(&id);
         if let Some(waiting) = waiting {
-            // The send fails if the caller has stopped waiting.
-            let _ = waiting.response.send(result);
+            let _ = waiting.response.send(Err(error));
         }
     }
 
@@ -243,7 +255,7 @@ impl Link {
     pub(super) fn on_raft_failure(&self, reason: &str) {
         for item in self.raft.shut() {
             if let RaftItem::Request(request) = item {
-                self.complete(request.id, Err(SendError::NotSent(format!("{}: {reason}", self.peer))));
+                self.fail(request.id, SendError::NotSent(format!("{}: {reason}", self.peer)));
             }
         }
         self.fail_pending(reason);
@@ -378,13 +390,13 @@ mod tests {
         link.open_raft();
         let (pending, outcome) = link.forward(request(), None, AttemptProgress::default());
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
-        link.complete(1, Err(error.clone().into()));
+        link.complete(1, Err(error.clone().into()), &RangeMemory::default());
         assert_eq!(outcome.await.unwrap(), Err(SendError::Range(error)));
         drop(pending);
         let (pending, _outcome) = link.forward(request(), None, AttemptProgress::default());
         drop(pending);
         assert!(link.waiting.lock().is_empty());
-        link.complete(2, Err(SendError::Lost(String::new())));
+        link.complete(2, Err(SendError::Lost(String::new())), &RangeMemory::default());
     }
 
     #[tokio::test]
@@ -395,7 +407,7 @@ mod tests {
         link.fail_pending("silent");
         assert!(matches!(outcome.await.unwrap(), Err(SendError::Lost(_))));
         let (_second, outcome) = link.forward(request(), None, AttemptProgress::default());
-        link.complete(2, Err(SendError::Lost("response".to_owned())));
+        link.complete(2, Err(SendError::Lost("response".to_owned())), &RangeMemory::default());
         assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("response".to_owned())));
     }
 

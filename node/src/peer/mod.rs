@@ -73,7 +73,7 @@ use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
 use crate::ports::{Network, SnapshotSink};
-use crate::store::StoreHandle;
+use crate::store::{RangeMemory, StoreHandle};
 
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
@@ -137,6 +137,7 @@ pub struct Peers {
     queue_bytes_max: AtomicUsize,
     /// Total size of the responses that are queued for all peers and gateways.
     queued_response_bytes: Arc<AtomicUsize>,
+    range_memory: OnceLock<RangeMemory>,
 }
 
 impl Peers {
@@ -177,12 +178,23 @@ impl Peers {
             message_bytes_max,
             queue_bytes_max: AtomicUsize::new(link::RAFT_BYTES_DEFAULT),
             queued_response_bytes: Arc::default(),
+            range_memory: OnceLock::new(),
         })
     }
 
     /// Limits each send queue and response queue to `bytes`. Call it before any connection is made.
     pub fn set_queue_bytes(&self, bytes: usize) {
         self.queue_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Sets the budgets to which the results from peers are charged. Call it before any connection is made.
+    pub fn set_range_memory(&self, memory: RangeMemory) {
+        let _ = self.range_memory.set(memory);
+    }
+
+    /// Returns those budgets, which the node's store shares.
+    pub(crate) fn range_memory(&self) -> &RangeMemory {
+        self.range_memory.get_or_init(RangeMemory::default)
     }
 
     fn queue_bytes_max(&self) -> usize {

@@ -28,6 +28,7 @@ use super::input::{Input, Received};
 use crate::auth::Principal;
 use crate::listener::Stream;
 use crate::rpc::{Buffers, Reservation};
+use crate::sql_threads::PollTimer;
 
 /// The length up to which the reason in a `CopyFail` message is repeated in the error, in bytes.
 const COPY_FAIL_BYTES_MAX: usize = 4 << 10;
@@ -75,10 +76,14 @@ pub(super) async fn run(
         drop(sender);
         std::future::pending().await
     };
-    let result = tokio::select! {
-        biased;
-        result = read_and_terminate => result,
-        result = connection.serve(closing) => result,
+    let result = {
+        let timer = PollTimer::default();
+        let serve = pin!(connection.serve(closing, &timer));
+        tokio::select! {
+            biased;
+            result = read_and_terminate => result,
+            result = timer.run(serve) => result,
+        }
     };
     // Drop the session first to release its locks. Sending the error can block if the client is not reading.
     let Connection { session, transport, .. } = connection;
@@ -185,7 +190,7 @@ impl Connection<'_> {
     }
 
     /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
-    async fn serve(&mut self, closing: &CancellationToken) -> Result<(), SqlError> {
+    async fn serve(&mut self, closing: &CancellationToken, timer: &PollTimer) -> Result<(), SqlError> {
         let cancel = self.session.cancel_handle();
         let mut terminated = pin!(cancel.terminated());
         self.send_ready().await?;
@@ -202,6 +207,8 @@ impl Connection<'_> {
                 frame = self.transport.next() => frame?,
                 Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
             };
+            // A pipeline of messages that need no I/O would otherwise never yield.
+            self.session.wait_for_turn(timer.take_was_slow()).await;
             self.follow_roles();
             match frame.tag {
                 tag::TERMINATE => return Ok(()),

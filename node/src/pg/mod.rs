@@ -44,7 +44,7 @@ use crate::cluster::Cluster;
 use crate::listener::Listener;
 use crate::peer::{Peers, SqlInstance};
 use crate::rpc::{Buffers, NodeContext};
-use crate::sql_threads::{SqlThreads, release_thread};
+use crate::sql_threads::{SqlThreads, release_thread, thread_bytes};
 use crate::system::{CatalogCache, System};
 
 /// Time that shutdown allows terminated sessions to finish a commit and to send their error.
@@ -95,8 +95,9 @@ impl Server {
         })
     }
 
-    /// Creates the engine and returns it. Call this once, after `peers` has been attached.
-    pub(crate) fn start_engine(&self, cluster: &Arc<Cluster>, peers: &Arc<Peers>) -> Engine {
+    /// Creates the engine and returns it. Call this once, after `peers` has been attached. `plan` is the id of the
+    /// last recovery plan that the node's store has applied.
+    pub(crate) fn start_engine(&self, cluster: &Arc<Cluster>, peers: &Arc<Peers>, plan: Option<String>) -> Engine {
         let (System { router, jobs, events, .. }, members) = (cluster.system().clone(), Arc::clone(cluster));
         let stores = move || members.nodes().into_iter().map(|(node, _)| (node.store, node.contact.locality)).collect();
         let services = EngineServices {
@@ -107,10 +108,11 @@ impl Server {
             range_ids: Arc::clone(cluster.range_ids()),
             stores: Arc::new(stores),
         };
-        let engine = Engine::new(
-            services,
-            EngineConfig { memory_bytes: self.config.memory_bytes, seed: rand::random(), release_thread },
-        );
+        let (memory_bytes, seed) = (self.config.memory_bytes, rand::random());
+        let engine = Engine::new(services, EngineConfig { memory_bytes, seed, release_thread, thread_bytes });
+        if let Some(plan) = plan {
+            engine.set_applied_plan(plan);
+        }
         cancel::exchange_signals(&engine, peers);
         let instance = peers.sql_instance().expect("the peer layer is attached");
         assert!(self.engine.set((engine.clone(), instance)).is_ok(), "the SQL engine was started twice");

@@ -2,4 +2,4 @@
 
 pub(crate) use super::admin::convert::{node, transactions};
 pub(crate) use super::admin::system::{event_message as event, job_message as job, setting_message as setting};
-pub(crate) use super::placement::status::{hot_range, response as placement_status};
+pub(crate) use super::placement::status::{hide_row_values, hot_range, response as placement_status};

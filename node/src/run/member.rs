@@ -92,7 +92,7 @@ impl Member {
             runtime: Handle::current(),
         };
         peers.require_version(dir.version());
-        let (store_config, markers) = (store_config(config), config.fault_markers());
+        let (store_config, markers) = (store_config(config, peers), config.fault_markers());
         let start = move || {
             let started = Store::start(dir, store_config, ports);
             if let Some(cause) = started.as_ref().err().and_then(StartError::disk_fault) {
@@ -142,13 +142,14 @@ impl Member {
     }
 }
 
-fn store_config(config: &NodeConfig) -> StoreConfig {
+fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
     let defaults = StoreConfig::default();
     let memory = &config.memory;
     StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
         group: GroupConfig { store_cache_bytes_max: memory.entry_cache, ..GroupConfig::default() },
         mailbox_bytes: memory.mailbox,
+        range_memory: peers.range_memory().clone(),
         read_pool: config.read_pool,
         on_failure: config.on_failure.clone(),
         liveness: config.liveness,

@@ -53,7 +53,7 @@ use crate::peer::{self, Peers};
 use crate::pg::{self, SqlConfig};
 use crate::rpc::{self, ServeError};
 use crate::sql_threads::SqlThreads;
-use crate::store::{DirError, FaultError, Opened, StartError, StoreDir};
+use crate::store::{DirError, FaultError, Opened, RangeMemory, StartError, StoreDir};
 use crate::system::{CatalogCache, System};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
@@ -514,7 +514,8 @@ impl Lifecycle {
         }
         let mut member = member?;
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
-        let engine = self.sql_server.start_engine(&member.cluster, &self.peers);
+        let plan = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.last_applied_plan())).await;
+        let engine = self.sql_server.start_engine(&member.cluster, &self.peers, plan.flatten());
         let job_runtime = self.job_thread.handle().clone();
         let memory = self.config.memory.total;
         let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, &self.peers, memory, job_runtime);
@@ -592,6 +593,8 @@ fn new_peers(
     };
     let peers = Peers::new(Arc::clone(directory), Arc::clone(clock), sockets.dialer(), message_bytes_max, on_fenced);
     peers.set_queue_bytes(memory.peer_queue);
+    // Most of this memory is counted again as a gRPC message or by SQL, so those two shares determine its limit.
+    peers.set_range_memory(RangeMemory::new(memory.requests.saturating_add(memory.sql)));
     (peers, fenced)
 }
 

@@ -11,6 +11,7 @@ use flotilla_storage::rocks::RocksOptions;
 
 use super::disk::{RealSpace, SpaceProbe};
 use super::fatal::OnFailure;
+use super::range_memory::RangeMemory;
 use super::workers::read_pool::ReadPoolConfig;
 
 /// The settings of a store.
@@ -25,6 +26,8 @@ pub struct StoreConfig {
     pub group: GroupConfig,
     /// Maximum total size of the requests and messages that wait for the raftstore, in bytes.
     pub mailbox_bytes: usize,
+    /// Limits the requests that the raftstore is executing, and their results.
+    pub range_memory: RangeMemory,
     /// The threads and the memory of the read pool.
     pub read_pool: ReadPoolConfig,
     /// MVCC garbage collection settings.
@@ -54,6 +57,7 @@ impl Default for StoreConfig {
             liveness: LivenessConfig::default(),
             group: GroupConfig::default(),
             mailbox_bytes: 160 << 20,
+            range_memory: RangeMemory::default(),
             read_pool: ReadPoolConfig::default(),
             gc: GcConfig::default(),
             log_priority: LogPriority::default(),

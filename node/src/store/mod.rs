@@ -25,6 +25,7 @@ mod liveness;
 mod log;
 mod metrics;
 mod raftstore;
+mod range_memory;
 mod snapshot;
 mod startup;
 mod wiring;
@@ -44,6 +45,8 @@ pub use handle::StoreHandle;
 pub(crate) use handle::StoreProgress;
 #[cfg(test)]
 pub(crate) use raftstore::leaderless::Leaderless;
+pub use range_memory::RangeMemory;
+pub(crate) use range_memory::ResultOwner;
 pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
 pub use startup::boot::StartError;
 pub(crate) use startup::dir::save_version;

@@ -191,6 +191,7 @@ impl Wiring {
             on_failure: self.config.on_failure.clone(),
             leaderless: Arc::clone(&self.leaderless),
             metrics: metrics::RaftStoreMetrics::new(),
+            memory: self.config.range_memory.clone(),
             responses: ResponseDispatcher::start(&self.ports.runtime),
         }
     }

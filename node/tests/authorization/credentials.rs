@@ -58,6 +58,12 @@ async fn revoked_certificate_loses_its_open_connections() {
     let names_the_cause = async || thief.whoami().await.err().filter(|error| error.to_string().contains("is revoked"));
     eventually("the SDK to report the revocation", names_the_cause).await;
     assert!(cluster.certs.sql(address, "ann", Some("ann"), "").await.is_err());
+    for (arguments, host) in [("user whoami", cluster.server.node.client_address()), ("sql -e TABLE", address)] {
+        let mut command = Command::new(BINARY);
+        command.args(arguments.split(' ')).args(["--certs-dir=.", "--user=ann", "--host", &host.to_string()]);
+        let output = command.current_dir(&cluster.certs.dir).env_remove("FLOTILLA_INSECURE").output().await.unwrap();
+        assert_eq!(output.status.code(), Some(3), "{arguments}: {output:?}");
+    }
     root.batch_execute("SELECT 1").await.unwrap();
     cluster.root.whoami().await.unwrap();
 }

@@ -3,6 +3,7 @@
 use flotilla_client::{NewUser, Reason};
 use flotilla_proto::v1::LoginRequest;
 use flotilla_proto::v1::auth_client::AuthClient;
+use flotilla_types::{Key, KeySpan};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
@@ -47,10 +48,27 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
     assert_eq!(connection.await.unwrap().unwrap_err().code(), Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION));
     connect(&cluster, "ann", None, "another password").await.unwrap();
 
+    range_bounds_show_rows_only_to_administrators(&cluster, &root).await;
     grpc_and_sql_have_the_same_rules_for_users(&cluster, &root).await;
     changes_of_a_user_reach_open_sessions(&cluster, &root).await;
     changes_of_the_own_password_are_limited(&cluster, &root).await;
     failed_grpc_logins_throttle_sql_logins(&cluster).await;
+}
+
+async fn range_bounds_show_rows_only_to_administrators(cluster: &SecureNode, root: &Client) {
+    root.batch_execute("CREATE TABLE cards (number text PRIMARY KEY)").await.unwrap();
+    root.batch_execute("ALTER TABLE cards SPLIT AT VALUES ('canary')").await.unwrap();
+    let has_row = |key: &[u8]| key.windows(6).any(|part| part == b"canary");
+    let bounds = async |client: &flotilla_client::Client, span: &KeySpan| {
+        let ranges = client.ranges(span, 0).await.unwrap();
+        let descriptors = ranges.into_iter().filter_map(|range| range.descriptor);
+        Vec::from_iter(descriptors.flat_map(|range| [range.start, range.end]))
+    };
+    let bound = bounds(&cluster.root, &KeySpan::ALL).await.into_iter().find(|key| has_row(key)).unwrap();
+    let monitor = cluster.certs.client(&cluster.server.node, "metrics").await;
+    // The result does not tell on which side of the bound a key lies.
+    let shown = bounds(&monitor, &KeySpan::point(Key::new(bound))).await;
+    assert!(shown.len() == 4 && !shown.iter().any(|key| has_row(key)), "{shown:?}");
 }
 
 async fn grpc_and_sql_have_the_same_rules_for_users(cluster: &SecureNode, root: &Client) {

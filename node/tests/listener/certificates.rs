@@ -224,3 +224,23 @@ async fn node_is_not_ready_while_its_own_certificate_has_expired() {
     eventually("the node to load the new certificate", || async { (!has_expired()).then_some(()) }).await;
     server.node.stop().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_is_not_ready_while_a_peer_rejects_its_certificate_as_revoked() {
+    let certs = Certs::create();
+    let (first, own) = (certs.start_initialized(|_| {}).await, certs.dir.join("second"));
+    certs.issue_node(&own, Validity::from_now(LIFETIME));
+    let join = vec![first.node.peer_address().to_string()];
+    let second = certs.start(|config| (config.certs_dir, config.join) = (Some(own.clone()), join)).await;
+    wait_for_membership(&second.node).await;
+
+    // Only the first node gets the list.
+    certs.authority.revoke(&own.join("node.crt")).unwrap();
+    certs.authority.trust(&certs.dir).unwrap();
+    let is_revoked = |node: &Node| node.not_ready().is_some_and(|reason| reason.contains("as revoked"));
+    eventually("the node to learn of the revocation", || async { is_revoked(&second.node).then_some(()) }).await;
+    assert!(!is_revoked(&first.node));
+    certs.issue_node(&own, Validity::from_now(LIFETIME));
+    eventually("the node to be ready again", || async { second.node.not_ready().is_none().then_some(()) }).await;
+    try_join_all([first.node.stop(), second.node.stop()]).await.unwrap();
+}

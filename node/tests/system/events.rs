@@ -44,6 +44,7 @@ async fn events_are_ordered_filtered_and_trimmed() {
     wait_until("trimming by count", async || list("replica", all.clone()).await.len() < 100).await;
     let kept = list("replica", all.clone()).await;
     assert!(kept.len() > 50 && messages.ends_with(&kept), "{} events were kept", kept.len());
+    assert_eq!(list("node.started", about_second.clone()).await.len(), 1, "a rare event outlasts a flood of others");
     let (_, printed) = flotilla(&first.node, "events --kind setting --json").await;
     assert!(printed.contains("events.max_count changed from 20000 to 100"), "{printed}");
     let (code, printed) = flotilla(&first.node, "events --kind nope").await;

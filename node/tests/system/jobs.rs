@@ -125,6 +125,22 @@ fn owner(job: &Job) -> Option<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_jobs_of_one_user_leave_room_for_those_of_another() {
+    let [first, second] = two_nodes().await;
+    let runner = &Runner::start(&first, RunnerConfig { running_max: 4, ..FAST }).await;
+    let mut ids = Vec::new();
+    for user in ["eve", "eve", "eve", "eve", "ann"] {
+        let created = records::transact(&runner.system.router, deadline(&runner.system), |txn| async move {
+            runner.jobs.create_in(&txn, NewJob::new("count", "never finishes", &1)?.charged_to(Some(user))).await
+        });
+        ids.push(created.await.unwrap().id);
+    }
+    runner.wait_until(ids[4], "the job of the other user", |job| job.state == JobState::Running).await;
+    assert_eq!(runner.job(ids[3]).await.state, JobState::Pending);
+    stop([first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_continues_on_another_node_after_its_owner_crashes() {
     let [first, second] = two_nodes().await;
     let one = Runner::start(&first, FAST).await;

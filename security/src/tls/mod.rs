@@ -43,6 +43,13 @@ pub const ALPN_SQL: &[u8] = b"postgresql";
 /// ALPN identifier of the Raft connection between nodes.
 pub const ALPN_RAFT: &[u8] = b"flotilla-raft";
 
+/// Returns whether `error` means that the other end has rejected the certificate that this end presented.
+#[must_use]
+pub const fn is_certificate_rejection(error: &rustls::Error) -> bool {
+    use rustls::AlertDescription::{CertificateExpired, CertificateRevoked, DecryptError, UnknownCA};
+    matches!(error, rustls::Error::AlertReceived(CertificateExpired | CertificateRevoked | DecryptError | UnknownCA))
+}
+
 /// Returns the cryptography provider. It is passed explicitly, because rustls panics when it has to choose one in a
 /// program that links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds and needs no other tools")]

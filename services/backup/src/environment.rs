@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_system::RangeIds;
 use flotilla_types::NodeId;
+use flotilla_types::budget::Budget;
 
 use crate::workers::WorkerPool;
 use crate::{SqlCatalog, StorageProvider};
@@ -26,14 +27,18 @@ pub struct BackupConfig {
     pub checkpoint_interval: Duration,
     /// The number of files or spans that all jobs of the node work on at a time. Must not be zero.
     pub workers: usize,
+    /// The memory for the file indexes, SQL catalogs and session keys of all restores of the node, in bytes.
+    pub metadata_bytes: usize,
 }
 
 impl BackupConfig {
-    /// Returns the configuration for jobs that may hold about `bytes` together. They get at least one worker.
+    /// Returns the configuration for jobs whose workers may hold about `bytes` together, and whose metadata as much
+    /// again. They get at least one worker.
     #[must_use]
     pub fn within_memory(bytes: usize) -> Self {
         let workers = (bytes / WORKER_BYTES).max(1);
-        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval: Duration::from_secs(2), workers }
+        let checkpoint_interval = Duration::from_secs(2);
+        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval, workers, metadata_bytes: bytes }
     }
 }
 
@@ -47,6 +52,8 @@ pub(crate) struct Environment {
     pub(crate) range_ids: RangeIds,
     pub(crate) config: BackupConfig,
     pub(crate) workers: WorkerPool,
+    /// Has the limit [`BackupConfig::metadata_bytes`].
+    pub(crate) metadata: Budget,
 }
 
 impl Environment {

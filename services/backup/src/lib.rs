@@ -45,10 +45,11 @@ mod workers;
 pub use collection::{BackupId, Manifest, is_collection_path, observe};
 pub use encryption::{BackupKey, KeyId};
 pub use environment::BackupConfig;
+pub use flotilla_types::BackupLocation;
 pub use payload::RestoreTarget;
 pub use schedule::{Schedule, ScheduleOptions, Schedules};
 pub use service::Backups;
 pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};
-pub use storage::{BackupLocation, FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider};
+pub use storage::{FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider};
 
 type Result<T> = std::result::Result<T, flotilla_system::SystemError>;

@@ -59,7 +59,7 @@ pub(crate) async fn remove_abandoned(env: &Environment, context: &JobContext) ->
 }
 
 /// Returns the spans that were being loaded at the time of `view`.
-pub(crate) async fn incomplete_spans(view: &BackupView) -> Result<Vec<KeySpan>> {
+pub(crate) async fn incomplete_spans(view: &mut BackupView) -> Result<Vec<KeySpan>> {
     let mut spans = Vec::new();
     for Row { key, value, .. } in view.rows(span()).await? {
         let corrupt = |error: serde_json::Error| SystemError::Corrupt { key, message: error.to_string() };

@@ -42,6 +42,7 @@ enum Stage {
     #[default]
     Restores,
     Sessions,
+    Keys,
     Rows,
 }
 
@@ -75,6 +76,7 @@ impl Repair for ServiceRepair<'_> {
             let step = match stage {
                 Stage::Restores => return self.release_ranges(resume).await,
                 Stage::Sessions => self.coordinator.end_lost_sessions(lost, self.loss.at(), resume, deadline).await,
+                Stage::Keys => self.coordinator.delete_revived_keys(lost, self.loss.at(), resume, deadline).await,
                 Stage::Rows => self.coordinator.repair(lost, resume, deadline).await,
             };
             let RepairStep { changes: more, resume } = step.map_err(system_error)?;
@@ -84,7 +86,10 @@ impl Repair for ServiceRepair<'_> {
             }
             let (next, made) = if stage == Stage::Sessions {
                 let sessions = counted(changes, "session");
-                (Some(Position::start_of(Stage::Rows)), format!("ended {sessions} that may have lost locks or keys"))
+                (Some(Position::start_of(Stage::Keys)), format!("ended {sessions} that may have lost locks or keys"))
+            } else if stage == Stage::Keys {
+                let deleted = counted(changes, "key");
+                (Some(Position::start_of(Stage::Rows)), format!("deleted {deleted} of ended sessions"))
             } else {
                 (None, format!("corrected {} of locks, groups, barriers, queues and topics", counted(changes, "row")))
             };
@@ -100,6 +105,7 @@ impl Repair for ServiceRepair<'_> {
         let text = match position.stage {
             Stage::Restores => "searching for interrupted restores",
             Stage::Sessions => "ending sessions",
+            Stage::Keys => "searching for keys of ended sessions",
             Stage::Rows => "checking locks, groups, barriers, queues and topics",
         };
         text.to_owned()

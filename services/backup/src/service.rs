@@ -10,6 +10,7 @@ use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{Job, JobId, JobRunner, Jobs, NewJob};
 use flotilla_system::repair::REPAIR_SERVICES;
 use flotilla_system::{RangeIds, SystemError, records};
+use flotilla_types::budget::Budget;
 use flotilla_types::{ClusterId, ClusterVersion, KeySpan, Limits, RequestId, Timestamp, keys};
 
 use crate::collection::{Collection, format_time};
@@ -56,8 +57,8 @@ impl Backups {
         config: BackupConfig,
     ) -> Self {
         let (cluster, node, range_ids) = (cluster.to_string(), events.node(), RangeIds::default());
-        let workers = WorkerPool::new(config.workers);
-        let env = Environment { router, cluster, node, storage, sql, range_ids, config, workers };
+        let (workers, metadata) = (WorkerPool::new(config.workers), Budget::new(config.metadata_bytes));
+        let env = Environment { router, cluster, node, storage, sql, range_ids, config, workers, metadata };
         Self { env: Arc::new(env), jobs, events }
     }
 

@@ -5,28 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_system::SystemError;
-use flotilla_types::NodeId;
+use flotilla_types::{BackupLocation, NodeId};
 use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{BackupKey, KeyId};
-
-/// Where the nodes find a collection of backups, and its key. It holds no secret, so it may be stored and logged.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupLocation {
-    /// The URL of the storage.
-    pub url: String,
-    /// The path of the key file on every node, or `None` if the backups are not encrypted.
-    pub key_file: Option<String>,
-}
-
-impl From<&str> for BackupLocation {
-    /// Returns the location of unencrypted backups.
-    fn from(url: &str) -> Self {
-        Self { url: url.to_owned(), key_file: None }
-    }
-}
 
 /// What one node finds at a [`BackupLocation`]. Nodes that use the same storage and key find the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -46,6 +46,10 @@ impl Candidate {
         record.session == self.session.0[..] && record.id == self.stored_id().0[..]
     }
 
+    fn record(self, value: Bytes) -> CandidateRecord {
+        CandidateRecord { session: self.session.0.to_vec().into(), id: self.stored_id().0.to_vec().into(), value }
+    }
+
     fn session_entry(self, name: &Name) -> Owned {
         Owned::Lock(name.clone(), self.stored_id())
     }
@@ -111,6 +115,30 @@ struct WaitersRecord {
     queue: Vec<CandidateRecord>,
 }
 
+/// Finds one candidate in successive versions of an encoded [`WaitersRecord`]. Every waiter does that after every
+/// change, so decoding the list would take time in proportion to the square of its length.
+struct QueuePosition {
+    /// The encoded session and id, with which the candidate's record begins.
+    prefix: Vec<u8>,
+    /// The offset after `prefix` in the previous version. A waiter only moves towards the front, and usually not far.
+    end: usize,
+}
+
+impl QueuePosition {
+    fn new(candidate: Candidate) -> Self {
+        Self { prefix: candidate.record(Bytes::new()).encode_to_vec(), end: usize::MAX }
+    }
+
+    /// Returns whether the candidate is in `waiters`. Another waiter's value that contains the prefix also counts,
+    /// which only makes a candidate that has left the queue wait until its time is up.
+    fn is_in(&mut self, waiters: &[u8]) -> bool {
+        let find = |bytes: &[u8]| bytes.windows(self.prefix.len()).rposition(|window| window == self.prefix);
+        let Some(start) = find(&waiters[..self.end.min(waiters.len())]).or_else(|| find(waiters)) else { return false };
+        self.end = start + self.prefix.len();
+        true
+    }
+}
+
 fn holder_key(name: &Name) -> Key {
     keys::lock_holder(name.as_str())
 }
@@ -135,13 +163,17 @@ impl LockObserver {
     /// # Errors
     /// Fails if a record is corrupt.
     pub fn state(&self) -> Result<LockState> {
+        let waiters = self.mirror.record::<WaitersRecord>(&waiters_key(&self.name))?.queue.len();
+        Ok(LockState { holder: self.holder()?, waiters, timestamp: self.mirror.timestamp() })
+    }
+
+    fn holder(&self) -> Result<Option<Holder>> {
         let holder = self.mirror.row(&holder_key(&self.name)).map(|row| {
             let record: CandidateRecord = decode(row)?;
             let value = self.mirror.row(&value_key(&self.name)).map_or(record.value, |row| row.value.clone());
             SessionId::from_bytes(&record.session).map(|session| Holder { session, token: row.timestamp, value })
         });
-        let waiters = self.mirror.record::<WaitersRecord>(&waiters_key(&self.name))?.queue.len();
-        Ok(LockState { holder: holder.transpose()?, waiters, timestamp: self.mirror.timestamp() })
+        holder.transpose()
     }
 
     /// Waits until the holder or its value has changed, and returns the new state. States that last only briefly may be
@@ -150,12 +182,11 @@ impl LockObserver {
     /// # Errors
     /// Fails if the watch fails.
     pub async fn next(&mut self) -> Result<LockState> {
-        let before = self.state()?.holder;
+        let before = self.holder()?;
         loop {
             self.mirror.changed().await?;
-            let state = self.state()?;
-            if state.holder != before {
-                return Ok(state);
+            if self.holder()? != before {
+                return self.state();
             }
         }
     }
@@ -192,8 +223,10 @@ impl Coordinator {
         }
         let mut mirror = self.observe_lock(name, deadline).await?.mirror;
         let (holder_key, waiters_key) = (holder_key(name), waiters_key(name));
+        let mut position = QueuePosition::new(candidate);
         let has_left_queue = |mirror: &Mirror| {
-            Ok(!mirror.record::<WaitersRecord>(&waiters_key)?.queue.iter().any(|waiter| candidate.is(waiter)))
+            Ok(candidate.is(&mirror.record::<CandidateRecord>(&holder_key)?)
+                || !mirror.row(&waiters_key).is_some_and(|row| position.is_in(&row.value)))
         };
         if !mirror.wait_for(wait_until.unwrap_or_default(), has_left_queue).await? {
             return Ok(Acquired::Waiting);
@@ -219,8 +252,7 @@ impl Coordinator {
         may_wait: bool,
         deadline: Duration,
     ) -> Result<(Added, Timestamp)> {
-        let (session, id) = (candidate.session.0.to_vec().into(), candidate.stored_id().0.to_vec().into());
-        let (record, anchor) = (&CandidateRecord { session, id, value: value.clone() }, holder_key(name));
+        let (record, anchor) = (&candidate.record(value.clone()), holder_key(name));
         let added = self.transact_once(candidate.id.zip(Some(&anchor)), deadline, |mut txn| async move {
             let rows = &mut Rows::new(&mut txn, deadline);
             let (holder, mut waiters) = lock_rows(rows, name).await?;
@@ -364,4 +396,22 @@ pub(crate) async fn repair(rows: &mut Rows<'_>, name: &Name) -> Result<u64> {
         }
     }
     Ok(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_agrees_with_the_decoded_queue() {
+        let candidate = |n: u8| Candidate { session: SessionId([1; 16]), id: (n > 0).then_some(RequestId([n; 16])) };
+        let mut positions = [0, 1, 2, 3].map(|n| (n, QueuePosition::new(candidate(n))));
+        for members in [vec![0, 1, 2, 3], vec![0, 2, 3], vec![2, 3], vec![2, 3, 0], vec![3], vec![]] {
+            let queue = members.iter().map(|n| candidate(*n).record(vec![9; usize::from(*n)].into())).collect();
+            let encoded = WaitersRecord { queue }.encode_to_vec();
+            for (n, position) in &mut positions {
+                assert_eq!(position.is_in(&encoded), members.contains(n), "{n} in {members:?}");
+            }
+        }
+    }
 }

@@ -89,7 +89,7 @@ impl Mirror {
     pub(crate) async fn wait_for(
         &mut self,
         wait_until: Duration,
-        condition: impl Fn(&Self) -> Result<bool>,
+        mut condition: impl FnMut(&Self) -> Result<bool>,
     ) -> Result<bool> {
         let router = self.router.clone();
         while !condition(self)? {

@@ -62,6 +62,11 @@ pub fn ownership_span() -> KeySpan {
 /// Returns the key and timestamp of the version that a row of [`ownership_span`] attaches to a session, if any.
 #[must_use]
 pub fn owned_version(row: &Row) -> Option<(Key, Timestamp)> {
-    let suffix = row.key.as_bytes().strip_prefix(ownership_span().start.as_bytes())?.get(size_of::<SessionId>()..)?;
-    if let Owned::Key(key) = Owned::parse(suffix)? { Some((key, row.timestamp)) } else { None }
+    owned_key(&row.key).map(|key| (key, row.timestamp))
+}
+
+/// Returns the application key that the key of a row of [`ownership_span`] names, if any.
+pub(crate) fn owned_key(entry: &Key) -> Option<Key> {
+    let suffix = entry.as_bytes().strip_prefix(ownership_span().start.as_bytes())?.get(size_of::<SessionId>()..)?;
+    if let Owned::Key(key) = Owned::parse(suffix)? { Some(key) } else { None }
 }

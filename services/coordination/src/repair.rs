@@ -35,7 +35,7 @@ pub fn restored_value(key: &Key, value: Bytes, began: Timestamp) -> Bytes {
 /// The result of one step of a repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RepairStep {
-    /// The number of sessions that were ended, or of rows that were corrected.
+    /// The number of sessions that were ended, of keys that were deleted, or of rows that were corrected.
     pub changes: u64,
     /// Where the next step starts, or `None` at the end.
     pub resume: Option<Key>,
@@ -58,6 +58,22 @@ impl Coordinator {
         let is_affected =
             |owned: Option<&Key>| affects_all || owned.is_some_and(|key| lost.iter().any(|span| span.contains(key)));
         let (changes, resume) = self.end_affected_sessions(from, &is_affected, recovered_at, deadline).await?;
+        Ok(RepairStep { changes, resume })
+    }
+
+    /// Deletes some of the keys in `lost` that a recovery at `recovered_at` has brought back although their session has
+    /// ended. Run [`Self::end_lost_sessions`] first. Start with `from` set to `None`.
+    ///
+    /// # Errors
+    /// Fails if a request does. The step can be repeated.
+    pub async fn delete_revived_keys(
+        &self,
+        lost: &[KeySpan],
+        recovered_at: Timestamp,
+        from: Option<Key>,
+        deadline: Duration,
+    ) -> Result<RepairStep> {
+        let (changes, resume) = self.delete_keys_of_ended_sessions(lost, recovered_at, from, deadline).await?;
         Ok(RepairStep { changes, resume })
     }
 

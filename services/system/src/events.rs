@@ -10,12 +10,15 @@
 //!
 //! Events of different nodes are ordered by their clocks, and an event may become visible after a later one.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, Router};
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{BatchOp, Key, KeySpan, NodeId, RangeId, Row, StoreId, Write, nanoseconds};
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -178,8 +181,13 @@ pub struct EventLog {
     /// Distinguishes the keys of events with the same time.
     sequence: Arc<AtomicU64>,
     /// Shared rather than cloned, because every clone of a sender raises the channel's capacity.
-    queue: Arc<Mutex<mpsc::Sender<(Key, Event)>>>,
+    queue: Arc<Mutex<mpsc::Sender<Queued>>>,
+    /// The places in the queue that the events of users take. The rest stays free for the node's own events.
+    shares: Budget,
 }
+
+/// An event that waits to be written, with its part of its user's share.
+type Queued = (Key, Event, Option<Reservation>);
 
 impl EventLog {
     /// Returns the log of `node`, and the writer that the caller must run for [`EventLog::record`] to have an effect.
@@ -187,7 +195,8 @@ impl EventLog {
     pub fn new(router: Router, node: NodeId) -> (Self, EventWriter) {
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         let writer = EventWriter { router: router.clone(), queue };
-        (Self { router, node, user: None, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
+        let (queue, shares) = (Arc::new(Mutex::new(sender)), Budget::new(QUEUE_MAX));
+        (Self { router, node, user: None, sequence: Arc::default(), queue, shares }, writer)
     }
 
     /// Returns the log of a gateway, like [`EventLog::new`]. All gateways record as [`NodeId::GATEWAY`], so each needs
@@ -211,10 +220,11 @@ impl EventLog {
         self.node
     }
 
-    /// Queues an event without blocking. If the queue is full, the event is dropped and counted.
+    /// Queues an event without blocking. The event is dropped and counted if the queue or its user's share is full.
     pub fn record(&self, event: Event) {
-        let entry = self.stamp(event);
-        if self.queue.lock().try_send(entry).is_err() {
+        let (key, event) = self.stamp(event);
+        let place = self.user.as_deref().map(|user| self.shares.share(&Consumer::user(user, false)).try_reserve(1));
+        if !place.transpose().is_ok_and(|place| self.queue.lock().try_send((key, event, place)).is_ok()) {
             count_dropped(1);
         }
     }
@@ -245,7 +255,7 @@ impl EventLog {
 /// Writes the events that [`EventLog::record`] queues.
 pub struct EventWriter {
     router: Router,
-    queue: mpsc::Receiver<(Key, Event)>,
+    queue: mpsc::Receiver<Queued>,
 }
 
 impl EventWriter {
@@ -271,8 +281,8 @@ impl EventWriter {
     }
 }
 
-async fn write_batch(router: &Router, batch: &[(Key, Event)]) -> Result<(), SystemError> {
-    let put = |(key, event): &(Key, Event)| Ok(BatchOp::Put { key: key.clone(), value: records::encode(event)? });
+async fn write_batch(router: &Router, batch: &[Queued]) -> Result<(), SystemError> {
+    let put = |(key, event, _): &Queued| Ok(BatchOp::Put { key: key.clone(), value: records::encode(event)? });
     let ops = batch.iter().map(put).collect::<Result<_, SystemError>>()?;
     router.write(router.request_id()?, Write::Batch { ops }, router.clock().mono() + WRITE_TIMEOUT).await?;
     Ok(())
@@ -319,26 +329,69 @@ pub async fn list(
     Ok(events)
 }
 
-/// Deletes the events that are older than `retention` or not among the newest `count_max`. Writes nothing if there are
-/// none. Several nodes may call this concurrently.
+/// The kind and the user of an event.
+type Source = (String, Option<String>);
+
+fn source_of(row: &Row) -> Result<Source, SystemError> {
+    records::decode::<Event>(row).map(|event| (event.kind, event.user))
+}
+
+/// Returns how many events each source must lose so that `count_max` remain. The sources with the most lose first.
+fn excess_by_source(counts: BTreeMap<Source, usize>, count_max: usize) -> BTreeMap<Source, usize> {
+    let mut counts: Vec<_> = counts.into_iter().collect();
+    counts.sort_by_key(|(_, count)| *count);
+    let (mut free, mut excess) = (count_max, BTreeMap::new());
+    for (sources_left, (source, count)) in (1..=counts.len()).rev().zip(counts) {
+        let kept = count.min(free / sources_left);
+        free -= kept;
+        if kept < count {
+            excess.insert(source, count - kept);
+        }
+    }
+    excess
+}
+
+/// Deletes the events that are older than `retention`. If more than `count_max` remain, also deletes the oldest ones of
+/// the most frequent kinds and users, so that one user's schema changes cannot displace all other events. Writes
+/// nothing if there is nothing to delete. Several nodes may call this concurrently, but may then delete too many.
 ///
 /// # Errors
-/// Fails if the system range is unavailable. Some of the events may have been deleted, oldest first.
+/// Fails if the system range is unavailable or a record is corrupt. Some of the events may have been deleted.
 pub async fn trim(router: &Router, retention: Duration, count_max: u32, deadline: Duration) -> Result<(), SystemError> {
-    let (all, oldest_kept) = (records::span(PREFIX), first_key_within(router, retention));
-    let (mut kept, mut expired) = (0, None);
-    let find_newest_expired = |row: &Row| {
-        if kept == count_max || row.key < oldest_kept {
-            expired = Some(KeySpan { start: all.start.clone(), end: row.key.next() });
+    let (mut span, oldest_kept) = (records::span(PREFIX), first_key_within(router, retention));
+    let (mut counts, mut expired) = (BTreeMap::<Source, usize>::new(), None);
+    let count = |row: &Row| {
+        if row.key < oldest_kept {
+            expired = Some(KeySpan { start: span.start.clone(), end: row.key.next() });
             return Ok(ControlFlow::Break(()));
         }
-        kept += 1;
+        *counts.entry(source_of(row)?).or_default() += 1;
         Ok(ControlFlow::Continue(()))
     };
-    records::visit(router, all.clone(), Order::Descending, deadline, find_newest_expired).await?;
+    records::visit(router, span.clone(), Order::Descending, deadline, count).await?;
     while let Some(span) = expired {
         let deleted = router.delete_range(router.request_id()?, span.clone(), 0, deadline).await?;
         expired = deleted.resume.map(|start| KeySpan { start, end: span.end });
+    }
+    let mut excess = excess_by_source(counts, count_max as usize);
+    while !excess.is_empty() {
+        let mut keys = Vec::new();
+        let collect = |row: &Row| {
+            if let Entry::Occupied(mut left) = excess.entry(source_of(row)?) {
+                keys.push(row.key.detached());
+                *left.get_mut() -= 1;
+                if *left.get() == 0 {
+                    left.remove();
+                }
+            }
+            let is_done = keys.len() == BATCH_MAX || excess.is_empty();
+            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        };
+        records::visit(router, span.clone(), Order::Ascending, deadline, collect).await?;
+        let Some(last) = keys.last() else { break };
+        span.start = last.next();
+        let ops = keys.into_iter().map(|key| BatchOp::Delete { key }).collect();
+        router.write(router.request_id()?, Write::Batch { ops }, deadline).await?;
     }
     Ok(())
 }
@@ -346,6 +399,15 @@ pub async fn trim(router: &Router, retention: Duration, count_max: u32, deadline
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_most_frequent_sources_lose_events_first() {
+        let excess = |count_max| {
+            let counts = [("a", 1000), ("b", 3), ("c", 60)].map(|(kind, count)| ((kind.to_owned(), None), count));
+            excess_by_source(counts.into(), count_max).into_values().collect::<Vec<_>>()
+        };
+        assert_eq!([1063, 200, 103].map(excess), [vec![], vec![863], vec![950, 10]]);
+    }
 
     #[test]
     fn a_kind_matches_whole_components() {

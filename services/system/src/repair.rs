@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::SystemError;
 use crate::events::{self, Event, EventFilter};
-use crate::jobs::{JobContext, JobId, JobState, JobUpdate, Jobs, NewJob, counted};
+use crate::jobs::{JobContext, JobId, JobState, JobUpdate, Jobs, NewJob, counted, find_job};
 use crate::records::{self, Transaction};
 
 /// The kind of the job that repairs sessions, locks, queues, topics and interrupted restores.
@@ -145,12 +145,30 @@ fn jobs_key() -> Key {
     records::key("repair_jobs", &[])
 }
 
+/// Returns the key of the id of the last job that checks all SQL tables.
+fn table_job_key() -> Key {
+    records::key("repair_tables_job", &[])
+}
+
+/// Returns when the last repair of the SQL tables ended, zero if none is known, or `None` while one is unfinished.
+pub(crate) async fn tables_repaired_at(router: &Router, deadline: Duration) -> Result<Option<Timestamp>, SystemError> {
+    let job = match records::get::<JobId>(router, &table_job_key(), deadline).await? {
+        Some(id) => find_job(router, id, deadline).await?,
+        None => None,
+    };
+    Ok(job.map_or(Some(0), |job| job.finished).map(Timestamp::from_wall))
+}
+
 /// Creates the repair jobs for `loss` as part of `txn`. `plan` is the id of the recovery plan.
 pub(crate) async fn start(txn: &Transaction, jobs: &Jobs, plan: &str, loss: &Loss) -> Result<(), SystemError> {
     let mut ids = Vec::new();
     for (kind, subject) in [(REPAIR_SERVICES, "sessions, locks, queues and topics"), (REPAIR_SQL, "SQL objects")] {
         let job = NewJob::new(kind, format!("repair {subject} after recovery plan {plan}"), loss)?;
-        ids.push(jobs.create_in(txn, job).await?.id);
+        let id = jobs.create_in(txn, job).await?.id;
+        if kind == REPAIR_SQL && loss.affects(&KeySpan::prefix(keys::SQL)) {
+            txn.put(&table_job_key(), &id).await?;
+        }
+        ids.push(id);
     }
     txn.put(&jobs_key(), &ids).await
 }

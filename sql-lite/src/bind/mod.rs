@@ -22,6 +22,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use pg_query::NodeEnum;
+use pg_query::protobuf::Node as TreeNode;
 
 use self::columns::Variables;
 use self::limits::Limits;
@@ -31,6 +32,7 @@ use self::scope::Scope;
 pub(crate) use self::stored::{bind_standalone, bind_table, parse_stored};
 use crate::context::Environment;
 use crate::error::{Result, error};
+use crate::parse::LongLists;
 use crate::plan::{Command, Node, OutputColumn, Plan, Statement};
 use crate::schema::{ViewColumn, ViewLiterals, ViewSource};
 use crate::value::Type;
@@ -48,6 +50,8 @@ struct Binder<'a> {
     writes: bool,
     /// Collects the date and time literals, if the statement is the query of a new view.
     view_literals: Option<ViewLiterals>,
+    /// The lists for which the syntax tree has placeholders.
+    lists: Option<&'a LongLists>,
 }
 
 impl<'a> Binder<'a> {
@@ -62,6 +66,7 @@ impl<'a> Binder<'a> {
             limits: Limits::new(&env.memory),
             writes: false,
             view_literals: None,
+            lists: None,
         }
     }
 
@@ -75,18 +80,49 @@ impl<'a> Binder<'a> {
         // Each enclosing level may now make a pass over the result.
         self.env.check_canceled().map(|()| bound)
     }
+
+    /// Binds each item of a list, which may be the placeholder for a long one.
+    fn items<T>(
+        &mut self,
+        items: &[TreeNode],
+        mut bind: impl FnMut(&mut Self, &TreeNode) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let Some(parts) = self.lists.and_then(|lists| lists.parts_of(items)) else {
+            return items.iter().map(|item| bind(self, item)).collect();
+        };
+        let (env, mut bound) = (self.env, Vec::new());
+        for part in parts {
+            part.with_items(&env.memory, |items| {
+                for item in items {
+                    bound.push(bind(self, item)?);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(bound)
+    }
 }
 
 /// Binds a `SELECT`, `INSERT`, `UPDATE` or `DELETE`. `parameters` has the declared types, which may be too few or
 /// unknown, and is `None` if the statement may not have parameters.
 pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &Environment) -> Result<Statement> {
+    bind_with_lists(ast, &LongLists::default(), parameters, env)
+}
+
+/// Like [`bind_statement`], for a tree that has placeholders for `lists`.
+pub(crate) fn bind_with_lists(
+    ast: &NodeEnum,
+    lists: &LongLists,
+    parameters: Option<&[Type]>,
+    env: &Environment,
+) -> Result<Statement> {
     let command = match ast {
         NodeEnum::InsertStmt(_) => Command::Insert,
         NodeEnum::UpdateStmt(_) => Command::Update,
         NodeEnum::DeleteStmt(_) => Command::Delete,
         _ => Command::Select,
     };
-    let mut binder = Binder::new(parameters, env);
+    let mut binder = Binder { lists: Some(lists), ..Binder::new(parameters, env) };
     let query = binder.statement(ast)?;
     let (mut plan, columns) = binder.finish(query)?;
     let has_output = command == Command::Select || !columns.is_empty();
@@ -100,6 +136,7 @@ pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &
         command,
         output: has_output.then(|| output.collect()),
         parameters: binder.parameters.finish(&mut plan)?,
+        operators: Node::Plan(&plan).descendants().filter(|node| matches!(node, Node::Plan(_))).count(),
         plan,
         vars: binder.vars.into_vars(),
         accesses: binder.relations.into_accesses(),

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
-use flotilla_system::IdAllocator;
+use flotilla_system::{IdAllocator, nodes};
 use flotilla_types::{Key, Purpose, Timestamp};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::keys;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
-use crate::context::NodeMemory;
+use crate::context::{NodeMemory, Scheduler};
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Oid, Snapshot};
 
@@ -35,6 +35,7 @@ pub(crate) struct Catalog(Arc<Shared>);
 struct Shared {
     router: Router,
     memory: NodeMemory,
+    scheduler: Scheduler,
     cached: Mutex<Option<Version>>,
     /// Held while descriptors are read, so that concurrent statements share one scan.
     loading: AsyncMutex<()>,
@@ -43,6 +44,10 @@ struct Shared {
     row_ids: IdAllocator,
     /// Whether `skip_lost_ids` has succeeded. Every process restarts after a recovery, so once is enough.
     has_checked_counters: AtomicBool,
+    /// The id of the recovery plan that the node's store has applied last, if any.
+    applied_plan: OnceLock<String>,
+    /// The result of [`nodes::tables_repaired_at`], once there is one. It too changes only with a restart.
+    repaired_at: OnceLock<Timestamp>,
 }
 
 /// One version of the catalog, and the timestamps at which it is known to be the current one.
@@ -57,14 +62,17 @@ pub(super) struct Version {
 }
 
 impl Catalog {
-    pub(crate) fn new(router: Router, memory: NodeMemory) -> Self {
+    pub(crate) fn new(router: Router, memory: NodeMemory, scheduler: Scheduler) -> Self {
         Self(Arc::new(Shared {
             router,
             memory,
+            scheduler,
             cached: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
             has_checked_counters: AtomicBool::new(false),
+            applied_plan: OnceLock::new(),
+            repaired_at: OnceLock::new(),
             ids: IdAllocator::new(keys::id_counter(), 0, ID_BLOCK),
             row_ids: IdAllocator::new(keys::row_id_counter(), 0, ROW_ID_BLOCK),
         }))
@@ -76,6 +84,10 @@ impl Catalog {
 
     pub(crate) fn memory(&self) -> &NodeMemory {
         &self.0.memory
+    }
+
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        &self.0.scheduler
     }
 
     /// Returns the descriptors with all changes that were acknowledged before this call.
@@ -192,6 +204,24 @@ impl Catalog {
         }
         absent.into_iter().for_each(|id| snapshot.remove(id));
         Ok(snapshot)
+    }
+
+    pub(crate) fn set_applied_plan(&self, plan: String) {
+        self.0.applied_plan.get_or_init(|| plan);
+    }
+
+    /// Returns whether the tables await their repair after a recovery from a lost quorum, now or else at `as_of`. Their
+    /// indexes and sequences may then disagree with their rows.
+    pub(crate) async fn awaits_repair(&self, as_of: Option<Timestamp>, deadline: Duration) -> Result<bool> {
+        let repaired_at = match self.0.repaired_at.get() {
+            Some(at) => Some(*at),
+            None => {
+                let plan = self.0.applied_plan.get().map(String::as_str);
+                let read = Box::pin(nodes::tables_repaired_at(self.router(), plan, deadline)).await?;
+                read.map(|at| *self.0.repaired_at.get_or_init(|| at))
+            }
+        };
+        Ok(repaired_at.is_none_or(|repaired| as_of.is_some_and(|at| at.wall <= repaired.wall)))
     }
 
     async fn check_counters(&self, deadline: Duration) -> Result<()> {

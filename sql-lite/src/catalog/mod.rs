@@ -8,6 +8,7 @@
 //! | `window` | the interval in which schema changes may commit, which is what makes caching safe |
 //! | `cache` | a node's copy of all descriptors |
 //! | `transaction` | one transaction's view, its uncommitted changes, and their commit |
+//! | `dependencies` | the conflicts between a new view or expression and a change to what it refers to |
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
 //! | `history` | the successive versions of descriptors, for table watches |
 //! | `dependents` | the objects that refer to a role |
@@ -18,6 +19,7 @@
 
 mod advisory;
 mod cache;
+mod dependencies;
 mod dependents;
 mod history;
 pub(crate) mod keys;

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 
 use super::cache::{Catalog, Version};
 use super::window::{self, State};
-use super::{keys, size, table_lock};
+use super::{dependencies, keys, size, table_lock};
 use crate::codec::storage_span;
 use crate::context::{LaterCatalog, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError, error};
@@ -57,6 +57,8 @@ struct View {
     has_table_locks: bool,
     /// The time of creation of each role that a statement has named.
     named_roles: BTreeMap<String, Timestamp>,
+    /// See [`TxnCatalog::set_awaits_repair`].
+    awaits_repair: bool,
 }
 
 /// The transaction's uncommitted schema changes.
@@ -207,6 +209,15 @@ impl TxnCatalog {
         self.0.view.lock().named_roles.entry(name.to_owned()).or_insert(created);
     }
 
+    /// Keeps the transaction from writing to existing tables, because [`Catalog::awaits_repair`] held when it began.
+    pub(crate) fn set_awaits_repair(&self) {
+        self.0.view.lock().awaits_repair = true;
+    }
+
+    pub(crate) fn awaits_repair(&self) -> bool {
+        self.0.view.lock().awaits_repair
+    }
+
     /// Declares that the transaction reads or writes the data of a relation. The transaction then fails with a
     /// retryable error if the descriptor changes before it commits. Only the first write to a relation can send KV
     /// requests here: if a window was open or announced, or the catalog version's `valid_until` has passed.
@@ -215,6 +226,9 @@ impl TxnCatalog {
             let view = self.0.view.lock();
             let Some(base) = view.base.as_ref().filter(|_| self.0.as_of.is_none()) else { return Ok(()) };
             let Some(version) = version_of(&base.snapshot, id) else { return Ok(()) };
+            if writes && view.awaits_repair {
+                return Err(repair_is_unfinished());
+            }
             match view.used.get(&id) {
                 Some(earlier) if earlier.version != version => return Err(conflict(base.snapshot.get(id))),
                 Some(earlier) if earlier.writes || !writes => return Ok(()),
@@ -474,9 +488,11 @@ async fn keep_window_open(router: Router, owner: Weak<Shared>) {
 }
 
 /// Checks that `changes`, which were made to `base`, can also be applied to `latest`: no changed descriptor has a newer
-/// version, no name is taken twice, and no object is left without its parent. Dependencies need no separate check,
-/// because adding one calls `touch` on the referenced descriptor.
+/// version, no name is taken twice, and no object is left without its parent or a relation that it depends on.
 fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> Result<()> {
+    dependencies::check(changes.ids.iter().filter_map(|id| changes.snapshot.get(*id)), base, &latest)?;
+    let newer = latest.descriptors().filter(|it| version_of(base, it.header().id) != Some(it.header().version));
+    dependencies::check(newer, base, &changes.snapshot)?;
     for id in &changes.ids {
         if version_of(base, *id) != version_of(&latest, *id) {
             return Err(conflict(base.get(*id)));
@@ -504,6 +520,12 @@ fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> 
         }
     }
     Ok(())
+}
+
+fn repair_is_unfinished() -> SqlError {
+    error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "tables are read-only until they are repaired after the recovery")
+        .with_detail("The indexes that enforce constraints may disagree with the rows.")
+        .with_hint("Repeat the transaction once `flotilla recover verify` reports that the recovery is complete.")
 }
 
 pub(super) fn conflict(object: Option<&Descriptor>) -> SqlError {

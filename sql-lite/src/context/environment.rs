@@ -25,6 +25,8 @@ pub(crate) struct Environment {
     pub(crate) database: Oid,
     /// The current descriptors, if they differ from those on which the transaction works. They have the privileges.
     pub(crate) later: Option<LaterCatalog>,
+    /// Whether a recovery from a lost quorum may have left secondary indexes wrong, so that no plan may read them.
+    pub(crate) awaits_repair: bool,
     /// The role whose privileges apply. It differs from `session_user` only in a referential action.
     pub(crate) user: Arc<str>,
     pub(crate) session_user: Arc<str>,
@@ -222,6 +224,7 @@ mod fixture {
                 database: snapshot.lookup(Oid::NONE, "flotilla").expect("a new cluster has this database"),
                 snapshot,
                 later: None,
+                awaits_repair: false,
                 user: auth::ROOT.into(),
                 session_user: auth::ROOT.into(),
                 roles: Arc::new(auth::Catalog::builtin()),

@@ -29,6 +29,8 @@ const INITIAL_GRANULE_BYTES: usize = 512;
 #[derive(Clone)]
 pub(crate) struct NodeMemory {
     pub(crate) budget: Budget,
+    /// As much again, for what statements allocate without a reservation while they cannot yield.
+    pub(crate) temporaries: Budget,
     /// The part of `budget` that cached descriptors take, in bytes.
     catalog_bytes: Arc<AtomicUsize>,
     jobs: Arc<Mutex<Vec<Weak<JobMemory>>>>,
@@ -61,7 +63,8 @@ pub(crate) fn owner_consumer(owner: &str) -> Consumer {
 
 impl NodeMemory {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { budget: Budget::new(limit), catalog_bytes: Arc::default(), jobs: Arc::default() }
+        let (budget, temporaries) = (Budget::new(limit), Budget::new(limit));
+        Self { budget, temporaries, catalog_bytes: Arc::default(), jobs: Arc::default() }
     }
 
     /// Returns the memory that sessions hold, in bytes.

@@ -16,10 +16,11 @@ pub use self::privileges::Login;
 pub(crate) use self::privileges::{LaterCatalog, Subject};
 pub(crate) use self::settings::*;
 pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};
-pub(crate) use self::work::{Turns, WorkMeter};
+pub use self::work::ReleaseThread;
+pub(crate) use self::work::{Scheduler, TIME_SLICE, Turns, WorkMeter};
 
-/// Lets other tasks run, and lets the session notice a cancellation or a timeout. A loop that may not wait for anything
-/// else calls this at least every few milliseconds.
+/// Lets other tasks run, and lets the session notice a cancellation or a timeout. This bypasses the user's [`Turns`],
+/// so a loop that may not wait for anything else uses its [`WorkMeter`] instead.
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {

@@ -3,8 +3,10 @@
 //! Work is estimated in steps. A step is about the cost of processing one byte, a few nanoseconds at most. Unlike a
 //! clock, this is cheap to read and gives the same schedule in every run of the simulator.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::channel::oneshot;
 use parking_lot::Mutex;
@@ -16,16 +18,75 @@ use crate::value::Datum;
 /// The work after which other tasks may run.
 const STEPS_PER_YIELD: usize = 4 << 20;
 
+/// The work that is assumed for a batch of a loop that does not count its steps.
+const BATCH_STEPS: usize = STEPS_PER_YIELD / 16;
+/// The time for which work that cannot yield may keep its thread before it calls [`Turns::release_thread`].
+pub(crate) const TIME_SLICE: Duration = Duration::from_millis(20);
+
+/// Moves the other tasks of the calling thread to another thread. It then blocks for the given time, or until the given
+/// function returns true.
+pub type ReleaseThread = fn(Duration, &dyn Fn() -> bool);
+
+/// Divides a node's CPU time for statements and jobs among their users.
+pub(crate) struct Scheduler {
+    release_thread: ReleaseThread,
+    /// The number of users that have a statement in [`Turns::release_thread`].
+    paused_users: Arc<AtomicU32>,
+    by_user: Mutex<BTreeMap<String, Weak<Turns>>>,
+}
+
+impl Scheduler {
+    pub(crate) fn new(release_thread: ReleaseThread) -> Self {
+        Self { release_thread, paused_users: Arc::default(), by_user: Mutex::default() }
+    }
+
+    /// Returns the queue that the sessions and jobs of `user` share.
+    pub(crate) fn turns(&self, user: &str) -> Arc<Turns> {
+        let mut by_user = self.by_user.lock();
+        by_user.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (release_thread, paused_users) = (Some(self.release_thread), Arc::clone(&self.paused_users));
+            let turns = Arc::new(Turns { release_thread, paused_users, ..Turns::default() });
+            by_user.retain(|_, turns| turns.strong_count() > 0);
+            by_user.insert(user.to_owned(), Arc::downgrade(&turns));
+            turns
+        })
+    }
+}
+
 /// The queue in which the statements of one user wait when they yield. They return to the scheduler one after the
 /// other, so other users wait behind a few of them, however many there are.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<Option<oneshot::Receiver<()>>>);
+pub(crate) struct Turns {
+    /// Completes when the last statement in the queue has left it.
+    last: Mutex<Option<oneshot::Receiver<()>>>,
+    release_thread: Option<ReleaseThread>,
+    /// The number of this user's statements in [`Self::release_thread`].
+    paused: AtomicU32,
+    paused_users: Arc<AtomicU32>,
+}
 
 impl Turns {
+    /// Lets the other tasks of this thread go on elsewhere, and pauses work that cannot yield.
+    ///
+    /// The operating system would give each released thread as much CPU time as the one that sends heartbeats. The
+    /// pause limits all of them together to about one core, of which each user gets an equal part.
+    pub(crate) fn release_thread(&self, is_interrupted: &dyn Fn() -> bool) {
+        let Some(release_thread) = self.release_thread else { return };
+        let statements = self.paused.fetch_add(1, Ordering::SeqCst) + 1;
+        if statements == 1 {
+            self.paused_users.fetch_add(1, Ordering::SeqCst);
+        }
+        let users = self.paused_users.load(Ordering::SeqCst).max(1);
+        release_thread(TIME_SLICE * (statements.saturating_mul(users) - 1), is_interrupted);
+        if self.paused.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.paused_users.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
     async fn wait(&self) {
         // Dropping the sender lets the next statement go on, also if this one is cancelled while it waits.
         let (_sender, receiver) = oneshot::channel();
-        let previous = self.0.lock().replace(receiver);
+        let previous = self.last.lock().replace(receiver);
         if let Some(previous) = previous {
             let _ = previous.await;
         }
@@ -79,6 +140,20 @@ impl WorkMeter {
         self.add(values.iter().map(Datum::work_steps).sum());
     }
 
+    /// Lets other tasks run after a batch of work whose steps are not counted.
+    pub(crate) async fn yield_after_batch(&self) {
+        self.add(BATCH_STEPS);
+        if self.steps() >= STEPS_PER_YIELD { self.yield_if_due().await } else { yield_now().await }
+    }
+
+    /// Waits in the user's queue before a message, if the session `was_slow` or its user has work that cannot yield.
+    /// Otherwise the messages of many sessions could each take a time slice before another user's next one.
+    pub(crate) async fn yield_before_message(&self, was_slow: bool) {
+        if was_slow || self.0.turns.paused.load(Ordering::Relaxed) > 0 {
+            self.0.turns.wait().await;
+        }
+    }
+
     /// Lets other tasks run if there has been enough work. Every loop over rows calls this.
     pub(crate) async fn yield_if_due(&self) {
         if self.steps() >= STEPS_PER_YIELD {
@@ -95,6 +170,41 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn the_statements_of_one_user_do_not_lengthen_the_pauses_of_another() {
+        static PAUSES: Mutex<Vec<Duration>> = Mutex::new(Vec::new());
+        /// Pauses each statement during the pause of the one before it.
+        fn pause_all(statements: &[&Arc<Turns>]) -> bool {
+            if let Some((first, others)) = statements.split_first() {
+                first.release_thread(&|| pause_all(others));
+            }
+            true
+        }
+        let scheduler = Scheduler::new(|pause, is_interrupted| {
+            PAUSES.lock().push(pause);
+            is_interrupted();
+        });
+        let (eve, ann) = (scheduler.turns("eve"), scheduler.turns("ann"));
+        pause_all(&[&eve, &eve, &eve, &ann, &eve]);
+        pause_all(&[&ann]);
+        assert_eq!(*PAUSES.lock(), [0, 1, 2, 1, 7, 0].map(|slices: u32| TIME_SLICE * slices));
+    }
+
+    #[test]
+    fn slow_messages_and_batches_wait_in_the_queue_of_their_user() {
+        let turns = Arc::new(Turns::default());
+        let (meter, mut ahead) = (WorkMeter::new(Arc::clone(&turns)), Box::pin(turns.wait()));
+        assert!((&mut ahead).now_or_never().is_none());
+        assert!(meter.yield_before_message(false).now_or_never().is_some());
+        let mut message = Box::pin(meter.yield_before_message(true));
+        let mut batches = Box::pin(async {
+            for _ in 0..STEPS_PER_YIELD / BATCH_STEPS {
+                meter.yield_after_batch().await;
+            }
+        });
+        assert!((0..100).all(|_| (&mut message).now_or_never().is_none() && (&mut batches).now_or_never().is_none()));
+    }
 
     #[test]
     fn the_statements_of_a_user_resume_one_at_a_time_and_in_order() {

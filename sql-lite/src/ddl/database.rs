@@ -6,7 +6,6 @@ use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DropdbStmt};
 
 use super::editor::Editor;
 use super::{roles, tree};
-use crate::context::yield_now;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
 
@@ -62,7 +61,7 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Res
     let descriptors: Vec<Oid> = contents.chain([id]).filter(|id| snapshot.get(*id).is_some()).collect();
     for descriptor in descriptors {
         editor.remove(descriptor);
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     Ok(())
 }

@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DropStmt, ObjectType};
 
-use super::editor::{Editor, index_expressions};
+use super::editor::Editor;
 use super::tree::{self, required};
 use super::{names, sequence, table};
-use crate::context::yield_now;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::introspection::find_relation;
 use crate::schema::{
@@ -155,14 +154,14 @@ pub(super) async fn objects(editor: &mut Editor<'_>, roots: Vec<Object>, cascade
                 pending.push(dependent);
             }
         }
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     dependents.retain(|(dependent, _)| !automatic.contains(dependent) && !dependent.is_inside(&doomed));
     report(editor, &roots, &dependents, cascades)?;
     for object in &doomed {
         if !object.is_inside(&doomed) {
             remove(editor, *object).await?;
-            yield_now().await;
+            editor.env().work.yield_after_batch().await;
         }
     }
     Ok(())
@@ -293,6 +292,6 @@ impl Dependents {
 /// Returns the checks and indexes that have an expression that satisfies `mentions`.
 fn computed_parts(table: &Table, mentions: impl Fn(&StoredExpr) -> bool) -> Vec<Object> {
     let checks = table.checks.iter().filter(|check| mentions(&check.expr)).map(|check| check.id);
-    let indexes = table.indexes.iter().filter(|index| index_expressions(index).any(&mentions)).map(|index| index.id);
+    let indexes = table.indexes.iter().filter(|index| index.expressions().any(&mentions)).map(|index| index.id);
     checks.chain(indexes).map(|part| Object::part_of(table, part)).collect()
 }

@@ -13,9 +13,7 @@ use crate::context::{Environment, Transaction};
 use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
 use crate::exec::ExecContext;
 use crate::introspection::{find_relation, resolve_relation};
-use crate::schema::{
-    ColumnDefault, Descriptor, Header, Index, KeyPart, Oid, Privilege, Relation, Snapshot, StorageId, StoredExpr, Table,
-};
+use crate::schema::{Descriptor, Header, Index, Oid, Privilege, Relation, Snapshot, StorageId, Table};
 
 /// Maximum memory of a table's descriptor, in bytes. It is checked after each edit, of which a statement can have many.
 const TABLE_BYTES_MAX: usize = 8 << 20;
@@ -137,8 +135,8 @@ impl<'a> Editor<'a> {
         self.context.env.snapshot = self.context.catalog.snapshot();
     }
 
-    /// Touches what a descriptor starts or ceases to refer to. Otherwise a concurrent transaction could drop that
-    /// without seeing the new reference, or delete rows without seeing a new foreign key.
+    /// Touches the [`references`] that a descriptor gains or loses. Otherwise a concurrent transaction could delete
+    /// rows without seeing a new foreign key, or move a table without its new sequence.
     fn touch_dependencies(&self, id: Oid, new: Option<&Descriptor>) {
         let [old, new] =
             [self.snapshot().get(id), new].map(|descriptor| descriptor.map(references).unwrap_or_default());
@@ -291,40 +289,14 @@ impl<'a> Editor<'a> {
     }
 }
 
-/// Returns the expressions of an index: those of its keys, and its predicate.
-pub(crate) fn index_expressions(index: &Index) -> impl Iterator<Item = &StoredExpr> {
-    let keys = index.keys.iter().filter_map(|key| match &key.part {
-        KeyPart::Expression(expr, _) => Some(expr),
-        KeyPart::Column(_) => None,
-    });
-    keys.chain(&index.predicate)
-}
-
-/// Returns the descriptors that `descriptor` refers to, each with a number that distinguishes the references.
-/// The parent is not among them, because the commit checks it without making its children conflict with each other.
+/// Returns the tables that `descriptor` refers to with a foreign key or as their sequence, each with a number that
+/// distinguishes the references. The commit checks the parent and all other dependencies without touching them.
 fn references(descriptor: &Descriptor) -> BTreeSet<(Oid, u32)> {
-    let mut found = BTreeSet::new();
     match descriptor {
-        Descriptor::Table(table) => {
-            found.extend(table.foreign_keys.iter().map(|key| (key.referenced_table, key.id.0)));
-            let defaults = table.columns.iter().filter_map(|column| match &column.default {
-                Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => Some(expr),
-                _ => None,
-            });
-            let checks = table.checks.iter().map(|check| &check.expr);
-            let expressions = defaults.chain(checks).chain(table.indexes.iter().flat_map(index_expressions));
-            found.extend(expressions.flat_map(StoredExpr::relations).map(|relation| (relation, 0)));
-        }
-        Descriptor::View(view) => {
-            for source in &view.sources {
-                found.insert((source.relation, 0));
-                found.extend(source.used.iter().map(|column| (source.relation, column.0.into())));
-            }
-        }
+        Descriptor::Table(table) => table.foreign_keys.iter().map(|key| (key.referenced_table, key.id.0)).collect(),
         Descriptor::Sequence(sequence) => {
-            found.extend(sequence.owned_by.map(|owner| (owner.table, owner.column.0.into())));
+            sequence.owned_by.iter().map(|owner| (owner.table, u32::from(owner.column.0))).collect()
         }
-        Descriptor::Database(_) | Descriptor::Schema(_) => {}
+        Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::View(_) => BTreeSet::new(),
     }
-    found
 }

@@ -35,7 +35,6 @@ use pg_query::NodeEnum;
 
 pub(crate) use self::audit::audit_commit;
 use self::editor::Editor;
-pub(crate) use self::editor::index_expressions;
 pub(crate) use self::extensions::result_columns;
 use self::jobs::{Allocations, garbage, index_build};
 pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};

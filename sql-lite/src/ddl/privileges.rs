@@ -13,7 +13,6 @@ use super::drop::{self, Object};
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
 use super::{roles, sequence};
-use crate::context::yield_now;
 use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Privilege, Relation};
 
@@ -156,7 +155,7 @@ pub(super) async fn reassign_owned(editor: &mut Editor<'_>, statement: &Reassign
         }
         editor.check_owner(object.header().id)?;
         give_to(editor, object.header().id, owner.clone())?;
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     Ok(())
 }
@@ -178,7 +177,7 @@ pub(super) async fn drop_owned(editor: &mut Editor<'_>, statement: &DropOwnedStm
                 editor.result.notices.push(Notice { severity: Severity::Warning, content });
             }
         }
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     drop::objects(editor, owned, tree::cascades(statement.behavior())).await
 }

@@ -160,6 +160,7 @@ fn check_default(option: &DefElem) -> Result<()> {
         | ("inherit", "true")
         | ("connectionlimit", "-1")
         | ("validUntil", "infinity") => Ok(()),
+        ("validUntil", _) => Err(SqlError::unsupported("VALID UNTIL")),
         (name, _) => Err(SqlError::unsupported(format!("role option \"{name}\""))),
     }
 }

@@ -15,7 +15,7 @@ use super::{names, table};
 use crate::catalog::sequence_state;
 use crate::error::{Result, SqlError, error};
 use crate::introspection::resolve_type;
-use crate::schema::{ColumnId, Descriptor, Header, Oid, Sequence, SequenceOwner, Snapshot, Table};
+use crate::schema::{ColumnId, Descriptor, Header, Oid, Privilege, Sequence, SequenceOwner, Snapshot, Table};
 use crate::value::{DefaultFormat, Type, from_text};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateSeqStmt) -> Result<()> {
@@ -32,6 +32,7 @@ pub(super) async fn create_for_column(
     position: usize,
     options: &[Node],
 ) -> Result<Oid> {
+    editor.check_privilege(table.header.parent, Privilege::Create)?;
     let (column, mut options) = (&table.columns[position], tree::options(options)?);
     let name = match options.iter().position(|option| option.defname == "sequence_name") {
         Some(at) => tree::relation_name(&tree::name_parts(tree::child(&options.remove(at).arg)?)?)?.relname,

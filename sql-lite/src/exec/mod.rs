@@ -33,6 +33,8 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The memory of any execution, and that for each variable: its slot and its part of the operators, in bytes.
 const EXECUTION_BYTES: usize = 4 << 10;
 const VARIABLE_BYTES: usize = 128;
+/// The memory of an operator without its variables, in bytes.
+const OPERATOR_BYTES: usize = 512;
 
 /// What the execution of a statement uses. Cloning is cheap.
 #[derive(Clone)]
@@ -160,7 +162,8 @@ async fn run(
     context: ExecContext,
     batch: Arc<Mutex<Batch>>,
 ) -> Result<()> {
-    let _memory = context.memory.reserve_bytes(EXECUTION_BYTES + statement.vars.count() * VARIABLE_BYTES)?;
+    let bytes = EXECUTION_BYTES + statement.operators * OPERATOR_BYTES + statement.vars.count() * VARIABLE_BYTES;
+    let _memory = context.memory.reserve_bytes(bytes)?;
     let columns: Vec<Var> = statement.output.iter().flatten().map(|column| column.var).collect();
     let mut runtime = Runtime::new(&statement, &parameters, &context);
     let mut root = Node::new(&statement.plan, &runtime)?;

@@ -26,6 +26,7 @@ pub(crate) use self::json::build::{write_string as write_json_string, write_valu
 pub(crate) use self::resolve::{CallKind, resolve};
 pub(crate) use self::session::NEXT_IDENTITY;
 pub use self::signature::{Signature, SignatureKind, signatures};
+pub use self::string::pattern::clear_pattern_cache;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::value::{Datum, Type};

@@ -77,7 +77,8 @@ pub(super) fn choose(scan: &Scan, conditions: &[Expr], order: Order<'_>, env: &E
         // A partial index is used only if each conjunct of its predicate follows from one of the conditions.
         let is_implied =
             |part| in_scan(part, scan).is_some_and(|part| conditions.iter().any(|given| implies(given, &part)));
-        if index.state != IndexState::Public || !conjuncts(bound.predicate).into_iter().all(is_implied) {
+        let is_readable = index.state == IndexState::Public && (position == 0 || !env.awaits_repair);
+        if !is_readable || !conjuncts(bound.predicate).into_iter().all(is_implied) {
             continue;
         }
         let matcher = Matcher { index, keys: &keys, own: &own };

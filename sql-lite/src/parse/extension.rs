@@ -14,8 +14,8 @@ use crate::error::{Result, SqlError, error};
 const STATEMENTS_MAX: usize = 256;
 const AS_OF: [&str; 4] = ["as", "of", "system", "time"];
 
-/// Parses a query string that uses an addition. Returns `None` if it uses none.
-pub(super) fn parse(sql: &str) -> Result<Option<Vec<Parsed>>> {
+/// Parses a query string that uses an addition. Returns `None` if it uses none. `original` has the statements' texts.
+pub(super) fn parse(sql: &str, original: &str) -> Result<Option<Vec<Parsed>>> {
     let Some(tokens) = tokens::scan(sql) else { return Ok(None) };
     let (mut rest, mut extensions, mut times) = (sql.to_owned(), Vec::new(), Vec::new());
     for tokens in tokens.split(|token| token.is(";")) {
@@ -36,7 +36,7 @@ pub(super) fn parse(sql: &str) -> Result<Option<Vec<Parsed>>> {
     if extensions.is_empty() && times.is_empty() {
         return Ok(None);
     }
-    let mut statements = parse_postgres(&rest, sql)?;
+    let mut statements = parse_postgres(&rest, original)?;
     for (start, time) in times {
         let position = statements.partition_point(|(end, _)| *end <= start);
         let statement = statements.get_mut(position).filter(|(_, statement)| allows_as_of(&statement.ast));

@@ -12,16 +12,16 @@ use pg_query::protobuf::{ScanToken, Token};
 use super::rescans;
 use super::tokens::scan_with_comments;
 use crate::context::{MemoryBudget, Reservation};
-use crate::error::{Result, error};
+use crate::error::{Result, SqlError, error};
 
 /// Maximum size of a query string, in bytes.
 const QUERY_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of tokens in a query string, which bounds the time of the parser.
+/// Maximum number of tokens that are parsed at once, which bounds the time of the parser.
 const TOKENS_MAX: usize = 300_000;
 /// A string that cannot have more tokens than this is not worth scanning for a better estimate.
 const UNSCANNED_TOKENS_MAX: usize = 64;
 /// The memory of a token in the scanner's result, in bytes.
-const SCANNER_BYTES: usize = 32;
+pub(super) const SCANNER_BYTES: usize = 32;
 /// The memory of a token in libpg_query's own tree, which is all that a string with a malformed token produces.
 const RAW_TREE_BYTES: usize = 256;
 /// The nodes of a name in a select list, which are the most that a token produces.
@@ -32,16 +32,26 @@ const TEXT_COPIES: usize = 3;
 /// Reserves the memory for parsing `sql`. Fails with SQLSTATE 54000 if it is too long, with 54001 if scanning it would
 /// take too long, and like [`Reservation::grow`].
 pub(crate) fn reserve_memory(sql: &str, budget: &MemoryBudget) -> Result<Reservation> {
-    if sql.len() > QUERY_BYTES_MAX {
-        let bytes = sql.len();
-        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
-    }
+    check_length(sql)?;
     rescans::check(sql)?;
     budget.reserve_bytes(tree_bytes(sql, budget)?.saturating_add(TEXT_COPIES * sql.len()))
 }
 
+pub(super) fn check_length(sql: &str) -> Result<()> {
+    if sql.len() > QUERY_BYTES_MAX {
+        let bytes = sql.len();
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "query size {bytes} exceeds maximum {QUERY_BYTES_MAX}"));
+    }
+    Ok(())
+}
+
+pub(super) fn too_many_tokens(limit: usize) -> SqlError {
+    error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {limit} tokens")
+        .with_hint("Split it, pass long lists as array parameters, or load rows with COPY.")
+}
+
 fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
-    let tokens_max = tokens_max(sql);
+    let tokens_max = rescans::tokens_max(sql);
     let may_assign = || sql.as_bytes().windows(3).any(|word| word.eq_ignore_ascii_case(b"set"));
     if tokens_max <= UNSCANNED_TOKENS_MAX && !may_assign() {
         return Ok(tokens_max * WORD_NODES * size_of::<Node>());
@@ -49,8 +59,7 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
     let _scanner_memory = budget.reserve_bytes(tokens_max * SCANNER_BYTES)?;
     let Ok(tokens) = scan_with_comments(sql) else { return Ok(tokens_max * RAW_TREE_BYTES) };
     if tokens.len() > TOKENS_MAX {
-        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the query has more than {TOKENS_MAX} tokens")
-            .with_hint("Split it, pass long lists as array parameters, or load rows with COPY."));
+        return Err(too_many_tokens(TOKENS_MAX));
     }
     let (mut copies, mut lists) = (Copies::default(), ConstantLists::default());
     let bytes = |token: &ScanToken| {
@@ -148,17 +157,6 @@ impl ConstantLists {
         }
         nodes(token)
     }
-}
-
-/// Returns the number of words and symbols, including those within strings.
-fn tokens_max(sql: &str) -> usize {
-    let (mut count, mut is_in_word) = (0, false);
-    for byte in sql.bytes() {
-        let was_in_word = is_in_word;
-        is_in_word = byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii();
-        count += usize::from(!(byte.is_ascii_whitespace() || (is_in_word && was_in_word)));
-    }
-    count
 }
 
 /// Returns the most nodes that a token adds to the tree, on average over a statement.

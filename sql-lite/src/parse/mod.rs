@@ -4,6 +4,7 @@
 //! the meaning of a PostgreSQL statement, and cost nothing unless they are used.
 
 mod extension;
+mod lists;
 mod memory;
 mod rescans;
 mod script;
@@ -15,10 +16,12 @@ mod tree;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{RangeVar, RawStmt};
 
+pub(crate) use self::lists::LongLists;
 pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
 pub(crate) use self::tokens::normalize;
 pub(crate) use self::tree::{child, malformed, required, string, strings};
+use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, error};
 
 /// The stack size that a thread needs to run a [`Session`](crate::Session), in bytes. Most of it is never touched.
@@ -60,9 +63,33 @@ pub(crate) enum Extension {
 /// Parses a query string. It has no statements if it consists of spaces, comments and semicolons. The caller
 /// first calls [`reserve_memory`].
 pub(crate) fn parse(sql: &str) -> Result<Vec<Parsed>> {
-    match parse_postgres(sql, sql) {
+    parse_blanked(sql, sql)
+}
+
+/// Finds the long lists of a client's query string, and reserves the memory for their texts and for parsing the rest.
+/// Fails like [`reserve_memory`].
+pub(crate) fn reserve_query(sql: &str, budget: &MemoryBudget) -> Result<(LongLists, Reservation)> {
+    memory::check_length(sql)?;
+    let lists = LongLists::find(sql, budget)?;
+    let memory = reserve_memory(&lists.hide(sql), budget)?;
+    Ok((lists, memory))
+}
+
+/// Like [`parse`], but the trees have placeholders for `lists`, which [`reserve_query`] has returned.
+pub(crate) fn parse_query(sql: &str, lists: &LongLists, budget: &MemoryBudget) -> Result<Vec<Parsed>> {
+    let statements = parse_blanked(&lists.hide(sql), sql)?;
+    // No statement may run if a later one has a syntax error.
+    if statements.len() > 1 {
+        lists.check_syntax(budget)?;
+    }
+    Ok(statements)
+}
+
+/// Parses `sql`, which is a copy of `original` in which some parts may have been blanked out.
+fn parse_blanked(sql: &str, original: &str) -> Result<Vec<Parsed>> {
+    match parse_postgres(sql, original) {
         Ok(statements) => Ok(statements.into_iter().map(|(_, statement)| statement).collect()),
-        Err(error) => extension::parse(sql)?.ok_or(error),
+        Err(error) => extension::parse(sql, original)?.ok_or(error),
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The scanner is linear except in runs of operator characters. For `/*` and for an operator it matches the rest of the
 //! run, and then puts back what does not belong to the token. `/*/*/*` and `+-+-+-` therefore take quadratic time. This
-//! module adds up those matches in one pass. It has to skip what the scanner skips, so it follows `scan.l`.
+//! module adds up those matches in one pass. It has to skip what the scanner skips, so it follows `scan.l`. The same
+//! pass bounds the number of tokens, and thus the scanner's memory.
 
 use crate::error::{Result, error};
 
@@ -25,8 +26,26 @@ pub(super) fn is_too_slow(sql: &str) -> bool {
 
 /// Returns an upper bound on the number of bytes that the scanner matches and puts back.
 fn rescanned_bytes(sql: &str) -> usize {
-    let mut scanner = Scanner { sql, at: 0, run_end: 0, rescanned: 0 };
-    while let Some(byte) = scanner.rest().first().copied() {
+    scan(sql, usize::MAX).rescanned
+}
+
+/// Returns an upper bound on the number of tokens and comments.
+pub(super) fn tokens_max(sql: &str) -> usize {
+    scan(sql, usize::MAX).tokens
+}
+
+/// Returns `sql` up to the first comma that follows about `tokens` tokens, or all of it.
+pub(super) fn prefix(sql: &str, tokens: usize) -> &str {
+    if sql.len() <= tokens { sql } else { sql.get(..scan(sql, tokens).at).unwrap_or(sql) }
+}
+
+/// Scans `sql` up to its end, or up to the first comma after `tokens` tokens.
+fn scan(sql: &str, tokens: usize) -> Scanner<'_> {
+    let mut scanner = Scanner { sql, at: 0, run_end: 0, rescanned: 0, tokens: 0 };
+    let mut is_in_number = false;
+    while let Some(byte) = scanner.rest().first().copied().filter(|byte| *byte != b',' || scanner.tokens < tokens) {
+        let was_in_number = std::mem::replace(&mut is_in_number, byte.is_ascii_digit());
+        scanner.tokens += usize::from(!(byte.is_ascii_whitespace() || (is_in_number && was_in_number)));
         match (byte, scanner.rest().get(1).copied()) {
             (b'-', Some(b'-')) => scanner.skip_while(|byte| !matches!(byte, b'\n' | b'\r')),
             (b'/', Some(b'*')) => scanner.skip_comment(),
@@ -42,7 +61,7 @@ fn rescanned_bytes(sql: &str) -> usize {
             _ => scanner.skip_symbol(),
         }
     }
-    scanner.rescanned
+    scanner
 }
 
 fn is_operator(byte: u8) -> bool {
@@ -64,6 +83,8 @@ struct Scanner<'a> {
     /// The end of the run of operator characters that was last measured.
     run_end: usize,
     rescanned: usize,
+    /// An upper bound on the number of tokens so far.
+    tokens: usize,
 }
 
 impl<'a> Scanner<'a> {
@@ -126,6 +147,7 @@ impl<'a> Scanner<'a> {
             next.skip_while(|byte| byte <= b' ');
         }
         if next.rest().starts_with(b"'") {
+            self.tokens += self.rest().len();
             while !self.rest().is_empty() {
                 self.skip_symbol();
             }
@@ -172,6 +194,7 @@ mod tests {
         fn agrees_with_the_scanner(before in r#"(['"$\\eEa1é \n]|E'|\$a\$|U&|--|/\*|\*/){0,10}"#) {
             let sql = format!("{before} {} 1", "+".repeat(100));
             let tokens = pg_query::scan_tokens(&sql).unwrap_or_default();
+            prop_assert!(tokens_max(&sql) >= tokens.len());
             if tokens.iter().any(|token| token.token() == Token::Ascii43) {
                 prop_assert!(rescanned_bytes(&sql) >= 99 * 100 / 2);
             }

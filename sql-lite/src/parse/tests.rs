@@ -87,8 +87,14 @@ fn a_run_of_comment_openers_or_signs_never_reaches_the_scanner() {
 }
 
 #[test]
+fn the_words_in_a_string_are_not_charged_as_tokens() {
+    let budget = MemoryBudget::unlimited().for_session(4 << 20);
+    assert!(reserve_query(&format!("SELECT '[{}0]'", "0,".repeat(200_000)), &budget).is_ok());
+}
+
+#[test]
 fn the_copies_of_the_source_of_a_multiple_column_assignment_are_charged() {
-    let budget = crate::context::MemoryBudget::unlimited().for_session(16 << 20);
+    let budget = MemoryBudget::unlimited().for_session(16 << 20);
     let fits = |sql: &str| reserve_memory(sql, &budget).is_ok();
     let nested = |open: &str, close: &str| format!("{}SELECT 1{}", open.repeat(70), close.repeat(70));
     assert!(fits(&nested("WITH w AS (UPDATE t SET a = (", ")) SELECT 1")));

@@ -2,7 +2,7 @@
 
 use pg_query::protobuf::{ScanToken, Token as Kind};
 
-use super::rescans::is_too_slow;
+use super::rescans::{is_too_slow, prefix};
 
 /// Size after which a normalized text is truncated, in bytes.
 const NORMALIZED_BYTES_MAX: usize = 2048;
@@ -65,7 +65,8 @@ pub(super) fn scan_with_comments(sql: &str) -> pg_query::Result<Vec<ScanToken>> 
 /// `pg_query::normalize`, this does not parse the statement again, and hides the constants of every kind of statement,
 /// so the result never contains a password.
 pub(crate) fn normalize(sql: &str) -> String {
-    let tokens = scan(sql).unwrap_or_default();
+    // The tokens of all of a long list would take tens of megabytes.
+    let tokens = scan(prefix(sql, 4 * NORMALIZED_BYTES_MAX)).unwrap_or_default();
     let numbers = tokens.iter().filter_map(|token| token.text.strip_prefix('$')?.parse::<u32>().ok());
     let mut parameter = u64::from(numbers.max().unwrap_or(0));
     let (mut normalized, mut previous_end) = (String::new(), usize::MAX);

@@ -45,7 +45,7 @@ impl Set {
         let array = is_constant(array).then(|| array.evaluate(inputs, &mut Results::default()))?.ok()?;
         let elements = &array.as_array().ok().filter(|array| array.elements.len() >= ELEMENTS_MIN)?.elements;
         // A hash table can have twice as many slots as entries.
-        let _memory = inputs.env.memory.reserve_bytes(2 * array.size_bytes()).ok()?;
+        let _memory = inputs.env.memory.reserve_bytes(array.size_bytes() + size_of_val(&elements[..])).ok()?;
         Some(Self { values: elements.iter().cloned().collect(), _memory })
     }
 }

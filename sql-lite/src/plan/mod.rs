@@ -33,6 +33,8 @@ use crate::value::Type;
 pub(crate) struct Statement {
     pub(crate) command: Command,
     pub(crate) plan: Plan,
+    /// The number of nodes in the binder's plan, including those of subqueries. The optimizer changes it little.
+    pub(crate) operators: usize,
     /// The result columns. `None` for a modification without `RETURNING`, whose plan yields one row for each row that
     /// it affects.
     pub(crate) output: Option<Vec<OutputColumn>>,

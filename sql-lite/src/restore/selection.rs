@@ -14,7 +14,6 @@ use flotilla_types::Row;
 
 use super::name::FullName;
 use crate::catalog::keys;
-use crate::ddl::index_expressions;
 use crate::error::{Result, SqlError, error};
 use crate::functions::definitions::foreign_key_clause;
 use crate::schema::{ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, quote_identifier};
@@ -157,7 +156,7 @@ impl Pruner<'_> {
         table.indexes.retain(|index| {
             let reason = match index.state {
                 IndexState::WriteOnly => "it was still being built, or was invalid",
-                IndexState::Public if index_expressions(index).any(contains_oid) => "it depends on a relation's OID",
+                IndexState::Public if index.expressions().any(contains_oid) => "it depends on a relation's OID",
                 IndexState::Public => return true,
             };
             self.note(

@@ -209,4 +209,13 @@ impl Index {
             KeyPart::Expression(..) => None,
         })
     }
+
+    /// Returns the expressions of the keys, and the predicate.
+    pub(crate) fn expressions(&self) -> impl Iterator<Item = &StoredExpr> {
+        let keys = self.keys.iter().filter_map(|key| match &key.part {
+            KeyPart::Expression(expr, _) => Some(expr),
+            KeyPart::Column(_) => None,
+        });
+        keys.chain(&self.predicate)
+    }
 }

@@ -18,6 +18,7 @@ use crate::catalog::Sequences;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{self, ExecContext, Execution};
+use crate::parse::LongLists;
 use crate::plan::{Command, Statement};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
@@ -248,7 +249,7 @@ impl Executor<'_, '_> {
         let text = self.call.query.parsed.text.clone();
         let query = Query::of_prepare(text, node);
         let context = self.begin_statement().await?;
-        let statement = query.plan_tree(node, Some(&types), &scope(&context))?;
+        let statement = query.plan_tree(node, &LongLists::default(), Some(&types), &scope(&context))?;
         let registration = Registration {
             _memory: self.session.memory.reserve_bytes(prepare.name.len() + size_of_val(&types[..]))?,
             statement: Arc::new(Prepared::of_plan(query, &statement)),

@@ -34,7 +34,7 @@ impl SqlConsumer {
 pub(super) fn list(node: &NodeState) -> Vec<SqlConsumer> {
     let of_session = |session: Arc<Shared>| SqlConsumer {
         user: Arc::clone(&session.user),
-        bytes: session.total_memory.used_bytes(),
+        bytes: session.total_memory.used_bytes() + session.temporaries.bytes(),
         holder: Holder::Session(session),
     };
     let of_job = |job: Arc<JobMemory>| SqlConsumer {

@@ -8,13 +8,13 @@ use super::command::{Executor, Invocation, Outcome};
 use super::rows::{Rows, column_count};
 use super::settings::constant_text;
 use super::{Format, Output, query};
-use crate::context::{Environment, yield_now};
+use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
 use crate::exec::write::RowInserter;
 use crate::introspection::{self, VirtualTable};
-use crate::parse::parse_one;
+use crate::parse::{LongLists, parse_one};
 use crate::schema::{ColumnDefault, Descriptor, Oid, Privilege, Relation, Table, quote_identifier};
 
 /// The number of rows that are decoded between two chances to cancel.
@@ -35,8 +35,8 @@ pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -
         Some(relation) if statement.is_from => copy_in(executor, relation, &names, options, context).await?,
         Some(relation) => {
             let select = parse_one(&select_text(relation, &names, &context.env)?)?;
-            let statement =
-                query::plan(&select, None, &context.env).map_err(|error| error.with(|e| e.offset = None))?;
+            let statement = query::plan(&select, &LongLists::default(), None, &context.env)
+                .map_err(|error| error.with(|e| e.offset = None))?;
             copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
         }
         None => {
@@ -174,7 +174,7 @@ async fn copy_in(
             inserter.add(row).await?;
             count += 1;
             if count % ROWS_PER_YIELD == 0 {
-                yield_now().await;
+                env.work.yield_after_batch().await;
             }
         }
     }

@@ -24,7 +24,7 @@ use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::{StatementTotals, Statistics};
 use crate::catalog::Catalog;
 use crate::context::Login;
-use crate::context::{NodeMemory, Turns};
+use crate::context::{NodeMemory, ReleaseThread, Scheduler};
 use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
 use crate::restore::{RepairJob, RestoreCatalog};
@@ -40,9 +40,12 @@ pub struct EngineConfig {
     pub memory_bytes: usize,
     /// Seeds `random()` and `gen_random_uuid()`. It must be unpredictable outside tests.
     pub seed: [u8; 32],
-    /// Moves the other tasks of the calling thread to another thread. A statement calls this after each
-    /// [`TIME_SLICE`](crate::TIME_SLICE) in which it could not yield, and before it parses a long text. It may block.
-    pub release_thread: fn(),
+    /// A statement or a job calls this after each time slice in which it could not yield, and before it parses a long
+    /// text.
+    pub release_thread: ReleaseThread,
+    /// Returns the bytes that the calling thread has allocated less those that it has freed. The count may wrap around.
+    /// If it is constant, temporary memory is not limited.
+    pub thread_bytes: fn() -> usize,
 }
 
 /// The node's cache of users and roles.
@@ -107,15 +110,13 @@ pub(super) struct NodeState {
     pub(super) catalog: Catalog,
     pub(super) ddl: DdlServices,
     pub(super) memory: NodeMemory,
-    pub(super) release_thread: fn(),
+    pub(super) thread_bytes: fn() -> usize,
     pub(super) statistics: Statistics,
     pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
     /// Seeds the generator of each session.
     rng: Mutex<ChaCha12Rng>,
     /// The open sessions by process id.
     sessions: Mutex<BTreeMap<i32, Weak<Shared>>>,
-    /// The queue of each user that has a session.
-    turns: Mutex<BTreeMap<String, Weak<Turns>>>,
 }
 
 impl Engine {
@@ -127,17 +128,16 @@ impl Engine {
         let limited = Arc::clone(&roles);
         let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));
         Self(Arc::new(NodeState {
-            catalog: Catalog::new(router.clone(), memory.clone()),
+            catalog: Catalog::new(router.clone(), memory.clone(), Scheduler::new(config.release_thread)),
             router,
             roles,
             ddl: DdlServices { jobs, events, range_ids, stores, admit_own_change },
             memory,
-            release_thread: config.release_thread,
+            thread_bytes: config.thread_bytes,
             statistics: Statistics::default(),
             remote_sessions: OnceLock::new(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
             sessions: Mutex::default(),
-            turns: Mutex::default(),
         }))
     }
 
@@ -159,6 +159,12 @@ impl Engine {
     #[must_use]
     pub fn restore_catalog(&self) -> Arc<dyn SqlCatalog> {
         Arc::new(RestoreCatalog::new(self.0.catalog.clone()))
+    }
+
+    /// Names the last recovery plan that the node's store has applied. Call this before the first session starts. The
+    /// sessions then distrust the indexes from their first statement on, even if the recovery is not recorded yet.
+    pub fn set_applied_plan(&self, plan: String) {
+        self.0.catalog.set_applied_plan(plan);
     }
 
     /// Makes signals reach the sessions of other engines. Only the first call has an effect.
@@ -246,17 +252,6 @@ impl NodeState {
 
     pub(super) fn is_admin(&self, user: &str) -> bool {
         self.roles.current().is_admin(user)
-    }
-
-    /// Returns the queue that the sessions of `user` share.
-    pub(super) fn turns(&self, user: &str) -> Arc<Turns> {
-        let mut by_user = self.turns.lock();
-        by_user.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let turns = Arc::default();
-            by_user.retain(|_, turns| turns.strong_count() > 0);
-            by_user.insert(user.to_owned(), Arc::downgrade(&turns));
-            turns
-        })
     }
 
     pub(super) fn session(&self, process_id: i32) -> Option<Arc<Shared>> {

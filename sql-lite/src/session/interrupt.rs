@@ -17,11 +17,8 @@ use futures::future::Shared;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::context::{evicted, statement_timeout};
+use crate::context::{TIME_SLICE, Turns, evicted, statement_timeout};
 use crate::error::{Result, SqlError, error};
-
-/// Time for which a statement may keep its thread before it calls [`release_thread`](super::EngineConfig).
-pub const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// Interrupts a session from another task.
 #[derive(Clone)]
@@ -36,7 +33,7 @@ struct Signals {
     /// Wakes the running statement.
     statement: AtomicWaker,
     latest_poll: Mutex<PollTimes>,
-    release_thread: fn(),
+    turns: Arc<Turns>,
     reason: Mutex<Option<SqlError>>,
     /// Dropped on termination, which completes `terminated`.
     alive: Mutex<Option<oneshot::Sender<()>>>,
@@ -52,7 +49,7 @@ struct PollTimes {
 }
 
 impl CancelHandle {
-    pub(super) fn new(release_thread: fn()) -> Self {
+    pub(super) fn new(turns: Arc<Turns>) -> Self {
         let (alive, terminated) = oneshot::channel();
         Self(Arc::new(Signals {
             is_canceled: AtomicBool::new(false),
@@ -60,7 +57,7 @@ impl CancelHandle {
             was_evicted: AtomicBool::new(false),
             statement: AtomicWaker::new(),
             latest_poll: Mutex::default(),
-            release_thread,
+            turns,
             reason: Mutex::new(None),
             alive: Mutex::new(Some(alive)),
             terminated: terminated.shared(),
@@ -84,16 +81,21 @@ impl CancelHandle {
     /// Otherwise it ends the session, whose cursors and prepared statements may be what holds the memory.
     pub(super) fn evict(&self, is_running: bool) {
         if is_running && !self.0.was_evicted.swap(true, Ordering::SeqCst) {
-            self.0.is_evicted.store(true, Ordering::SeqCst);
-            self.0.statement.wake();
+            self.evict_statement();
         } else {
             self.terminate(evicted("terminating connection"));
         }
     }
 
+    /// Fails the running statement with SQLSTATE 53200.
+    pub(super) fn evict_statement(&self) {
+        self.0.is_evicted.store(true, Ordering::SeqCst);
+        self.0.statement.wake();
+    }
+
     /// Lets the other sessions of this thread go on elsewhere, before work that can neither yield nor check.
     pub(super) fn release_thread(&self) {
-        (self.0.release_thread)();
+        self.0.turns.release_thread(&|| self.check().is_err());
     }
 
     /// Waits until the session must end, because of `terminate`, `pg_terminate_backend` or a lost advisory lock.
@@ -132,14 +134,15 @@ impl CancelHandle {
     /// Fails if [`Self::race`] would drop its work now. This is for the parts of that work that cannot yield.
     pub(super) fn check_running(&self, clock: &dyn Clock) -> Result<()> {
         let PollTimes { deadline, slice_start } = *self.0.latest_poll.lock();
-        let now = clock.mono();
-        self.check()?;
-        if deadline.is_some_and(|deadline| now >= deadline) {
-            return Err(statement_timeout());
-        }
-        if now >= slice_start + TIME_SLICE {
-            self.release_thread();
+        let check = || {
+            self.check()?;
+            if deadline.is_some_and(|deadline| clock.mono() >= deadline) { Err(statement_timeout()) } else { Ok(()) }
+        };
+        check()?;
+        if clock.mono() >= slice_start + TIME_SLICE {
+            self.0.turns.release_thread(&|| check().is_err());
             self.0.latest_poll.lock().slice_start = clock.mono();
+            check()?;
         }
         Ok(())
     }
@@ -187,7 +190,7 @@ mod tests {
 
     #[test]
     fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {
-        let (handle, clock) = (CancelHandle::new(|| {}), Environment::for_test().clock);
+        let (handle, clock) = (CancelHandle::new(Arc::default()), Environment::for_test().clock);
         let run = |deadline: Option<Duration>| {
             handle.race(&*clock, deadline, Box::pin(async { handle.check_running(&*clock) })).now_or_never().unwrap()
         };

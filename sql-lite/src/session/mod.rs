@@ -37,6 +37,7 @@ mod settings;
 mod shared;
 mod signal;
 mod statistics;
+mod temporaries;
 mod transaction;
 mod utility;
 
@@ -50,8 +51,8 @@ use futures::future::{Either, select};
 use self::command::Call;
 pub use self::consumers::SqlConsumer;
 pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Roles};
+pub use self::interrupt::CancelHandle;
 use self::interrupt::catch_panic;
-pub use self::interrupt::{CancelHandle, TIME_SLICE};
 pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
 use self::portal::Portal;
 use self::prepared::{Prepared, Registration};
@@ -67,7 +68,7 @@ use crate::error::{Result, SqlError, error};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
 
-/// The length from which parsing a query string can take longer than a [`TIME_SLICE`], in bytes.
+/// The length from which parsing a query string can take longer than a time slice, in bytes.
 const LONG_QUERY_BYTES: usize = 64 << 10;
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
@@ -83,6 +84,12 @@ pub struct Session {
 impl Session {
     fn new(shared: Arc<Shared>) -> Self {
         Self { runner: Runner::new(Arc::clone(&shared)), shared, cache: QueryCache::default(), reported: None }
+    }
+
+    /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this before each message.
+    /// `was_slow` says whether the session has kept its thread for milliseconds since the last call.
+    pub async fn wait_for_turn(&mut self, was_slow: bool) {
+        self.shared.work.yield_before_message(was_slow).await;
     }
 
     /// Runs a query string, including the commit of its implicit transaction.

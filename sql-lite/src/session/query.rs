@@ -12,7 +12,7 @@ use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use crate::context::{Environment, LaterCatalog, MemoryBudget, Reservation, Settings};
 use crate::error::{Result, SqlError};
-use crate::parse::{self, Ast, Parsed};
+use crate::parse::{self, Ast, LongLists, Parsed};
 use crate::plan::Statement;
 use crate::schema::{DescriptorCharge, SnapshotIdentity};
 use crate::value::Type;
@@ -39,6 +39,7 @@ pub(super) struct Query {
 
 struct Tree {
     node: NodeEnum,
+    lists: Arc<LongLists>,
     _memory: Arc<Reservation>,
 }
 
@@ -73,6 +74,7 @@ struct CachedPlan {
     snapshot: SnapshotIdentity,
     version: Option<u64>,
     later: Option<(SnapshotIdentity, bool)>,
+    awaits_repair: bool,
     /// The memory of the descriptors that the plan refers to, which may have been replaced since.
     _descriptors: Vec<DescriptorCharge>,
     roles_version: u64,
@@ -88,6 +90,7 @@ impl CachedPlan {
             && (self.snapshot == *scope.env.snapshot.identity()
                 || self.version.is_some_and(|v| scope.version == Some(v)))
             && self.later == scope.env.later.as_ref().map(LaterCatalog::identity)
+            && self.awaits_repair == scope.env.awaits_repair
             && self.roles_version == scope.env.roles.version()
             && old.search_path == new.search_path
             && old.time_zone.name() == new.time_zone.name()
@@ -96,11 +99,12 @@ impl CachedPlan {
 }
 
 impl Query {
-    fn new(mut parsed: Parsed, memory: &Arc<Reservation>) -> Arc<Self> {
+    fn new(mut parsed: Parsed, lists: &Arc<LongLists>, memory: &Arc<Reservation>) -> Arc<Self> {
         let tree = match &mut parsed.ast {
             Ast::Postgres(node) if has_plan(node) => {
                 let empty = empty_like(node);
-                Some(Tree { node: std::mem::replace(node, empty), _memory: Arc::clone(memory) })
+                let (node, lists) = (std::mem::replace(node, empty), Arc::clone(lists));
+                Some(Tree { node, lists, _memory: Arc::clone(memory) })
             }
             _ => None,
         };
@@ -152,29 +156,37 @@ impl Query {
         }
         let unsupported = || SqlError::unsupported("this kind of statement as a query");
         if !self.node().is_some_and(has_plan) {
-            return self.plan_tree(self.plannable().ok_or_else(unsupported)?, types, scope);
+            return self.plan_tree(self.plannable().ok_or_else(unsupported)?, &LongLists::default(), types, scope);
         }
         let mut tree = self.tree.lock();
         match &*tree {
-            Some(Tree { node, .. }) => self.plan_tree(node, types, scope).inspect(|_| *tree = None),
+            Some(Tree { node, lists, .. }) => self.plan_tree(node, lists, types, scope).inspect(|_| *tree = None),
             // An offset would point into the statement's own text instead of the query string.
             None => self.plan_text(types, scope).map_err(|error| error.with(|fields| fields.offset = None)),
         }
     }
 
     fn plan_text(&self, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
-        let _memory = parse::reserve_memory(&self.parsed.text, &scope.env.memory)?;
-        let node = match parse::parse(&self.parsed.text)?.pop().map(|parsed| parsed.ast) {
+        let (text, budget) = (&self.parsed.text, &scope.env.memory);
+        let (lists, _memory) = parse::reserve_query(text, budget)?;
+        let node = match parse::parse_query(text, &lists, budget)?.pop().map(|parsed| parsed.ast) {
             Some(Ast::Postgres(NodeEnum::PrepareStmt(prepare))) => prepare.query.and_then(|query| query.node),
             Some(Ast::Postgres(node)) => Some(node),
             _ => None,
         };
-        self.plan_tree(&node.ok_or_else(|| SqlError::internal("the text of a query has no query"))?, types, scope)
+        let node = node.ok_or_else(|| SqlError::internal("the text of a query has no query"))?;
+        self.plan_tree(&node, &lists, types, scope)
     }
 
     /// Plans `node`, which is the statement or its query, and caches the plan.
-    pub(super) fn plan_tree(&self, node: &NodeEnum, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
-        let statement = plan(node, types, &scope.env)?;
+    pub(super) fn plan_tree(
+        &self,
+        node: &NodeEnum,
+        lists: &LongLists,
+        types: Option<&[Type]>,
+        scope: &Scope,
+    ) -> Result<Arc<Statement>> {
+        let statement = plan(node, lists, types, &scope.env)?;
         let memory = scope.env.memory.reserve_bytes(self.parsed.text.len())?;
         *self.plan.lock() = Some(CachedPlan {
             statement: Arc::clone(&statement),
@@ -182,6 +194,7 @@ impl Query {
             snapshot: scope.env.snapshot.identity().clone(),
             version: scope.version,
             later: scope.env.later.as_ref().map(LaterCatalog::identity),
+            awaits_repair: scope.env.awaits_repair,
             _descriptors: statement
                 .accesses
                 .iter()
@@ -239,7 +252,7 @@ fn empty_like(node: &NodeEnum) -> NodeEnum {
     }
 }
 
-/// Parses a string that [`parse::reserve_memory`] has rejected, if it is short and only releases memory. Otherwise a
+/// Parses a string that [`parse::reserve_query`] has rejected, if it is short and only releases memory. Otherwise a
 /// session could not end its transaction or drop its prepared statements when they have used up the budget.
 fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
     use NodeEnum::{ClosePortalStmt, DeallocateStmt, DiscardStmt, TransactionStmt};
@@ -254,8 +267,13 @@ fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
 }
 
 /// Binds and optimizes a statement, and charges the plan to the session.
-pub(super) fn plan(node: &NodeEnum, types: Option<&[Type]>, env: &Environment) -> Result<Arc<Statement>> {
-    let mut statement = bind::bind_statement(node, types, env)?;
+pub(super) fn plan(
+    node: &NodeEnum,
+    lists: &LongLists,
+    types: Option<&[Type]>,
+    env: &Environment,
+) -> Result<Arc<Statement>> {
+    let mut statement = bind::bind_with_lists(node, lists, types, env)?;
     if env.settings.enable_optimizer {
         statement = optimize::optimize(statement, env)?;
     }
@@ -293,15 +311,16 @@ impl QueryCache {
     /// Parses a query string without caching it. Empties the cache if its memory is needed.
     pub(super) fn parse_uncached(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
         self.0.retain(|(_, query)| !query.has_large_tree());
-        let memory = parse::reserve_memory(sql, budget).or_else(|_| {
+        let reserved = parse::reserve_query(sql, budget).or_else(|_| {
             self.0.clear();
-            parse::reserve_memory(sql, budget)
+            parse::reserve_query(sql, budget)
         });
-        let (statements, memory) = match memory {
-            Ok(memory) => (parse::parse(sql)?, Arc::new(memory)),
-            Err(error) => (parse_releasing(sql).ok_or(error)?, Arc::new(budget.reserve())),
+        let (statements, lists, memory) = match reserved {
+            Ok((lists, memory)) => (parse::parse_query(sql, &lists, budget)?, lists, memory),
+            Err(error) => (parse_releasing(sql).ok_or(error)?, LongLists::default(), budget.reserve()),
         };
-        Ok(statements.into_iter().map(|parsed| Query::new(parsed, &memory)).collect())
+        let (lists, memory) = (Arc::new(lists), Arc::new(memory));
+        Ok(statements.into_iter().map(|parsed| Query::new(parsed, &lists, &memory)).collect())
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use super::request::Request;
 use super::shared::Shared;
 use super::{Column, Format, Output};
-use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimits, Transaction, yield_now};
+use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimits, Transaction};
 use crate::error::{Result, error};
 use crate::exec::{ExecContext, Execution};
 use crate::plan::{Command, Statement};
@@ -19,6 +19,8 @@ use crate::value::{Datum, Type, write_binary, write_text};
 const BATCH_ROWS: usize = 256;
 /// Maximum size of an encoded result row, in bytes.
 const ROW_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of the scratch space that is kept for the next row, in bytes. It is not charged.
+const SCRATCH_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct ResultColumn {
@@ -192,7 +194,7 @@ impl Rows {
         self.begin_transfer()?;
         while let Some(rows) = self.compute(BATCH_ROWS).await? {
             self.extend(rows)?;
-            yield_now().await;
+            self.env.work.yield_after_batch().await;
         }
         self.is_broken = false;
         Ok(())
@@ -205,6 +207,7 @@ impl Rows {
         let batch = if rows_max == 0 {
             None
         } else if self.buffer.is_empty() {
+            self.buffer = VecDeque::new();
             self.memory.clear();
             let batch = self.compute(rows_max).await?;
             // The caller keeps the batch for as long as its client does not read.
@@ -218,7 +221,7 @@ impl Rows {
         batch.iter().flatten().for_each(|row| self.env.work.add_values(row));
         self.env.work.yield_if_due().await;
         if count == BATCH_ROWS {
-            yield_now().await;
+            self.env.work.yield_after_batch().await;
         }
         self.position += count as u64;
         self.is_broken = false;
@@ -257,7 +260,11 @@ impl Rows {
         let (start, mut text) = (self.position, String::new());
         while let Some(batch) = self.next_batch(rows_max - (self.position - start)).await? {
             for row in batch {
-                request.outbox.send(self.encode(&row, formats, &mut text)?).await?;
+                let message = self.encode(&row, formats, &mut text)?;
+                if text.capacity() > SCRATCH_BYTES_MAX {
+                    text = String::new();
+                }
+                request.outbox.send(message).await?;
             }
         }
         request.usage.rows = self.position - start;

@@ -29,7 +29,6 @@ use super::statistics::StatementKey;
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus};
-use crate::context::yield_now;
 use crate::ddl::{TxnPosition, audit_commit};
 use crate::error::{Result, SqlError, error};
 
@@ -134,7 +133,7 @@ impl Runner {
             if position + 1 < calls.len() {
                 *rows = None;
                 self.session.interruptible(None, pin!(request.outbox.flush_if_full())).await?;
-                yield_now().await;
+                self.session.work.yield_after_batch().await;
             }
             if self.txn.is_none() {
                 return Ok(position + 1);

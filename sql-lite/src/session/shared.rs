@@ -1,11 +1,13 @@
 //! The part of a session that its running statements, and other sessions of the node, can reach.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
+use futures::FutureExt;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
@@ -15,6 +17,7 @@ use super::portal::CursorList;
 use super::prepared::PreparedStatements;
 use super::query::Summary;
 use super::settings::SessionSettings;
+use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences};
 use crate::context::{Environment, Login, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter};
@@ -40,6 +43,7 @@ pub(super) struct Shared {
     /// Everything that the session holds: `memory`, and the budgets of its statements.
     pub(super) total_memory: MemoryBudget,
     pub(super) memory: MemoryBudget,
+    pub(super) temporaries: Temporaries,
     pub(super) settings: Mutex<SessionSettings>,
     pub(super) activity: Mutex<Activity>,
     pub(super) prepared: PreparedStatements,
@@ -50,7 +54,7 @@ pub(super) struct Shared {
     start_time: i64,
     rng: Arc<Mutex<ChaCha12Rng>>,
     side_effects: AtomicU64,
-    work: WorkMeter,
+    pub(super) work: WorkMeter,
 }
 
 /// What the session is doing. Times are `timestamptz` values.
@@ -75,7 +79,7 @@ impl Shared {
         let user_created = node.roles.current().roles().get(&options.user).map(|role| role.created).unwrap_or_default();
         let consumer = Consumer::user(&options.user, node.is_admin(&options.user));
         let (total_memory, turns) =
-            (MemoryBudget::new(&node.memory.budget.share(&consumer)), node.turns(&options.user));
+            (MemoryBudget::new(&node.memory.budget.share(&consumer)), node.catalog.scheduler().turns(&options.user));
         let memory = total_memory.for_session(SESSION_BYTES_MAX);
         let router = node.router.for_user(&options.user);
         Self {
@@ -85,8 +89,9 @@ impl Shared {
             user_created,
             login: options.login,
             database,
-            cancel: CancelHandle::new(node.release_thread),
+            cancel: CancelHandle::new(Arc::clone(&turns)),
             memory: memory.clone(),
+            temporaries: Temporaries::new(Arc::clone(&node), total_memory.clone()),
             total_memory,
             settings: Mutex::new(settings),
             activity: Mutex::new(Activity { state: "idle", transaction_time: None, statement_time: now, query: None }),
@@ -124,6 +129,7 @@ impl Shared {
             snapshot,
             database: self.database,
             later: None,
+            awaits_repair: false,
             user: Arc::clone(&self.user),
             session_user: Arc::clone(&self.user),
             roles: self.node.roles.current(),
@@ -153,9 +159,13 @@ impl Shared {
     pub(super) async fn interruptible<T>(
         &self,
         deadline: Option<Duration>,
-        work: impl Future<Output = Result<T>> + Unpin,
+        mut work: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
-        self.cancel.race(&**self.node.router.clock(), deadline, work).await
+        let measured = poll_fn(|context| {
+            let _measurement = self.temporaries.begin_poll();
+            work.poll_unpin(context)
+        });
+        self.cancel.race(&**self.node.router.clock(), deadline, measured).await
     }
 
     /// Fails if the session is interrupted. Ends it if it has lost an advisory lock, on which the client may rely.
@@ -203,6 +213,9 @@ impl SessionState for Shared {
     }
 
     fn check_canceled(&self) -> Result<()> {
+        if self.temporaries.charge().is_err() {
+            self.cancel.evict_statement();
+        }
         self.cancel.check_running(&**self.node.router.clock())
     }
 

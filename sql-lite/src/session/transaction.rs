@@ -58,6 +58,8 @@ struct Mark {
 impl Work {
     /// Begins a KV transaction and its first statement.
     pub(super) async fn begin(session: &Shared, as_of: Option<Timestamp>, limits: TimeLimits) -> Result<Self> {
+        // This comes first, so that the transaction's timestamp is above the end of the repair.
+        let awaits_repair = session.node.catalog.awaits_repair(as_of, session.node.deadline()).await?;
         let isolation = session.current_settings().modes().isolation;
         let options = TxnOptions { isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
         let txn = Transaction::begin(&session.node.router.for_user(&session.user), options)?;
@@ -74,6 +76,9 @@ impl Work {
             is_historical: as_of.is_some(),
             counted_round_trips: 0,
         };
+        if awaits_repair {
+            work.catalog.set_awaits_repair();
+        }
         work.apply_fence(session).await?;
         work.catalog.begin_statement().await?;
         if as_of.is_some() {
@@ -101,6 +106,7 @@ impl Work {
     pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
         let mut env = session.environment(self.catalog.snapshot());
         env.later.clone_from(&self.later);
+        env.awaits_repair = self.catalog.awaits_repair();
         if self.is_historical {
             let modes = TransactionModes { is_read_only: true, ..env.settings.modes() };
             Arc::make_mut(&mut env.settings).set_modes(modes);

@@ -190,6 +190,8 @@ impl<'a> Parser<'a> {
         while let Some(token) = self.token_in_container() {
             elements.push(self.value_from(token, depth + 1)?);
         }
+        // The estimate of a value's size counts no spare capacity, which would quadruple that of `[[[0]]]`.
+        elements.shrink_to_fit();
         Ok(Json::Array(elements))
     }
 
@@ -201,6 +203,7 @@ impl<'a> Parser<'a> {
         let mut members: Vec<_> = members.into_iter().collect();
         // The sort is stable, so keys of one length stay in the order of their bytes.
         members.sort_by_key(|(key, _)| key.len());
+        members.shrink_to_fit();
         Ok(Json::Object(members))
     }
 

@@ -50,4 +50,4 @@ mod world;
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
 pub use run::{Options, Report, SqlSeeds, run};
-pub use sql::{Recorder, with_stack};
+pub use sql::{Recorder, THREAD_BYTES, with_stack};

@@ -1,5 +1,6 @@
 //! Runs the production SQL engine on a simulated node, in place of the node's wire protocol and its cache of roles.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,12 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const MEMORY_BYTES: usize = 256 << 20;
+
+thread_local! {
+    /// Serves as [`EngineConfig::thread_bytes`] for the engines of this thread. It is constant unless a test replaces
+    /// it, because a run must not depend on the allocator.
+    pub static THREAD_BYTES: Cell<fn() -> usize> = const { Cell::new(|| 0) };
+}
 
 /// Runs `body` on a thread whose stack is large enough for a SQL session.
 ///
@@ -41,7 +48,8 @@ pub(crate) fn new_engine(
     let roles = Arc::new(StoredRoles { router: router.clone(), cached });
     let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) };
     let seed = ChaCha8Rng::seed_from_u64(seed).random();
-    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed, release_thread: || {} };
+    let thread_bytes = || THREAD_BYTES.get()();
+    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed, release_thread: |_, _| {}, thread_bytes };
     let engine = Engine::new(services, config);
     engine.register_jobs(runner);
     engine

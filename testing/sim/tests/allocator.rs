@@ -38,6 +38,11 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
+/// Returns the bytes that this thread has allocated less those that it has freed. The count may wrap around.
+pub(crate) fn thread_bytes() -> usize {
+    BYTES.get().0.cast_unsigned()
+}
+
 /// Runs `work`, and also returns the most that this thread's memory has grown meanwhile, in bytes.
 pub(crate) fn peak_growth<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let (before, _) = BYTES.get();

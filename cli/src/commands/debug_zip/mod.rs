@@ -80,7 +80,7 @@ fn reason(error: &Error) -> String {
         Error::Rejected { reason, .. } => reason.to_string(),
         Error::Failed { code, .. } => format!("gRPC status {code:?}"),
         Error::Unreachable { .. } => "no response".to_owned(),
-        Error::Tls { .. } => "TLS error".to_owned(),
+        Error::Tls { .. } | Error::CertificateRejected { .. } => "TLS error".to_owned(),
         _ => "other".to_owned(),
     }
 }

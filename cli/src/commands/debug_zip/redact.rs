@@ -42,7 +42,9 @@ impl Redactor {
     /// contain application keys, and system keys contain names.
     pub(super) fn key(&self, key: &Bytes) -> String {
         let key = Key::new(key.clone());
-        let Some(pseudonyms) = self.0.as_ref().filter(|_| !is_keyspace_boundary(&key)) else { return key.to_string() };
+        let Some(pseudonyms) = self.0.as_ref().filter(|_| !is_keyspace_boundary(&key)) else {
+            return format!("{key:#}");
+        };
         let keyspace = match key.keyspace() {
             Keyspace::Meta1 => "meta1",
             Keyspace::Meta2 => "meta2",

@@ -23,11 +23,11 @@ pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) ->
 
 fn hot_row(range: &v1::HotRange) -> Vec<String> {
     let span = key_span(&range.span.clone().unwrap_or_default());
-    let key = range.key.clone().map(|key| format!(" {}", Key::new(key))).unwrap_or_default();
+    let key = range.key.clone().map(|key| format!(" {:#}", Key::new(key))).unwrap_or_default();
     vec![
         range.range_id.to_string(),
-        span.start.to_string(),
-        span.end.to_string(),
+        format!("{:#}", span.start),
+        format!("{:#}", span.end),
         range.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
         whole(range.requests_per_second).to_string(),
         size(whole(range.written_bytes_per_second)),

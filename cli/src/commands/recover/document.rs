@@ -134,7 +134,8 @@ fn key_span(span: Option<&v1::KeySpan>) -> KeySpan {
 fn span_object(span: Option<&v1::KeySpan>) -> Value {
     let KeySpan { start, end } = key_span(span);
     let hex = |key: &Key| Encoding::HEX.show(key.as_bytes());
-    json!({ "start": start.to_string(), "end": end.to_string(), "start_hex": hex(&start), "end_hex": hex(&end) })
+    let text = |key: &Key| format!("{key:#}");
+    json!({ "start": text(&start), "end": text(&end), "start_hex": hex(&start), "end_hex": hex(&end) })
 }
 
 fn is_addressing(range: &v1::RecoveredRange) -> bool {
@@ -170,7 +171,7 @@ fn transaction_object(txn: &v1::AffectedTransaction) -> Value {
     };
     json!({
         "transaction": Encoding::HEX.show(&txn.txn_id),
-        "anchor": Key::new(txn.anchor.clone()).to_string(),
+        "anchor": format!("{:#}", Key::new(txn.anchor.clone())),
         "record": record,
         "outcome": outcome,
         "spans": Vec::from_iter(txn.spans.iter().map(Some).map(span_object)),

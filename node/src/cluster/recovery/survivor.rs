@@ -104,6 +104,11 @@ impl Recovery {
         self.restart.cancelled().await;
     }
 
+    /// Returns the id of the last plan that this store has applied, if any.
+    pub(crate) async fn last_applied_plan(&self) -> Option<String> {
+        self.staged().await.ok().flatten().filter(|staged| staged.applied).map(|staged| staged.plan.id())
+    }
+
     /// Completes the recovery that this store has applied, if any. Runs once after every start.
     pub(in crate::cluster) async fn finish(self: Arc<Self>) {
         let Ok(Some(Staged { plan, at, applied: true })) = self.staged().await else { return };

@@ -149,7 +149,8 @@ fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse
     for reply in response.replies {
         let result = result_from_wire(reply.result);
         let discard = !clock_ok && result.as_ref().is_ok_and(is_read_only);
-        link.complete(reply.id, if discard { Err(clock_offset_error(link.peer).into()) } else { result });
+        let result = if discard { Err(clock_offset_error(link.peer).into()) } else { result };
+        link.complete(reply.id, result, peers.range_memory());
     }
 }
 

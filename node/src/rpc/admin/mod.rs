@@ -117,8 +117,12 @@ impl Admin for AdminService {
     async fn ranges(&self, request: Request<v1::RangesRequest>) -> RpcResult<Self::RangesStream> {
         let admitted = self.admission.admit_admin(&request)?;
         let request = request.into_inner();
-        let span = protect::parse_span(v1::KeySpan { start: request.start, end: request.end })?;
+        // The span of the request is widened too, because a series of requests could otherwise search for a bound.
+        let is_admin = admitted.principal.is_admin();
+        let visible = move |span: KeySpan| if is_admin { span } else { span.without_row_values() };
+        let span = visible(protect::parse_span(v1::KeySpan { start: request.start, end: request.end })?);
         let mut ranges = admitted.router.ranges(&span, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        ranges.iter_mut().for_each(|range| range.span = visible(range.span.clone()));
         if request.ranges_max > 0 {
             ranges.truncate(usize::try_from(request.ranges_max).unwrap_or(usize::MAX));
         }

@@ -217,6 +217,7 @@ impl Admission {
     /// sessions.
     pub(crate) fn coordinator(&self, admitted: &Admitted) -> Result<Coordinator, Status> {
         let coordinator = self.context.coordinator().ok_or_else(|| not_serving("node is starting"))?;
+        let coordinator = coordinator.with_router(admitted.router.clone());
         let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
         Ok(if is_admin { coordinator } else { coordinator.for_user(&admitted.principal.identity()) })
     }

@@ -67,7 +67,7 @@ impl CoordinationService {
     ) -> Result<(Call<'_>, M), Status> {
         let (admission, request) = (&self.admission, request.into_inner());
         let admitted = unauthorized.into_authorized(&request).await?;
-        let coordinator = admission.coordinator(&admitted)?.with_router(admitted.router.clone());
+        let coordinator = admission.coordinator(&admitted)?;
         Ok((Call { name, admission, coordinator, deadline: admitted.deadline, wait_until: None, admitted }, request))
     }
 }

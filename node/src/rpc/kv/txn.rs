@@ -98,6 +98,8 @@ struct Session {
     admission: Admission,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
+    /// Covers the largest size that `savepoints` has had.
+    savepoint_memory: Reservation,
     /// The ID from which the transaction's was derived. Taken when a response carries the handle for `Kv.Outcome`.
     unscoped_id: Option<RequestId>,
     /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
@@ -167,8 +169,15 @@ pub(super) async fn serve(
     let client = steps.memory.clone();
     let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0, memory: client.reservation() };
     let mut revoked = pin!(unauthorized.principal().privilege_lost());
-    let mut session =
-        Session { admission, txn: None, savepoints: Vec::new(), unscoped_id: None, failures: 0, fenced: None };
+    let mut session = Session {
+        admission,
+        txn: None,
+        savepoints: Vec::new(),
+        savepoint_memory: client.reservation(),
+        unscoped_id: None,
+        failures: 0,
+        fenced: None,
+    };
     let ended = loop {
         // Shutdown and revocation interrupt every step except a commit, so the node can still roll the transaction
         // back. Revocation is checked first, so that no commit starts after it.
@@ -409,6 +418,11 @@ impl Session {
                 if name.len() > NAME_MAX {
                     let text = format!("savepoint name is too long: {} bytes, the limit is {NAME_MAX}", name.len());
                     return Err(error_status(Reason::Invalid, &text).into());
+                }
+                let names = self.savepoints.iter().map(|(name, _)| name).chain([&name]);
+                let bytes = names.map(|name| name.len() + size_of::<(String, Savepoint)>()).sum();
+                if !self.savepoint_memory.try_hold(bytes) {
+                    return Err(exhausted().into());
                 }
                 self.savepoints.push((name, txn.savepoint()?));
                 Reply::Done(v1::TxnDone {})

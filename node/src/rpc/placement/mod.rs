@@ -21,7 +21,7 @@ use super::admin::protect::parse_span;
 use super::admission::{Admitted, not_serving};
 use super::driver::{DriverRouter, OnDriver, driver_status};
 use super::status::{error_status, system_status};
-use crate::auth::audit;
+use crate::auth::{Principal, audit};
 
 /// Number of hot ranges listed if the client sets no limit, and the highest limit that it may set.
 const HOT_RANGES_DEFAULT: usize = 10;
@@ -56,7 +56,13 @@ impl Placement for PlacementService {
             let ranges = on.handle.hot_ranges(limit, on.deadline).await.map_err(driver_status)?;
             Ok(v1::HotRangesResponse { ranges: ranges.into_iter().map(status::hot_range).collect() })
         };
-        self.driver.run(request, local, |channel, r| async move { self.client(channel).hot_ranges(r).await }).await
+        let principal = Principal::of(&request)?;
+        let remote = |channel, r| async move { self.client(channel).hot_ranges(r).await };
+        let mut response = self.driver.run(request, local, remote).await?;
+        if !principal.is_admin() {
+            response.get_mut().ranges.iter_mut().for_each(status::hide_row_values);
+        }
+        Ok(response)
     }
 
     async fn scatter(&self, request: Request<v1::ScatterRequest>) -> RpcResult<v1::ScatterResponse> {

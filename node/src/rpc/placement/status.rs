@@ -1,5 +1,6 @@
 //! Converts the driver's status and its hot ranges to messages.
 
+use flotilla_client::json::field::key_span;
 use flotilla_placement::{HotRange, RangeCounts, Status, Totals};
 use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::{Key, NodeId, SplitAdvice, milliseconds};
@@ -79,4 +80,10 @@ pub(crate) fn hot_range(range: HotRange) -> v1::HotRange {
         split: split.into(),
         key: key.map(Key::into_bytes),
     }
+}
+
+/// Removes the values of SQL rows from the keys of `range`, for a user outside `admin`.
+pub(crate) fn hide_row_values(range: &mut v1::HotRange) {
+    range.span = range.span.as_ref().map(|span| key_span(span).without_row_values().into());
+    range.key = range.key.take().map(|key| Key::new(key).without_row_values().into_bytes());
 }

@@ -11,12 +11,14 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_security::password::Password;
 use flotilla_system::auth::{Catalog, NAME_BYTES_MAX, TOKEN_LIFETIME};
+use flotilla_types::budget::Consumer;
 use flotilla_types::milliseconds;
 use parking_lot::Mutex;
 use tonic::Status;
 
 use super::hashing::HashingPool;
 use crate::auth::{Source, Throttle, audit};
+use crate::listener::remote_host;
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, retryable_status};
 
@@ -51,7 +53,9 @@ impl Logins {
         // Fails on a node that is not initialized or does not trust its clock.
         admission.router()?;
         self.check_throttle(&Source::new(remote.ip(), &user))?;
-        let reservation = self.pool.reserve()?;
+        // Successful logins are not throttled. The name is not verified yet, so a share is only for one host's clients.
+        let source = Consumer::user(&format!("{}/{user}", remote_host(remote.ip())), false);
+        let reservation = self.pool.reserve(&source)?;
         // A new password must work at once on every node, and an old one must not.
         let cache = admission.context.catalog();
         let _ = tokio::time::timeout(REFRESH_TIMEOUT.min(timeout / 2), cache.refresh()).await;

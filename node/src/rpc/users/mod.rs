@@ -14,6 +14,7 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, auth_server};
 use flotilla_security::password::{Password, Verifier};
 use flotilla_system::auth::{self, Access, Actor, Change, Grant, Membership, Role, SpanSet};
+use flotilla_types::budget::Consumer;
 use flotilla_types::keys;
 use tonic::{Request, Response, Status};
 
@@ -47,10 +48,15 @@ impl AuthService {
     }
 
     /// Derives the verifier of the new password that `request` contains, if any.
-    async fn verifier<M>(&self, request: &Request<M>, password: Option<&str>) -> Result<Option<Verifier>, Status> {
+    async fn verifier<M>(
+        &self,
+        request: &Request<M>,
+        consumer: &Consumer,
+        password: Option<&str>,
+    ) -> Result<Option<Verifier>, Status> {
         let Some(password) = password else { return Ok(None) };
         let password = parse_password(request, password)?;
-        self.hashing.reserve()?.run(move || Some(Verifier::new(&password))).await
+        self.hashing.reserve(consumer)?.run(move || Some(Verifier::new(&password))).await
     }
 
     /// Commits `change` and puts it into effect on this node.
@@ -96,7 +102,7 @@ impl AuthService {
         audit::describe(request, &change);
         let admitted = self.admission.admit_admin(request)?;
         if let Change::Create { password, .. } | Change::SetPassword { password, .. } = &mut change {
-            *password = self.verifier(request, text).await?;
+            *password = self.verifier(request, &admitted.principal.consumer(), text).await?;
         }
         self.apply(admitted, request_id, change).await
     }
@@ -190,7 +196,8 @@ impl auth_server::Auth for AuthService {
         // The token names the password that was proved, which must still be the current one when the change commits.
         let claims = self.admission.context.catalog().current().verify_token(&login.token, SystemTime::now());
         let claims = claims.map_err(|error| error_status(Reason::Unauthenticated, &error.to_string()))?;
-        let change = Change::SetPassword { user, password: self.verifier(&request, Some(password)).await? };
+        let password = self.verifier(&request, &admitted.principal.consumer(), Some(password)).await?;
+        let change = Change::SetPassword { user, password };
         audit::describe(&request, &change);
         let actor = Actor { user: &claims.user, generation: Some(claims.generation) };
         self.apply_as(actor, &admitted, request_id.as_ref(), change).await

@@ -4,24 +4,35 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use flotilla_range::event::CallerId;
+use flotilla_types::budget::Reservation;
 use flotilla_types::{RangeError, RangeId, RangeReply};
 use slab::Slab;
 use tokio::sync::oneshot;
 
+use crate::store::range_memory::ResultOwner;
+
 pub(crate) type RangeResult = Result<RangeReply, RangeError>;
 
-/// The response channels of in-flight requests, indexed by [`CallerId`].
+/// A request in flight.
+pub(crate) struct Caller {
+    pub(crate) sender: oneshot::Sender<RangeResult>,
+    pub(crate) owner: ResultOwner,
+    /// Covers the request, unless that is small.
+    pub(crate) _memory: Option<Reservation>,
+}
+
+/// The callers of in-flight requests, indexed by [`CallerId`].
 #[derive(Default)]
-pub(crate) struct Callers(Slab<oneshot::Sender<RangeResult>>);
+pub(crate) struct Callers(Slab<Caller>);
 
 impl Callers {
     /// Registers a caller. The returned id is unique until it is removed.
-    pub(crate) fn insert(&mut self, sender: oneshot::Sender<RangeResult>) -> CallerId {
-        CallerId(self.0.insert(sender) as u64)
+    pub(crate) fn insert(&mut self, caller: Caller) -> CallerId {
+        CallerId(self.0.insert(caller) as u64)
     }
 
-    /// Removes a caller and returns its response channel. The id may be reused afterwards.
-    pub(crate) fn remove(&mut self, caller: CallerId) -> Option<oneshot::Sender<RangeResult>> {
+    /// Removes a caller and returns it. The id may be reused afterwards.
+    pub(crate) fn remove(&mut self, caller: CallerId) -> Option<Caller> {
         self.0.try_remove(caller.0 as usize)
     }
 }
@@ -49,13 +60,11 @@ mod tests {
     #[test]
     fn caller_id_is_unique_until_removed() {
         let mut callers = Callers::default();
-        let (sender, _first) = oneshot::channel();
-        let (other, _second) = oneshot::channel();
-        let (a, b) = (callers.insert(sender), callers.insert(other));
+        let caller = || Caller { sender: oneshot::channel().0, owner: ResultOwner::default(), _memory: None };
+        let (a, b) = (callers.insert(caller()), callers.insert(caller()));
         assert_ne!(a, b);
         assert!(callers.remove(a).is_some());
         assert!(callers.remove(a).is_none(), "the caller was already removed");
-        let (again, _third) = oneshot::channel();
-        assert_eq!(callers.insert(again), a, "ids are reused");
+        assert_eq!(callers.insert(caller()), a, "ids are reused");
     }
 }

@@ -33,7 +33,7 @@ use metrics::{Counter, Histogram};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::callers::{Callers, RangeResult, WriteSample};
+use super::callers::{Caller, Callers, RangeResult, WriteSample};
 use super::leaderless::{Leaderless, LeaderlessTracker};
 use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
 use super::responses::ResponseDispatcher;
@@ -42,6 +42,7 @@ use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::liveness::LivenessMailbox;
 use crate::store::metrics::RaftStoreMetrics;
+use crate::store::range_memory::{RangeMemory, ResultOwner};
 use crate::store::workers::background::Background;
 use crate::store::workers::flush_marks::FlushMarks;
 use crate::store::workers::flusher::FlushRequests;
@@ -83,6 +84,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) leaderless: Arc<Mutex<Leaderless>>,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: RaftStoreMetrics,
+    pub(crate) memory: RangeMemory,
     pub(crate) responses: ResponseDispatcher,
 }
 
@@ -221,7 +223,7 @@ impl RaftStoreLoop {
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
         for queued in batch.requests.drain(..) {
-            events.push(self.admit(queued, started, state));
+            events.extend(self.admit(queued, started, state));
         }
         for query in batch.queries.drain(..) {
             if let Some(drained) = self.handle_query(query, state) {
@@ -275,13 +277,21 @@ impl RaftStoreLoop {
         }
     }
 
-    fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Event {
+    /// Returns the event for a request, or rejects the request if its user has no memory for it.
+    fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Option<Event> {
         let QueuedRequest { mut request, gateway, sender, queued_at } = queued;
+        let memory = match self.memory.reserve_request(&request) {
+            Ok(memory) => memory,
+            Err(error) => {
+                let _ = sender.send(Err(error));
+                return None;
+            }
+        };
         let waited = now.saturating_duration_since(queued_at);
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
-        let caller = state.callers.insert(sender);
+        let caller = state.callers.insert(Caller { sender, owner: ResultOwner::of(&request), _memory: memory });
         if is_write && state.sample.is_none() {
             let range = request.range;
             state.sample = Some(WriteSample {
@@ -293,7 +303,7 @@ impl RaftStoreLoop {
                 durable: Arc::default(),
             });
         }
-        Event::Request { caller, gateway, request }
+        Some(Event::Request { caller, gateway, request })
     }
 
     /// Responds to a read-only query, or records that its caller waits. For a drain, returns its response channel
@@ -428,7 +438,9 @@ impl RaftStoreLoop {
                 self.metrics.quorum.record(durable.elapsed());
                 self.metrics.write.record(sample.queued_at.elapsed());
             }
-            responses.extend(state.callers.remove(caller).map(|sender| (sender, result)));
+            if let Some(Caller { sender, owner, .. }) = state.callers.remove(caller) {
+                responses.push((sender, result.and_then(|reply| self.memory.charge_result(owner, reply))));
+            }
         }
         self.responses.dispatch(responses);
     }

@@ -8,10 +8,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flotilla_system::SystemError;
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{Key, KeySpan, Row, Timestamp};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::manifest::IndexFile;
 use super::{BackupId, Collection, DataFile, Version};
 use crate::Result;
 
@@ -21,6 +24,10 @@ const READ_AHEAD: usize = 2;
 pub(crate) const MERGE_BYTES: usize = 16 << 20;
 /// The memory of a row besides its key and value, in bytes.
 const ROW_OVERHEAD: usize = 128;
+/// The memory of a file's entry besides its path and keys, including the copies that readers make of it, in bytes.
+const FILE_OVERHEAD: usize = 4 * size_of::<DataFile>();
+/// The memory that is assumed for a row that a restore interprets, as a multiple of its size. That covers its decoding.
+const DECODED_FACTOR: usize = 3;
 
 /// The data that a chain of backups holds for one timestamp.
 pub(crate) struct BackupView {
@@ -33,18 +40,42 @@ pub(crate) struct BackupView {
     pub(crate) cluster: String,
     /// The time as of which the view shows the rows.
     pub(crate) at: Timestamp,
+    /// Covers `files`, and what has been passed to [`Self::hold`].
+    memory: Reservation,
 }
 
 impl BackupView {
-    /// Reads the indexes of the chain that ends with backup `id`, which must cover `at`.
-    pub(crate) async fn open(collection: Collection, id: BackupId, at: Timestamp) -> Result<Self> {
-        let (chain, mut files) = (collection.chain(id).await?, Vec::new());
-        for manifest in &chain {
-            files.extend(collection.index(manifest).await?.into_data_files());
-        }
-        files.sort_by(|a, b| a.keys.cmp(&b.keys));
+    /// Reads the indexes of the chain that ends with backup `id`, which must cover `at`. Their memory is taken from
+    /// `budget`.
+    pub(crate) async fn open(collection: Collection, id: BackupId, at: Timestamp, budget: &Budget) -> Result<Self> {
+        let (chain, memory) = (collection.chain(id).await?, budget.share(&Consumer::Node).reservation());
         let cluster = chain.last().map(|manifest| manifest.cluster.clone()).unwrap_or_default();
-        Ok(Self { collection, files, backups: chain.len(), cluster, at })
+        let mut view = Self { collection, files: Vec::new(), backups: chain.len(), cluster, at, memory };
+        for manifest in chain {
+            let mut next = manifest.index;
+            while let Some(index) = next {
+                let IndexFile { previous, entries } = view.collection.index_file(&index).await?;
+                for data in entries.into_iter().filter_map(|entry| entry.data) {
+                    let key_bytes = data.keys.start.as_bytes().len() + data.keys.end.as_bytes().len();
+                    view.hold(FILE_OVERHEAD + 3 * data.file.path.len() + key_bytes)?;
+                    view.files.push(data);
+                }
+                next = previous;
+            }
+        }
+        view.files.sort_by(|a, b| a.keys.cmp(&b.keys));
+        Ok(view)
+    }
+
+    /// Reserves `bytes` more for as long as the view exists. Fails if the node's restores have too little memory.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<()> {
+        self.memory.try_grow(bytes).map_err(|_| {
+            SystemError::Rejected(format!(
+                "the backup's list of files, SQL catalog and session keys need more than the {} of memory that this \
+                 node has for them: wait for other restores to end, or raise --memory on the nodes",
+                bytesize::ByteSize(self.memory.amount() as u64)
+            ))
+        })
     }
 
     /// Returns a reader of the rows in `span`, which holds at most `bytes_max` of them, or one.
@@ -63,10 +94,11 @@ impl BackupView {
         RowReader::new(Box::new(open), span, self.at, bytes_max)
     }
 
-    /// Returns all rows of a span that fits in memory.
-    pub(crate) async fn rows(&self, span: KeySpan) -> Result<Vec<Row>> {
+    /// Returns all rows of a span, and reserves their memory with [`Self::hold`].
+    pub(crate) async fn rows(&mut self, span: KeySpan) -> Result<Vec<Row>> {
         let (mut reader, mut rows) = (self.reader(span, MERGE_BYTES), Vec::new());
         while let Some(row) = reader.next().await? {
+            self.hold(DECODED_FACTOR * row_bytes(&row.key, Some(&row.value)))?;
             rows.push(row);
         }
         Ok(rows)

@@ -280,10 +280,14 @@ impl Collection {
         )))
     }
 
+    async fn index_file(&self, file: &FileRef) -> Result<IndexFile> {
+        self.decode_json(&file.path, &self.read_checked(file).await?)
+    }
+
     pub(crate) async fn index(&self, manifest: &Manifest) -> Result<Index> {
         let (mut index, mut next) = (Index::default(), manifest.index.clone());
         while let Some(file) = next {
-            let IndexFile { previous, entries } = self.decode_json(&file.path, &self.read_checked(&file).await?)?;
+            let IndexFile { previous, entries } = self.index_file(&file).await?;
             index.entries.extend(entries);
             index.index_files.push(file);
             next = previous;
@@ -387,8 +391,17 @@ impl Collection {
             // A damaged file is replaced.
             _ => {}
         }
-        let latest = Latest { collection: manifest.collection.clone(), backup: Some(manifest.id) };
-        self.write(LATEST.to_owned(), to_json(&latest)).await.map(drop)
+        // The storage has no compare-and-swap, so a delayed write can still replace that of a later backup. That
+        // backup's manifest exists by then, and the listing finds it.
+        let mut newest = manifest.id;
+        loop {
+            let latest = Latest { collection: manifest.collection.clone(), backup: Some(newest) };
+            self.write(LATEST.to_owned(), to_json(&latest)).await?;
+            match self.ids().await?.pop_last() {
+                Some(later) if later > newest => newest = later,
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Deletes a backup. The manifest goes last, so that an interrupted deletion is found and repeated.

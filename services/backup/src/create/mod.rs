@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use flotilla_kv::KvError;
 use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
+use flotilla_system::repair::{REPAIR_SERVICES, REPAIR_SQL};
 use flotilla_system::{SystemError, nodes};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt};
@@ -33,6 +34,7 @@ use crate::{BackupId, Manifest, Result, access, loading, schedule};
 const PROTECTION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A restore merges one file of each backup of the chain at a time, and reads them repeatedly if they do not fit.
 const INCREMENTALS_MAX: u32 = 100;
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
@@ -84,6 +86,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
             (collection, unchecked, checkpoint)
         }
         None => {
+            wait_for_repairs(env, context).await?;
             let is_incremental = mode == BackupMode::Incremental;
             let (collection, unchecked) = access::open_for_writing(env, &location, is_incremental).await?;
             loading::remove_abandoned(env, context).await?;
@@ -114,6 +117,23 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
     }
     protection::release_for_job(env, context).await?;
     context.update(JobUpdate::default().progress(1.0, status.join("; ")).finish()).await
+}
+
+/// Waits for the repairs after a recovery from a lost quorum. A backup from before their end would hold indexes that
+/// disagree with their tables, and no restore would correct them. The waiting job can be paused or cancelled.
+async fn wait_for_repairs(env: &Environment, context: &JobContext) -> Result<()> {
+    let mut reported = None;
+    loop {
+        let jobs = context.jobs().unfinished(env.deadline()).await?;
+        let Some(repair) = jobs.iter().find(|job| [REPAIR_SERVICES, REPAIR_SQL].contains(&job.kind.as_str())) else {
+            return Ok(());
+        };
+        if reported.replace(repair.id) != Some(repair.id) {
+            let status = format!("waiting for job {}, which repairs the data after a recovery", repair.id);
+            context.update(JobUpdate::default().progress(0.0, status)).await?;
+        }
+        env.router.clock().sleep(REPAIR_POLL_INTERVAL).await;
+    }
 }
 
 /// Chooses the kind of backup and its timestamps, and protects its start. Returns a manifest without files.

@@ -4,6 +4,7 @@
 //! splits its range ahead of its writes, so no range outgrows the size limit. Writing a row twice is harmless.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,6 +57,38 @@ struct Batch {
     last_source: Key,
 }
 
+/// The versions that belonged to sessions. Sessions are not restored, so nothing would ever delete these keys.
+///
+/// Only a hash of each key is kept, because users decide how many long keys there are. Two keys can be confused only if
+/// they were written at the same timestamp.
+#[derive(Default)]
+pub(super) struct EphemeralVersions(BTreeSet<(Timestamp, u64)>);
+
+impl EphemeralVersions {
+    /// The memory of one version, including the unused space in the set's nodes, in bytes.
+    const VERSION_BYTES: usize = 48;
+
+    pub(super) async fn read(view: &mut BackupView) -> Result<Self> {
+        let mut reader = view.reader(flotilla_coordination::ownership_span(), MERGE_BYTES);
+        let mut versions = BTreeSet::new();
+        while let Some(row) = reader.next().await? {
+            if let Some((key, at)) = flotilla_coordination::owned_version(&row).filter(|(key, _)| *key >= keys::USER) {
+                view.hold(Self::VERSION_BYTES)?;
+                versions.insert((at, key_hash(&key)));
+            }
+        }
+        Ok(Self(versions))
+    }
+
+    fn contains(&self, (key, at): &(Key, Timestamp)) -> bool {
+        !self.0.is_empty() && self.0.contains(&(*at, key_hash(key)))
+    }
+}
+
+fn key_hash(key: &Key) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(key)
+}
+
 /// Loads the rows of one restore.
 pub(super) struct Loader<'a> {
     pub(super) env: &'a Environment,
@@ -65,8 +98,7 @@ pub(super) struct Loader<'a> {
     pub(super) view: &'a BackupView,
     pub(super) plan: &'a Plan,
     pub(super) throttle: &'a Throttle<'a>,
-    /// The versions that belonged to sessions. Sessions are not restored, so nothing would ever delete these keys.
-    pub(super) ephemeral_versions: &'a BTreeSet<(Key, Timestamp)>,
+    pub(super) ephemeral_versions: &'a EphemeralVersions,
 }
 
 impl Loader<'_> {

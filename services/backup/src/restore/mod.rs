@@ -13,7 +13,6 @@ mod destination;
 mod load;
 mod plan;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,14 +22,14 @@ use flotilla_system::events::Event;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate, counted};
 use flotilla_system::repair::{Finding, Step};
 use flotilla_system::{SystemError, auth, policies, records};
-use flotilla_types::{Key, KeySpan, Timestamp, keys, rounded};
+use flotilla_types::{KeySpan, Timestamp, rounded};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::destination::Destination;
-use self::load::Loader;
+use self::load::{EphemeralVersions, Loader};
 use self::plan::Plan;
 use crate::abandoned::release_abandoned_ranges;
 use crate::collection::{BackupView, format_time};
@@ -119,7 +118,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
                 collection.check_unmixed().await?;
                 wait_for_clock(env, context, work.backup.timestamp()).await?;
             }
-            let view = BackupView::open(collection, work.backup, work.as_of).await?;
+            let view = BackupView::open(collection, work.backup, work.as_of, &env.metadata).await?;
             Restore::prepare(env, context, view, &work.target, stored).await?.run().await?
         }
     };
@@ -194,14 +193,14 @@ struct Metadata {
     users: Option<Bytes>,
     policies: Option<PolicySet>,
     /// The versions that coordination sessions owned. The restore skips them.
-    ephemeral_versions: BTreeSet<(Key, Timestamp)>,
+    ephemeral_versions: EphemeralVersions,
     /// The spans that another restore was loading.
     incomplete_spans: Vec<KeySpan>,
 }
 
 impl Metadata {
     /// Reads only the records that `target` needs, so that damage elsewhere in the backup does not matter.
-    async fn read(env: &Environment, view: &BackupView, target: &RestoreTarget) -> Result<Self> {
+    async fn read(env: &Environment, view: &mut BackupView, target: &RestoreTarget) -> Result<Self> {
         let (mut metadata, is_cluster) = (Self::default(), *target == RestoreTarget::Cluster);
         let table = if let RestoreTarget::Table(table) = target { Some(table.clone()) } else { None };
         if is_cluster {
@@ -209,9 +208,7 @@ impl Metadata {
         }
         if table.is_none() {
             metadata.incomplete_spans = loading::incomplete_spans(view).await?;
-            let rows = view.rows(flotilla_coordination::ownership_span()).await?;
-            let versions = rows.iter().filter_map(flotilla_coordination::owned_version);
-            metadata.ephemeral_versions = versions.filter(|(key, _)| *key >= keys::USER).collect();
+            metadata.ephemeral_versions = EphemeralVersions::read(view).await?;
         }
         if is_cluster || table.is_some() {
             let own_as_of = (table.is_some() && view.cluster == env.cluster).then_some(view.at);
@@ -246,7 +243,7 @@ impl<'a> Restore<'a> {
     ) -> Result<Self> {
         let throttle = Throttle::new(env).await?;
         let workers = env.workers.take(context, throttle.settings().backup_concurrency as usize).await?;
-        let metadata = Metadata::read(env, &view, target).await?;
+        let metadata = Metadata::read(env, &mut view, target).await?;
         let first_sql_id = match (&stored, &metadata.sql) {
             (Some(stored), _) => stored.first_sql_id,
             (None, Some(source)) => Some(env.sql.reserve(source, env.deadline()).await?),

@@ -43,7 +43,7 @@ impl Coordinator {
     }
 
     /// Deletes keys, each given with its row in the list, in one transaction unless their values are very large.
-    async fn delete_owned_keys(&self, mut keys: &[(Key, Row)], deadline: Duration) -> Result<()> {
+    pub(super) async fn delete_owned_keys(&self, mut keys: &[(Key, Row)], deadline: Duration) -> Result<()> {
         let mut count = keys.len();
         while !keys.is_empty() {
             let (batch, rest) = keys.split_at(count.min(keys.len()));

@@ -17,8 +17,10 @@ use crate::SystemError;
 use crate::events::Event;
 use crate::records::Transaction;
 
-/// `node` is the subject of node certificates, and SQL uses `public` for "everybody".
-const RESERVED_NAMES: [&str; 2] = ["node", "public"];
+/// `node` is the subject of node certificates. SQL uses `public` for "everybody", and `none` in `SET ROLE`.
+const RESERVED_NAMES: [&str; 3] = ["node", "none", "public"];
+/// The prefix of PostgreSQL's predefined roles. A role such as `pg_read_all_data` would not do what its name says.
+const RESERVED_PREFIX: &str = "pg_";
 /// Number of changes whose request IDs are remembered.
 const REQUESTS_MAX: usize = 256;
 
@@ -369,7 +371,7 @@ const fn noun(login: bool) -> &'static str {
 /// them to lower case.
 fn check_name(name: &str) -> Result<(), SystemError> {
     flotilla_security::name::check_name(name).map_err(SystemError::Invalid)?;
-    if RESERVED_NAMES.contains(&name) {
+    if RESERVED_NAMES.contains(&name) || name.starts_with(RESERVED_PREFIX) {
         return Err(SystemError::Invalid(format!("the name {name} is reserved: choose another one")));
     }
     Ok(())

@@ -102,6 +102,8 @@ fn impossible_changes_are_rejected() {
         (create("", true, &[]), "not a valid name"),
         (create(&"a".repeat(NAME_BYTES_MAX + 1), true, &[]), "not a valid name"),
         (create("node", true, &[]), "reserved"),
+        (create("none", true, &[]), "reserved"),
+        (create("pg_monitor", false, &[]), "reserved"),
         (create("bob", true, &["nobody"]), "role \"nobody\" does not exist"),
         (create("bob", true, &[ROOT]), "root is a user, not a role"),
         (remove(ROOT, true), "built in"),

@@ -113,6 +113,7 @@ pub struct NewJob {
     kind: String,
     description: String,
     payload: Value,
+    user: Option<String>,
 }
 
 impl NewJob {
@@ -121,7 +122,13 @@ impl NewJob {
     /// # Errors
     /// Returns `Invalid` if `payload` has no JSON representation.
     pub fn new(kind: &str, description: impl Into<String>, payload: &impl Serialize) -> Result<Self, SystemError> {
-        Ok(Self { kind: kind.to_owned(), description: description.into(), payload: to_json(payload)? })
+        Ok(Self { kind: kind.to_owned(), description: description.into(), payload: to_json(payload)?, user: None })
+    }
+
+    /// Sets [`Job::user`].
+    #[must_use]
+    pub fn charged_to(self, user: Option<&str>) -> Self {
+        Self { user: user.map(str::to_owned), ..self }
     }
 }
 
@@ -140,6 +147,9 @@ pub struct Job {
     pub description: String,
     /// The job's arguments, which never change.
     pub payload: Value,
+    /// The user against whose share of each node's running jobs this one counts. `None` for an administrator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// The current state.
     pub state: JobState,
     /// The point from which the job continues after an interruption.
@@ -179,6 +189,7 @@ impl Job {
             kind: new.kind,
             description: new.description,
             payload: new.payload,
+            user: new.user,
             state: JobState::Pending,
             checkpoint: None,
             progress: Progress::default(),

@@ -32,4 +32,4 @@ pub use self::context::{JobContext, JobKind, JobUpdate};
 pub use self::job::{Control, Job, JobId, JobState, Lease, NewJob, Progress, counted};
 pub use self::runner::{JobRunner, RunnerConfig};
 pub use self::store::Jobs;
-pub(crate) use self::store::unfinished_job;
+pub(crate) use self::store::{find_job, unfinished_job};

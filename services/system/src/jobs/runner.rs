@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::Backoff;
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::nanoseconds;
 use futures::future::select;
 use futures::{FutureExt, StreamExt, stream};
@@ -30,7 +30,7 @@ pub struct RunnerConfig {
     /// How often the node looks for jobs to adopt, and checks whether its own have been paused or cancelled.
     pub poll_interval: Duration,
     /// The maximum number of jobs of each kind that the node runs at a time. Must not be zero. With a limit for all
-    /// kinds together, long index builds could keep a drain from starting.
+    /// kinds together, long index builds could keep a drain from starting. A [`Job::user`] gets a share of it.
     pub running_max: usize,
     /// The number of [`Job::failed_owners`] at which this node pauses a job instead of adopting it. A job that crashes
     /// its node would otherwise crash every node in turn, for ever. The limit is three times as high for a job that
@@ -59,7 +59,23 @@ pub struct JobRunner {
 struct RegisteredKind {
     code: Box<dyn JobKind>,
     /// The number of jobs of this kind that the runner has adopted and still runs. Only the runner's task uses it.
-    running: AtomicUsize,
+    running: Budget,
+}
+
+impl RegisteredKind {
+    /// Counts `job` as running, unless that would exceed the limit or its user's share. A user can make jobs wait for
+    /// an open transaction, and could otherwise keep all other jobs of the kind from starting.
+    fn reserve(&self, job: &Job) -> Option<Reservation> {
+        if self.running.used() >= self.running.limit() {
+            return None;
+        }
+        if let Some(user) = &job.user {
+            return self.running.share(&Consumer::user(user, false)).try_reserve(1).ok();
+        }
+        let mut slot = self.running.share(&Consumer::Node).reservation();
+        slot.resize(1);
+        Some(slot)
+    }
 }
 
 impl JobRunner {
@@ -74,7 +90,7 @@ impl JobRunner {
     pub fn register(&mut self, name: &'static str, kind: impl JobKind) {
         // An alert on the increase of a counter would miss the first event of a series that did not exist before.
         metrics::counter!("flotilla_jobs_finished_total", "kind" => name, "state" => "failed").increment(0);
-        let kind = RegisteredKind { code: Box::new(kind), running: AtomicUsize::new(0) };
+        let kind = RegisteredKind { code: Box::new(kind), running: Budget::new(self.config.running_max) };
         assert!(self.kinds.insert(name, kind).is_none(), "job kind {name} is registered twice");
     }
 
@@ -83,7 +99,7 @@ impl JobRunner {
         let runner = &self;
         // `adopt_any` limits the concurrency, so no job is adopted that cannot start.
         let adopted = stream::repeat(()).then(|()| runner.next_job());
-        adopted.for_each_concurrent(None, |job| runner.execute(job)).await;
+        adopted.for_each_concurrent(None, |(job, slot)| runner.execute(job, slot)).await;
     }
 
     fn now(&self) -> u64 {
@@ -99,10 +115,10 @@ impl JobRunner {
     }
 
     /// Waits until this node has adopted a job.
-    async fn next_job(&self) -> Job {
+    async fn next_job(&self) -> (Job, Reservation) {
         loop {
             match self.adopt_any().await {
-                Ok(Some(job)) => return job,
+                Ok(Some(adopted)) => return adopted,
                 Ok(None) => {}
                 Err(error) if error.is_transient() => tracing::debug!(%error, "cannot look for jobs; retrying"),
                 Err(error) => tracing::error!(%error, "cannot look for jobs"),
@@ -113,7 +129,7 @@ impl JobRunner {
 
     /// Adopts the oldest job that needs an owner and whose kind is below its limit. Starts no transaction if there is
     /// none.
-    async fn adopt_any(&self) -> Result<Option<Job>, SystemError> {
+    async fn adopt_any(&self) -> Result<Option<(Job, Reservation)>, SystemError> {
         let paused = metrics::gauge!("flotilla_jobs_paused_after_failures");
         if !self.jobs.runner.is_adopting() {
             paused.set(0.0);
@@ -124,13 +140,12 @@ impl JobRunner {
         self.correct_failed_owners(&jobs).await?;
         for job in jobs {
             if let Some(kind) = self.kinds.get(job.kind.as_str())
-                && kind.running.load(Ordering::Relaxed) < self.config.running_max
                 && job.is_adoptable(self.now())
+                && let Some(slot) = kind.reserve(&job)
                 && let Some(job) = self.adopt(job.id).await?
             {
-                kind.running.fetch_add(1, Ordering::Relaxed);
                 self.jobs.runner.adoptions.lock().insert((job.id, job.epoch));
-                return Ok(Some(job));
+                return Ok(Some((job, slot)));
             }
         }
         Ok(None)
@@ -181,9 +196,9 @@ impl JobRunner {
     }
 
     /// Runs an adopted job until it finishes, is paused, or is lost to another node.
-    async fn execute(&self, job: Job) {
+    async fn execute(&self, job: Job, slot: Reservation) {
         let span = tracing::info_span!("job", id = job.id.0, kind = job.kind);
-        let (kind, _running) = (&self.kinds[job.kind.as_str()], RunningGauge::increment());
+        let _running = RunningGauge::increment();
         let run = async {
             tracing::info!(epoch = job.epoch, state = job.state.as_str(), "adopted a job");
             match self.run_while_owned(job).await {
@@ -192,7 +207,9 @@ impl JobRunner {
             }
         };
         run.instrument(span).await;
-        if kind.running.fetch_sub(1, Ordering::Relaxed) == self.config.running_max {
+        let was_at_limit = slot.share().available_within(usize::MAX) == 0;
+        drop(slot);
+        if was_at_limit {
             self.jobs.runner.notify();
         }
     }

@@ -150,13 +150,7 @@ impl Jobs {
     /// # Errors
     /// Returns `JobNotFound` if there is no such job.
     pub async fn get(&self, id: JobId, deadline: Duration) -> Result<Job, SystemError> {
-        // Read in the direction in which records move, so that a job that finishes meanwhile is not missed.
-        match unfinished_job(&self.router, id, deadline).await? {
-            Some(job) => Ok(job),
-            None => {
-                records::get(&self.router, &id.key(FINISHED), deadline).await?.ok_or(SystemError::JobNotFound(id.0))
-            }
-        }
+        find_job(&self.router, id, deadline).await?.ok_or(SystemError::JobNotFound(id.0))
     }
 
     /// Returns the unfinished jobs in order of id. This writes nothing and does not wake the system range.
@@ -282,6 +276,15 @@ impl Jobs {
         let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
         let event = Event::new(format!("job.{verb}"), format!("job {} ({}) {verb}{reason}", job.id, job.description));
         self.events.append(txn, Event { job: Some(job.id.0), ..event }).await
+    }
+}
+
+/// Reads a job, unless it does not exist.
+pub(crate) async fn find_job(router: &Router, id: JobId, deadline: Duration) -> Result<Option<Job>, SystemError> {
+    // Read in the direction in which records move, so that a job that finishes meanwhile is not missed.
+    match unfinished_job(router, id, deadline).await? {
+        Some(job) => Ok(Some(job)),
+        None => records::get(router, &id.key(FINISHED), deadline).await,
     }
 }
 

@@ -32,4 +32,4 @@ mod transitions;
 pub use self::jobs::register_jobs;
 pub use self::progress::{DriverProgress, Remaining, some_ranges};
 pub use self::record::{Memberships, read};
-pub use self::transitions::{Check, NodeChange, Nodes, check_known, last_recovery};
+pub use self::transitions::{Check, NodeChange, Nodes, check_known, last_recovery, tables_repaired_at};

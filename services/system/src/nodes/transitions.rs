@@ -8,7 +8,7 @@ use flotilla_placement::{
     ClusterSnapshot, Config, Member, Membership, StoreState, check_decommission, ranges_without_other_leader,
     ranges_without_quorum,
 };
-use flotilla_types::{Key, KeySpan, RangeId, StoreId};
+use flotilla_types::{Key, KeySpan, RangeId, StoreId, Timestamp};
 
 use super::jobs::{DECOMMISSION, DRAIN, Payload};
 use super::progress::some_ranges;
@@ -311,6 +311,25 @@ pub fn check_known(members: &[Member], stores: &BTreeSet<StoreId>) -> Result<(),
 /// Fails if the system range is unavailable or a record is corrupt.
 pub async fn last_recovery(router: &Router, deadline: Duration) -> Result<Option<u64>, SystemError> {
     Ok(records::scan(router, KeySpan::prefix(recovery_key("")), deadline).await?.into_iter().max())
+}
+
+/// Returns the time above which SQL indexes agree with their tables again after a recovery from a lost quorum, zero if
+/// no recovery has affected them, or `None` until their repair has ended. `plan` is the id of a recovery plan that the
+/// caller's store has applied, and that may not be recorded yet.
+///
+/// # Errors
+/// Fails if the system range is unavailable or a record is corrupt.
+pub async fn tables_repaired_at(
+    router: &Router,
+    plan: Option<&str>,
+    deadline: Duration,
+) -> Result<Option<Timestamp>, SystemError> {
+    if let Some(plan) = plan
+        && records::get::<u64>(router, &recovery_key(plan), deadline).await?.is_none()
+    {
+        return Ok(None);
+    }
+    repair::tables_repaired_at(router, deadline).await
 }
 
 /// Returns the key of the record that holds the time at which a recovery was completed.

@@ -70,7 +70,7 @@ settings! {
     /// How often the replicas of each range are compared by checksum. 0s disables the checks.
     "consistency_check.interval" => consistency_check_interval: Duration = days(1), Some(Duration::ZERO..=days(365));
 
-    /// The number of events above which the oldest are deleted from the event log.
+    /// The number of events above which the oldest ones of the most frequent kinds are deleted from the event log.
     "events.max_count" => events_max_count: u32 = 20_000, Some(100..=100_000);
 
     /// How long an event stays in the event log.

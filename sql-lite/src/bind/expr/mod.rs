@@ -66,7 +66,7 @@ impl Binder<'_> {
     }
 
     fn exprs(&mut self, nodes: &[Node]) -> Result<Vec<Expr>> {
-        nodes.iter().map(|node| self.expr(ast::content(node)?)).collect()
+        self.items(nodes, |binder, node| binder.expr(ast::content(node)?))
     }
 
     fn dispatch(&mut self, node: &NodeEnum) -> Result<Expr> {

@@ -108,7 +108,7 @@ impl Binder<'_> {
     /// Binds `IN`, for which `name` is `=`, or `NOT IN`, for which it is `<>`.
     fn in_list(&mut self, name: &str, left: Operand, list: &[Node]) -> Result<Expr> {
         let op = comparison(name).ok_or_else(ast::malformed)?;
-        let mut items = list.iter().map(|item| self.operand(ast::content(item)?)).collect::<Result<Vec<_>>>()?;
+        let mut items = self.items(list, |binder, item| binder.operand(ast::content(item)?))?;
         if items.len() == 1 {
             return self.apply(name, left, items.remove(0));
         }
@@ -118,7 +118,7 @@ impl Binder<'_> {
             let items = items.into_iter().map(|item| self.operand_value(item)).collect::<Result<_>>()?;
             let items = self.coerce_all(items, common, CastContext::Implicit)?;
             let items = self.coerce_all(items, item_type, CastContext::Implicit)?;
-            let array = Expr::new(ExprKind::Array(items), item_type.array());
+            let array = list_array(items, item_type.array());
             let left = self.coerce(left, left_type, CastContext::Implicit)?;
             return Ok(quantified(QuantifiedOp::Compare(op), op == Comparison::NotEqual, left, array));
         }
@@ -152,6 +152,19 @@ impl Binder<'_> {
 
 fn quantified(op: QuantifiedOp, all: bool, left: Expr, array: Expr) -> Expr {
     Expr::new(ExprKind::Quantified { op, all, left: Box::new(left), array: Box::new(array) }, Type::BOOL)
+}
+
+/// Returns the array for the items of an `IN` list. A long list of constants becomes one constant, which is smaller,
+/// and which the scans that use it can share.
+fn list_array(items: Vec<Expr>, ty: Type) -> Expr {
+    const CONSTANTS_MIN: usize = 1024;
+    let value = |item: &Expr| if let ExprKind::Constant(value) = &item.kind { Some(value.clone()) } else { None };
+    if items.len() >= CONSTANTS_MIN
+        && let Some(values) = items.iter().map(value).collect::<Option<Vec<_>>>()
+    {
+        return Expr::constant(Datum::array(values), ty);
+    }
+    Expr::new(ExprKind::Array(items), ty)
 }
 
 /// Returns the element type of the array that can replace an `IN` list. There is none if an item uses a column, or if

@@ -65,14 +65,14 @@ impl Binder<'_> {
     fn inserted_values(&mut self, destination: &Destination<'_>, lists: &[Node]) -> Result<(Plan, Vec<Var>)> {
         self.scope.enter();
         self.scope.current().clause = Clause::Scalar("VALUES");
-        let mut rows: Vec<Vec<Expr>> = Vec::with_capacity(lists.len());
-        for list in lists {
-            let values = self.value_list(&expect_node!(list, List)?.items)?;
-            if rows.first().is_some_and(|first| first.len() != values.len()) {
+        let mut width = None;
+        let rows = self.items(lists, |binder, list| {
+            let values = binder.value_list(&expect_node!(list, List)?.items)?;
+            if *width.get_or_insert(values.len()) != values.len() {
                 return Err(error!(SYNTAX_ERROR, "VALUES lists must all be the same length"));
             }
-            rows.push(self.inserted_row(destination, values)?);
-        }
+            binder.inserted_row(destination, values)
+        })?;
         self.scope.leave();
         let given = destination.positions.iter().take(rows.first().map_or(0, Vec::len));
         let columns = given.map(|position| &destination.target.table().columns[*position]);

@@ -62,8 +62,8 @@ impl Binder<'_> {
 
     pub(super) fn values(&mut self, lists: &[Node]) -> Result<(Plan, Vec<Column>)> {
         self.scope.current().clause = Clause::Scalar("VALUES");
-        let rows = lists.iter().map(|list| self.expr_list(&expect_node!(list, List)?.items, "VALUES lists"));
-        let rows = rows.collect::<Result<Vec<_>>>()?;
+        let rows =
+            self.items(lists, |binder, list| binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists"))?;
         let width = rows.first().map_or(0, Vec::len);
         if rows.iter().any(|row| row.len() != width) {
             return Err(error!(SYNTAX_ERROR, "VALUES lists must all be the same length"));

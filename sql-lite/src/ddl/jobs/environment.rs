@@ -1,14 +1,16 @@
 //! The environment in which a job evaluates the expressions of a table.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use flotilla_kv::Clock;
 use flotilla_system::auth;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
 use crate::catalog::TxnCatalog;
-use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, WorkMeter};
+use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, TIME_SLICE, Turns, WorkMeter};
 use crate::error::Result;
 use crate::introspection;
 use crate::schema::{Header, Oid};
@@ -21,29 +23,38 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
     let (snapshot, settings) = (catalog.snapshot(), Settings::default());
     let job = catalog.catalog().memory().begin_job(&table.owner);
     let memory = job.budget.for_statement(settings.statement_memory);
+    let (clock, turns) = (catalog.catalog().router().clock(), catalog.catalog().scheduler().turns(&table.owner));
+    let (work, slice_start) = (WorkMeter::new(Arc::clone(&turns)), Mutex::new(clock.mono()));
     // Index expressions are immutable, so they depend on no user, setting, time or random number. Those fields have
     // placeholder values.
     Environment {
         database: snapshot.get(table.parent).map_or(Oid::NONE, |schema| schema.header().parent),
         snapshot,
         later: None,
+        awaits_repair: false,
         user: auth::ROOT.into(),
         session_user: auth::ROOT.into(),
         roles: Arc::new(auth::Catalog::builtin()),
         settings: Arc::new(settings),
         transaction_time: 0,
         statement_time: 0,
-        clock: Arc::clone(catalog.catalog().router().clock()),
+        clock: Arc::clone(clock),
         rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
         memory: job.budget.clone(),
         statement_memory: memory,
-        session: Arc::new(JobSession(job)),
-        work: WorkMeter::default(),
+        session: Arc::new(JobSession { memory: job, clock: Arc::clone(clock), turns, slice_start }),
+        work,
     }
 }
 
-/// The session of a job, which has no state except for its memory.
-struct JobSession(Arc<JobMemory>);
+/// The session of a job, which only accounts for memory and CPU time.
+struct JobSession {
+    memory: Arc<JobMemory>,
+    clock: Arc<dyn Clock>,
+    turns: Arc<Turns>,
+    /// When the step began, or last released its thread, on the monotonic clock.
+    slice_start: Mutex<Duration>,
+}
 
 impl SessionState for JobSession {
     fn process_id(&self) -> i32 {
@@ -51,7 +62,12 @@ impl SessionState for JobSession {
     }
 
     fn check_canceled(&self) -> Result<()> {
-        self.0.check()
+        let slice_end = *self.slice_start.lock() + TIME_SLICE;
+        if self.clock.mono() >= slice_end {
+            self.turns.release_thread(&|| self.memory.check().is_err());
+            *self.slice_start.lock() = self.clock.mono();
+        }
+        self.memory.check()
     }
 
     fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {

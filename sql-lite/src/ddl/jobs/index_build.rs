@@ -14,6 +14,8 @@
 //! writers cannot add one, because they find its key taken.
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +23,9 @@ use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
 use flotilla_types::{Key, Strength, Wait};
-use futures::future::BoxFuture;
+use futures::FutureExt as _;
+use futures::channel::oneshot;
+use futures::future::{BoxFuture, Either, select};
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, Payload, begin, create, deadline, garbage, job_environment};
@@ -248,6 +252,24 @@ async fn retry<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> Result
     step().await
 }
 
+/// Runs `work` in a task of its own, which ends when the returned future is dropped. All jobs of a node share one task,
+/// so an index expression that is slow to evaluate there would keep the others from renewing their leases.
+async fn in_own_task<T: Send + 'static>(router: &Router, work: BoxFuture<'static, Result<T>>) -> Result<T> {
+    let (mut sender, receiver) = oneshot::channel();
+    router.tasks().spawn_detached(Box::pin(async move {
+        let work = pin!(AssertUnwindSafe(work).catch_unwind());
+        let result = match select(sender.cancellation(), work).await {
+            Either::Left(_) => return,
+            Either::Right((result, _)) => result,
+        };
+        drop(sender.send(result));
+    }));
+    match receiver.await {
+        Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
+        Err(oneshot::Canceled) => Err(error!(SYSTEM_ERROR, "the index build was stopped, because its node shuts down")),
+    }
+}
+
 /// Runs the transactions of a build, which are called steps. Each step is idempotent, and does nothing once the index
 /// is public or has been dropped.
 struct Build<'a> {
@@ -301,8 +323,10 @@ impl Build<'_> {
     async fn advance(&self, progress: &mut Progress) -> Result<f64> {
         for _ in 0..BATCHES_PER_CHECKPOINT {
             let (keys, next) = retry(|| self.list_rows(progress.resume.clone())).await?;
-            self.backfill(&keys).await?;
-            (progress.resume, progress.rows) = (next, progress.rows + keys.len() as u64);
+            let (catalog, router, work, rows) = (self.catalog.clone(), self.router.clone(), self.work, keys.len());
+            let backfill = async move { Build { catalog: &catalog, router: &router, work }.backfill(&keys).await };
+            in_own_task(self.router, Box::pin(backfill)).await?;
+            (progress.resume, progress.rows) = (next, progress.rows + rows as u64);
             if progress.resume.is_none() {
                 break;
             }
@@ -324,7 +348,12 @@ impl Build<'_> {
 
     /// Makes the index public if it is complete, and returns whether it was.
     async fn finish(&self) -> Result<bool> {
-        let is_complete = retry(|| self.is_complete()).await?;
+        let (catalog, router, work) = (self.catalog.clone(), self.router.clone(), self.work);
+        let check = async move {
+            let build = Build { catalog: &catalog, router: &router, work };
+            retry(|| build.is_complete()).await
+        };
+        let is_complete = in_own_task(self.router, Box::pin(check)).await?;
         if is_complete {
             retry(|| self.publish()).await?;
         }

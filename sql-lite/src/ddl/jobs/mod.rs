@@ -90,7 +90,8 @@ async fn create(
 ) -> Result<JobId> {
     let txn = context.txn();
     let marker = context.catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?;
-    let job = NewJob::new(kind, description, &Payload { marker, work })?;
+    let user = Some(&*context.env.session_user).filter(|user| !context.env.roles.is_admin(user));
+    let job = NewJob::new(kind, description, &Payload { marker, work })?.charged_to(user);
     let value = Some(Bytes::from_static(b"committed"));
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;
     txn.flush().await?;

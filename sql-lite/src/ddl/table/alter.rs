@@ -9,9 +9,8 @@ use pg_query::{Node, NodeEnum};
 
 use super::{column, constraint, index, rewrite};
 use crate::bind::{bind_standalone, bind_table, parse_stored};
-use crate::context::yield_now;
 use crate::ddl::drop::{self, Object};
-use crate::ddl::editor::{Editor, index_expressions};
+use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{names, privileges, sequence, view};
 use crate::error::{Result, SqlError, error};
@@ -19,7 +18,9 @@ use crate::functions::Volatility;
 use crate::introspection::{check_collation, resolve_type};
 use crate::parse::parse_expr;
 use crate::plan::{Expr, ExprKind, Var, to_stored};
-use crate::schema::{Column, ColumnDefault, ColumnId, Descriptor, KeyPart, Oid, StoredExpr, Table, quote_identifier};
+use crate::schema::{
+    Column, ColumnDefault, ColumnId, Descriptor, Index, KeyPart, Oid, StoredExpr, Table, quote_identifier,
+};
 use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTableStmt) -> Result<String> {
@@ -44,7 +45,7 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
             }
             _ => apply(editor, &editor.named_table(name)?, command).await?,
         }
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     Ok(tag)
 }
@@ -259,7 +260,7 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
     }
     let new = rebind_expressions(editor, &typed, &changed)?;
     rewrites |=
-        old.indexes.iter().flat_map(index_expressions).flat_map(StoredExpr::columns).any(|id| changed.contains(&id));
+        old.indexes.iter().flat_map(Index::expressions).flat_map(StoredExpr::columns).any(|id| changed.contains(&id));
     if rewrites {
         rewrite::rewrite(editor, old, new, &conversions).await?;
     } else {

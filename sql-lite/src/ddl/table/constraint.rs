@@ -8,7 +8,6 @@ use pg_query::{Node, NodeEnum};
 
 use super::{column, index, rewrite};
 use crate::bind::bind_standalone;
-use crate::context::yield_now;
 use crate::ddl::editor::Editor;
 use crate::ddl::names;
 use crate::ddl::tree::{self, nodes, required};
@@ -61,7 +60,7 @@ pub(super) async fn add_all(editor: &mut Editor<'_>, table: Oid, mut constraints
         if !constraints[..at].iter().any(|earlier| makes_redundant(earlier, constraint)) {
             add(editor, table, constraint).await?;
         }
-        yield_now().await;
+        editor.env().work.yield_after_batch().await;
     }
     Ok(())
 }
@@ -150,6 +149,8 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     if !constraint.indexname.is_empty() {
         return adopt_index(editor, table, constraint, is_primary).await;
     }
+    // The index takes a name in the schema.
+    editor.check_privilege(table.header.parent, Privilege::Create)?;
     let (keys, include) = (tree::strings(&constraint.keys), tree::strings(&constraint.including));
     let columns = column_ids(table, &keys, "named in key")?;
     if let Some(at) = (0..keys.len()).find(|at| keys[..*at].contains(&keys[*at])) {

@@ -8,7 +8,7 @@ use super::{column, rewrite};
 use crate::bind::bind_standalone;
 use crate::codec::check_key_type;
 use crate::context::{Environment, Transaction};
-use crate::ddl::editor::{Editor, index_expressions};
+use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{TxnPosition, names, scan};
 use crate::error::{Result, SqlError, error};
@@ -50,7 +50,7 @@ pub(super) fn row_id_index(id: Oid, storage: StorageId) -> Index {
 }
 
 pub(in crate::ddl) fn uses_column(index: &Index, column: ColumnId) -> bool {
-    let computed = index_expressions(index).flat_map(StoredExpr::columns);
+    let computed = index.expressions().flat_map(StoredExpr::columns);
     index.key_columns().chain(index.include.iter().copied()).chain(computed).any(|used| used == column)
 }
 

@@ -96,6 +96,8 @@ pub(super) struct Buffer<'p> {
     pub(super) rows: Rows,
     /// Whether the slots may hold something other than the input's last row.
     is_overwritten: bool,
+    /// The memory of `vars`.
+    _memory: Reservation,
 }
 
 impl<'p> Buffer<'p> {
@@ -105,8 +107,8 @@ impl<'p> Buffer<'p> {
 
     /// `vars` must include all variables of the plan's rows.
     pub(super) fn with_vars(plan: &'p Plan, vars: Vec<Var>, runtime: &Runtime<'p>) -> Result<Self> {
-        let rows = Rows::new(vars.len(), runtime.memory());
-        Ok(Self { input: Node::new(plan, runtime)?, vars, rows, is_overwritten: false })
+        let (rows, _memory) = (Rows::new(vars.len(), runtime.memory()), runtime.reserve_vars(vars.len())?);
+        Ok(Self { input: Node::new(plan, runtime)?, vars, rows, is_overwritten: false, _memory })
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use super::cte::{self, Ctes};
 use super::rows::Rows;
 use super::subquery::{self, Subqueries};
-use crate::context::{Environment, MemoryBudget};
+use crate::context::{Environment, MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
@@ -80,6 +80,13 @@ impl<'p> Runtime<'p> {
 
     pub(super) const fn memory(&self) -> &'p MemoryBudget {
         &self.context.memory
+    }
+
+    /// Reserves the memory of an operator's lists of `count` variables. Each of many nested joins can list those
+    /// of all joins below it. Short lists are part of the fixed charge for an operator.
+    pub(super) fn reserve_vars(&self, count: usize) -> Result<Reservation> {
+        const SHORT_MAX: usize = 32;
+        self.memory().reserve_bytes(count.saturating_sub(SHORT_MAX) * size_of::<Var>())
     }
 
     pub(super) fn writes(&mut self) -> &mut StatementWrites {

@@ -182,6 +182,7 @@ impl<'p> Operator<'p> for IndexScan<'p> {
         let is_done = self.spans.as_ref().is_some_and(VecDeque::is_empty);
         // The large future of a read is boxed separately, because this one is allocated for every row.
         if self.entries.len() == 0 && (is_done || !Box::pin(self.refill(runtime)).await?) {
+            self.preload(Vec::new(), Vec::new());
             self.entries_memory.clear();
             return Ok(false);
         }

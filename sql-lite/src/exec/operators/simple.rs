@@ -7,10 +7,6 @@ use crate::functions::{Args, Body, RowSet};
 use crate::plan::{Call, Expr, Var};
 use crate::value::Datum;
 
-/// The memory of a row that a set-returning function has computed in advance, without its contents, in bytes.
-const SCALAR_ROW_BYTES: usize = 48;
-const RECORD_ROW_BYTES: usize = 256;
-
 pub(super) struct Values<'p> {
     vars: &'p [Var],
     rows: &'p [Vec<Expr>],
@@ -111,6 +107,8 @@ pub(super) struct ProjectSet<'p> {
     sets: Vec<std::iter::Fuse<RowSet>>,
     /// The memory of `sets`.
     memory: Reservation,
+    /// The work for each row, apart from its values: a series compares each value with its `numeric` bounds.
+    row_steps: usize,
     count: i64,
 }
 
@@ -121,19 +119,21 @@ impl<'p> ProjectSet<'p> {
         ordinality: Option<Var>,
         runtime: &Runtime<'p>,
     ) -> Self {
-        Self { input, calls, ordinality, sets: Vec::new(), memory: runtime.memory().reserve(), count: 0 }
+        Self { input, calls, ordinality, sets: Vec::new(), memory: runtime.memory().reserve(), row_steps: 0, count: 0 }
     }
 
     async fn start_calls(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
         self.sets.clear();
         self.memory.shrink(usize::MAX);
-        self.count = 0;
+        (self.row_steps, self.count) = (0, 0);
         let mut values = Vec::new();
         for (_, call) in self.calls {
             runtime.eval_into(&call.args, &mut values).await?;
+            let numbers = values.iter().filter(|value| matches!(value, Datum::Numeric(_)));
+            self.row_steps += numbers.map(Datum::work_steps).sum::<usize>();
             let args = Args { values: &values, types: &call.types, env: runtime.env() };
             let is_skipped = call.function.is_strict && values.iter().any(Datum::is_null);
-            let set: RowSet = match call.function.body {
+            let mut set: RowSet = match call.function.body {
                 Body::Set(_) if is_skipped => Box::new(std::iter::empty()),
                 Body::Set(body) => body(args)?,
                 // A scalar function in `FROM` yields exactly one row.
@@ -149,10 +149,15 @@ impl<'p> ProjectSet<'p> {
                 }
                 _ => return Err(SqlError::internal(format!("{} does not return a set", call.function.name))),
             };
-            // A set keeps its arguments or their parts. One that knows its length has computed its rows in advance.
-            let row_bytes = if call.function.columns.len() > 1 { RECORD_ROW_BYTES } else { SCALAR_ROW_BYTES };
-            self.memory.hold(&values)?;
-            self.memory.grow(set.size_hint().0.saturating_mul(row_bytes))?;
+            // A set that knows its length has computed its rows in advance, and they can be much larger than its
+            // arguments. Any other set keeps its arguments or their parts.
+            if set.size_hint().0 > 0 {
+                let rows = set.collect::<Result<Vec<_>>>()?;
+                self.memory.hold(&rows)?;
+                set = Box::new(rows.into_iter().map(Ok));
+            } else {
+                self.memory.hold(&values)?;
+            }
             self.sets.push(set.fuse());
         }
         Ok(())
@@ -171,9 +176,11 @@ impl<'p> Operator<'p> for ProjectSet<'p> {
             for ((var, _), set) in self.calls.iter().zip(&mut self.sets) {
                 let value = set.next().transpose()?;
                 has_row |= value.is_some();
+                runtime.env().work.add_values(value.as_slice());
                 runtime.set(*var, value.unwrap_or_default());
             }
             if has_row {
+                runtime.env().work.add(self.row_steps);
                 self.count += 1;
                 if let Some(var) = self.ordinality {
                     runtime.set(var, self.count.into());

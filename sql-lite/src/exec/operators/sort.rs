@@ -54,7 +54,7 @@ pub(super) async fn sorted_order(rows: &Rows, keys: &[SortColumn], runtime: &mut
     for run in order.chunks_mut(RUN_ROWS) {
         run.sort_by(|left, right| compare(*left, *right));
         if run.len() == RUN_ROWS {
-            crate::context::yield_now().await;
+            runtime.env().work.yield_after_batch().await;
         }
     }
     let mut width = RUN_ROWS;
@@ -119,6 +119,7 @@ impl<'p> Operator<'p> for Sort<'p> {
             self.order = Some(Box::pin(self.sort(runtime)).await?.into_iter());
         }
         let Some(index) = self.order.as_mut().and_then(Iterator::next) else {
+            self.order = Some(Vec::new().into_iter());
             self.input.discard(runtime);
             return Ok(false);
         };

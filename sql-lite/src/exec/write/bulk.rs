@@ -13,7 +13,7 @@ use super::reference::Reference;
 use super::statement::RowIds;
 use crate::bind::bind_table;
 use crate::codec::load_fence;
-use crate::context::{Transaction, yield_now};
+use crate::context::Transaction;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
@@ -60,7 +60,7 @@ impl BulkLoader {
         self.batch.add_to_indexes(change, self.indexes.iter().copied(), &self.context.env)?;
         if self.batch.insertions().len() >= BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {
             self.flush().await?;
-            yield_now().await;
+            self.context.env.work.yield_after_batch().await;
         }
         self.context.env.work.yield_if_due().await;
         Ok(())

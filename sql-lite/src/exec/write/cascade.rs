@@ -14,7 +14,6 @@ use super::reference::{Reference, Values};
 use super::row::{complete_row, may_read};
 use super::{YIELD_ROWS, element_bytes};
 use crate::bind::bind_table;
-use crate::context::yield_now;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
@@ -68,7 +67,7 @@ impl Cascade<'_> {
                 }
             }
             if chunk.len() == YIELD_ROWS {
-                yield_now().await;
+                self.context.env.work.yield_after_batch().await;
             }
         }
         Ok(())
@@ -137,7 +136,7 @@ impl Cascade<'_> {
                 let new = child_after(action, reference, &target, &old, *parent, &as_owner).await.map_err(hide)?;
                 batch.add(Change { target: target.clone(), old: Some(old), new }, &as_owner.env).map_err(hide)?;
             }
-            yield_now().await;
+            context.env.work.yield_after_batch().await;
         }
         batch.write(context).await?;
         self.queue.push_back(batch);

@@ -13,7 +13,7 @@ use flotilla_types::{Key, Strength};
 use super::reference::{Reference, Values};
 use super::row::index_codec;
 use super::{YIELD_ROWS, element_bytes};
-use crate::context::{Environment, Reservation, yield_now};
+use crate::context::{Environment, Reservation};
 use crate::error::Result;
 use crate::exec::ExecContext;
 use crate::schema::{ForeignKey, Oid, Snapshot, Table};
@@ -92,7 +92,7 @@ pub(super) async fn without_parent<'a>(
     for chunk in values.chunks(YIELD_ROWS) {
         let exists = reference.find_parents(chunk, lock, context).await?;
         missing.extend(chunk.iter().zip(exists).filter_map(|(values, exists)| (!exists).then_some(*values)));
-        yield_now().await;
+        context.env.work.yield_after_batch().await;
     }
     Ok(missing)
 }

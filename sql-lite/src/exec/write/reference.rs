@@ -26,7 +26,7 @@ use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait};
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
 use super::{YIELD_ROWS, element_bytes};
 use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, Reservation, yield_now};
+use crate::context::{Environment, Reservation};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
@@ -80,7 +80,9 @@ impl Reference {
             return Ok(None);
         }
         let values = self.columns.iter().map(|pair| convert(&row[pair.child], pair.child_type, pair.parent_type, env));
-        values.collect::<Result<_>>().map(Some)
+        // The parent's owner chooses the target type, and the error of a cast quotes the child's value.
+        let hide = |error: SqlError| if may_read(&self.child, env) { error } else { error.without_values() };
+        values.collect::<Result<_>>().map(Some).map_err(hide)
     }
 
     /// Returns for each element of `values` whether a parent row with those values exists. With `lock`, also locks the
@@ -159,7 +161,7 @@ impl Reference {
                     }
                 }
                 start = chunk.resume;
-                yield_now().await;
+                context.env.work.yield_after_batch().await;
             }
         }
         Ok(found)

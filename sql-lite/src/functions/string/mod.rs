@@ -5,7 +5,7 @@
 pub(super) mod binary;
 pub(super) mod format;
 pub(super) mod like;
-mod pattern;
+pub(super) mod pattern;
 mod regex_syntax;
 pub(super) mod regexp;
 

@@ -30,6 +30,11 @@ thread_local! {
     static CACHE: RefCell<Vec<(String, Flags, Rc<Pattern>)>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Frees the regular expressions that this thread has cached. They are not charged, and can take tens of megabytes.
+pub fn clear_pattern_cache() {
+    CACHE.take();
+}
+
 struct Pattern {
     regex: Regex,
     /// The same pattern as a lazy DFA, which shows how far a search reads.

@@ -14,7 +14,8 @@ use flotilla_system::policies;
 use flotilla_types::{ClusterVersion, KeySpan, Locality, StoreId, VersionRange};
 
 use super::harness::{
-    BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, OTHER_GATEWAY, assert_contains, bytes, key, name, span,
+    BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, OTHER_GATEWAY, assert_contains, bytes, copy_to, key, name,
+    span,
 };
 use super::storage::Files;
 use crate::coordination::harness::puts;
@@ -205,4 +206,17 @@ fn restore_of_a_mistyped_prefix_fails() {
     let started = sim.start_restore(RestoreTarget::Span(span("date/")), None);
     assert_contains(sim.failure(started), NO_KEYS);
     sim.write(&["date/1"], "the span is online again");
+}
+
+#[test]
+fn restore_fails_if_the_list_of_files_does_not_fit_in_memory() {
+    let sim = &mut BackupCluster::new(1);
+    // Each key gets a file of its own, whose entry holds the key twice.
+    let names: Vec<_> = (0..110).map(|number| format!("{DATA}{number:016000}")).collect();
+    for names in names.chunks(10) {
+        sim.write(names, "value");
+    }
+    sim.full_backup();
+    let started = sim.start_restore(copy_to("copy/"), None);
+    assert_contains(sim.failure(started), "raise --memory");
 }

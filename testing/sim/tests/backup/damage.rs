@@ -141,6 +141,20 @@ fn loss_of_the_newest_manifest_together_with_latest_is_noticed() {
 }
 
 #[test]
+fn delayed_write_of_latest_does_not_hide_the_loss_of_a_later_backup() {
+    let (mut sim, _) = BackupCluster::with_backup(5);
+    sim.storage.inject(|operation, path| (operation == Operation::Put && path == "LATEST").then_some(Fault::Block));
+    let job = sim.start_backup(true).unwrap();
+    sim.wait_until(|sim| sim.storage.blocked() > 0);
+    let later = "manifests/2100-01-01T00-00-00.000Z";
+    sim.storage.set_files(sim.storage.files().into_iter().chain([(later.to_owned(), Bytes::new())]).collect());
+    sim.storage.heal();
+    sim.succeed(job);
+    sim.storage.set_files(sim.storage.files().into_iter().filter(|(path, _)| path != later).collect());
+    assert_contains(sim.start_restore(copy_to("new/"), None).unwrap_err(), later);
+}
+
+#[test]
 fn chain_with_a_truncated_file_is_not_continued() {
     let (mut sim, _) = BackupCluster::with_backup(20);
     let mut files = sim.storage.files();

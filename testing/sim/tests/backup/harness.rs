@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_backup::{BackupConfig, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreTarget};
 use flotilla_kv::{KvError, ScanRequest, TxnConfig, WatchConfig};
 use flotilla_sim::{Cluster, Recorder};
-use flotilla_sql_lite::{ConnectOptions, Engine};
+use flotilla_sql_lite::{ConnectOptions, Engine, SqlError};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{Control, Job, JobId, JobRunner, JobState, Jobs, RunnerConfig};
 use flotilla_system::{RangeIds, SystemError};
@@ -22,8 +22,13 @@ use super::storage::{Fault, MemoryStorage, Operation, URL, is_data};
 pub(super) use crate::coordination::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECOND, Scenario, bytes, key, name};
 
 /// With these sizes, a hundred keys take many files, writes and checkpoints.
-pub(crate) const CONFIG: BackupConfig =
-    BackupConfig { file_bytes: 400, batch_bytes: 200, checkpoint_interval: Duration::from_millis(20), workers: 64 };
+pub(crate) const CONFIG: BackupConfig = BackupConfig {
+    file_bytes: 400,
+    batch_bytes: 200,
+    checkpoint_interval: Duration::from_millis(20),
+    workers: 64,
+    metadata_bytes: 4 << 20,
+};
 pub(super) const RUNNER: RunnerConfig = RunnerConfig {
     lease_duration: Duration::from_secs(6),
     poll_interval: Duration::from_millis(500),
@@ -62,7 +67,7 @@ pub(crate) struct BackupNode {
     pub(crate) backups: Backups,
     pub(crate) jobs: Jobs,
     pub(super) events: EventLog,
-    engine: Engine,
+    pub(super) engine: Engine,
     store: u64,
 }
 
@@ -246,12 +251,18 @@ impl BackupCluster {
     }
 
     /// Runs SQL as `root`, and returns the rows with spaces between the values. Needs [`flotilla_sim::with_stack`].
+    #[track_caller]
     pub(super) fn sql(&mut self, sql: &str) -> Vec<String> {
+        self.try_sql(sql).unwrap()
+    }
+
+    /// Works like [`Self::sql`], but returns the error of a statement that fails.
+    pub(super) fn try_sql(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         let (user, database) = ("root".to_owned(), "flotilla".to_owned());
         let (engine, mut client) = (self.node(GATEWAY).engine, Recorder::default());
         let mut session = self.ok(engine.connect(ConnectOptions { user, database, ..ConnectOptions::default() }));
-        self.ok(session.simple_query(sql, &mut client));
-        client.rows().iter().map(|row| row.join(" ")).collect()
+        self.run(session.simple_query(sql, &mut client))?;
+        Ok(client.rows().iter().map(|row| row.join(" ")).collect())
     }
 
     /// Returns a prefix that has not been used.

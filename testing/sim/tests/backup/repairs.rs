@@ -3,9 +3,9 @@
 use flotilla_coordination::{Action, NewTask};
 use flotilla_sim::with_stack;
 use flotilla_sql_lite::data_span;
-use flotilla_system::jobs::NewJob;
+use flotilla_system::jobs::{Control, NewJob};
 use flotilla_system::nodes::Nodes;
-use flotilla_system::repair::{Loss, Report};
+use flotilla_system::repair::{Loss, REPAIR_SQL, Report};
 use flotilla_system::{RangeIds, records};
 use flotilla_types::{ConfTarget, KeySpan, RestorePhase, RestoreState, StoreId, keys};
 
@@ -37,18 +37,35 @@ impl BackupCluster {
     /// Destroys the only voter of those ranges, and recovers them. Returns a function that records the recovery, waits
     /// for the repairs, and returns their report.
     pub(super) fn lose_quorum(&mut self) -> impl FnOnce(&mut Self) -> Report + use<> {
+        let (_, record) = self.apply_plan();
+        move |sim: &mut Self| {
+            record(sim);
+            sim.wait_for_repairs()
+        }
+    }
+
+    /// Works like [`Self::lose_quorum`]. Returns the id of the plan, and a function that only records the recovery.
+    fn apply_plan(&mut self) -> (String, impl FnOnce(&mut Self) + use<>) {
         // The intents of committed transactions are resolved first, so that the tests know which writes are lost.
         self.advance(3 * SECOND);
         let (plan, at) = self.recover(LOST);
         self.restart_services();
-        move |sim: &mut Self| {
+        (plan.id(), move |sim: &mut Self| {
             let spans: Vec<_> = plan.ranges.iter().map(|range| range.span.clone()).collect();
-            let (node, loss) = (sim.node(GATEWAY), Loss::new(&spans, at));
-            let nodes = Nodes::new(sim.router(), node.jobs, node.events);
+            let (nodes, loss) = (sim.node_service(), Loss::new(&spans, at));
             sim.ok(nodes.record_recovery(&plan.id(), &plan.removed, plan.next_range_id(), &loss, sim.deadline()));
-            sim.wait_until(|sim| sim.ok(nodes.repairs(sim.deadline())).obstacle.is_none());
-            sim.ok(nodes.repairs(sim.deadline()))
-        }
+        })
+    }
+
+    fn wait_for_repairs(&mut self) -> Report {
+        let nodes = self.node_service();
+        self.wait_until(|sim| sim.ok(nodes.repairs(sim.deadline())).obstacle.is_none());
+        self.ok(nodes.repairs(self.deadline()))
+    }
+
+    fn node_service(&self) -> Nodes {
+        let node = self.node(GATEWAY);
+        Nodes::new(self.router(), node.jobs, node.events)
     }
 
     /// Returns the keys of an index of `table`, or of a sequence if both names are equal.
@@ -115,6 +132,40 @@ fn indexes_and_sequences_are_repaired_and_violations_are_reported() {
         sim.sql("DELETE FROM people WHERE id = 1000");
         sim.sql("ALTER TABLE people DROP CONSTRAINT people_mail_key, ADD UNIQUE (mail)");
         assert_eq!(sim.sql("SELECT id FROM people WHERE mail = 'secret7'"), ["7"]);
+    });
+}
+
+#[test]
+fn no_query_write_or_backup_relies_on_an_index_before_its_repair() {
+    with_stack(|| {
+        let sim = &mut BackupCluster::new(1);
+        sim.sql("CREATE TABLE t (k int PRIMARY KEY, v int UNIQUE)");
+        let lagging = [sim.storage("t", "t_v_key")];
+        sim.stop_replicating(&lagging);
+        sim.sql("INSERT INTO t VALUES (1, 7)");
+        let (plan, record) = sim.apply_plan();
+        sim.node(GATEWAY).engine.set_applied_plan(plan);
+        let check = |sim: &mut BackupCluster| {
+            assert_eq!(sim.sql("SELECT k FROM t WHERE v = 7"), ["1"]);
+            assert_contains(sim.try_sql("INSERT INTO t VALUES (2, 7)").unwrap_err(), "until they are repaired");
+        };
+        check(sim);
+        let before = sim.sql("SELECT now()").remove(0);
+
+        record(sim);
+        let jobs = sim.request(async |node, deadline| node.jobs.unfinished(deadline).await).unwrap();
+        let repair = jobs.iter().find(|job| job.kind == REPAIR_SQL).unwrap().id;
+        sim.control(repair, Control::Pause).unwrap();
+        check(sim);
+        let backup = sim.start_backup(false).unwrap();
+        sim.wait_until(|sim| sim.job(backup).progress.status.starts_with(&format!("waiting for job {repair},")));
+
+        sim.control(repair, Control::Resume).unwrap();
+        sim.wait_for_repairs();
+        sim.succeed(backup);
+        assert_contains(sim.try_sql("INSERT INTO t VALUES (2, 7)").unwrap_err(), "duplicate key");
+        assert_contains(sim.sql("EXPLAIN SELECT k FROM t WHERE v = 7").concat(), "t_v_key");
+        assert_eq!(sim.sql(&format!("SELECT k FROM t AS OF SYSTEM TIME '{before}' WHERE v = 7")), ["1"]);
     });
 }
 

@@ -195,6 +195,26 @@ fn recovery_of_application_keys_ends_only_the_sessions_that_own_one() {
 }
 
 #[test]
+fn recovery_brings_back_no_key_of_an_ended_session() {
+    let sim = &mut BackupCluster::new(1);
+    let put = |sim: &mut BackupCluster, session, names: &[&str]| {
+        let owned = WriteConditions { session: Some(session), fences: Vec::new() };
+        sim.ok(sim.coordinator().transact_if(sim.id(), &puts(names, "host"), &owned, sim.deadline()));
+    };
+    let (closed, open, later) = (sim.session(HOUR), sim.session(HOUR), sim.session(HOUR));
+    put(sim, closed, &["data/deleted", "data/detached"]);
+    put(sim, open, &["data/rewritten"]);
+    sim.write(&["data/detached", "data/plain"], "value");
+    sim.stop_replicating(&[span(DATA)]);
+    put(sim, open, &["data/rewritten", "data/plain"]);
+    sim.ok(sim.coordinator().close_session(closed, sim.deadline()));
+    let repair = sim.lose_quorum();
+    put(sim, later, &["data/new"]);
+    find(&repair(sim).made, "deleted 2 keys of ended sessions");
+    assert_eq!(Vec::from_iter(sim.content(DATA).into_keys()), ["detached", "new", "plain"]);
+}
+
+#[test]
 fn observer_reads_again_when_the_history_of_its_rows_is_reset() {
     let sim = &mut BackupCluster::new(1);
     let holder = sim.candidate();

@@ -40,6 +40,13 @@ fn concurrent_schema_changes_conflict_only_if_they_overlap() {
             ("CREATE TABLE y (k int)", "CREATE INDEX y ON x (k)", true),
             ("DROP SCHEMA s", "CREATE TABLE s.z (k int)", true),
             ("CREATE VIEW v AS SELECT * FROM y", "DROP TABLE y", true),
+            ("DROP VIEW v", "CREATE VIEW w AS TABLE v", true),
+            ("CREATE VIEW v AS TABLE y", "ALTER TABLE y ALTER k TYPE text", true),
+            ("ALTER TABLE x DROP k", "CREATE VIEW w AS TABLE x", true),
+            ("CREATE VIEW w AS TABLE y", "GRANT SELECT ON y TO PUBLIC", false),
+            ("CREATE SEQUENCE n", "ALTER TABLE y ADD m int", false),
+            ("ALTER TABLE y ALTER k SET DEFAULT nextval('n')", "DROP SEQUENCE n", true),
+            ("CREATE OR REPLACE VIEW v AS TABLE w", "CREATE OR REPLACE VIEW w AS TABLE v", true),
         ] {
             sql.run(&b, &format!("BEGIN; {second}"));
             sql.run(&a, first);

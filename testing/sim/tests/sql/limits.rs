@@ -69,6 +69,7 @@ fn a_statement_yields_after_each_expensive_row() {
             format!("SELECT max(x) FROM {large}, {rows}"),
             format!("SELECT count(*) FROM {large}, {rows} WHERE starts_with(x, g::text)"),
             format!("SELECT sum(ln(g + 1e-1500)) FROM {rows}"),
+            "SELECT count(*) FROM generate_series(1e60000, 1e60000 + 39)".to_owned(),
             format!("SELECT {}", list("repeat('x', 5000000) = ''", 40)),
             format!("INSERT INTO t SELECT g FROM {rows}"),
         ];
@@ -244,7 +245,8 @@ fn short_statements_cannot_hold_unbounded_memory() {
         let large: Vec<_> = (0..8).map(|n| format!("repeat('x', {})", 10_000_000 + n)).collect();
         assert_eq!(sql.error(&a, &format!("SELECT num_nulls({})", large.join(", "))), "53200");
         assert_eq!(sql.error(&a, &format!("SELECT {}", large.join(", "))), "53200");
-        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1{})", ",1".repeat(200_000))), "54000");
+        assert_eq!(sql.error(&a, &format!("SELECT coalesce(1{})", ",1".repeat(200_000))), "54000");
+        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1{})", ",1".repeat(500_000))), "54000");
         sql.run(&a, "SET statement_memory = '1MB'");
         assert_eq!(sql.error(&a, "SELECT g FROM generate_series(1, 1000000) g ORDER BY -g"), "53200");
     });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 use super::limits::{list, memory_bytes};
-use crate::allocator::peak_growth;
+use crate::allocator::{peak_growth, thread_bytes};
 
 const MIB: usize = 1 << 20;
 
@@ -56,6 +56,105 @@ fn large_values_are_charged_wherever_a_statement_keeps_them() {
         assert_eq!(sql.run(&a, &format!("SELECT count(*) FROM generate_series(1, 50) WHERE {large} <> ''")), ["50"]);
         let sorted = "SELECT g, repeat('x', 100000) x FROM generate_series(1, 30) g ORDER BY x, -g OFFSET 0";
         assert_eq!(sql.run(&a, &format!("SELECT count(x) FROM ({sorted}) s")), ["30"]);
+    });
+}
+
+/// Each list would take 12 MB or more as a syntax tree.
+#[test]
+fn long_lists_take_little_memory() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let numbers = numbered(20_000, ", ", |n| n.to_string());
+        let rows = numbered(5000, ", -- row\n", |n| format!("(-{n}, 'é'',', NULL::int)"));
+        for (text, expected) in [
+            (format!("SELECT 19999 IN ({numbers}), 20000 IN (1, 2)"), "t f"),
+            (format!("SELECT cardinality(ARRAY[{numbers}]::int8[])"), "20000"),
+            (format!("SELECT sum(k), max(v) FROM (VALUES {rows}) t (k, v, w)"), "-12497500 é',"),
+        ] {
+            let (result, peak) = peak_growth(|| sql.run(&a, &text));
+            assert!(result == [expected] && peak < 10 * MIB, "{result:?} after {peak} bytes: {text:.50}");
+        }
+    });
+}
+
+#[test]
+fn long_lists_keep_their_meaning_and_the_positions_of_errors() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int DEFAULT 7)");
+        let (keys, rows) = (numbered(1100, ", ", |n| n.to_string()), numbered(400, ",", |n| format!("({n}, DEFAULT)")));
+        sql.run(&a, &format!("INSERT INTO t VALUES {rows} ON CONFLICT DO NOTHING; DELETE FROM t WHERE k = 0"));
+        let query = format!("SELECT sum(v) FROM t WHERE k IN ({keys}) AND k NOT IN ({}, 1)", list("-1", 100));
+        for prefix in ["", "CREATE VIEW w AS ", "PREPARE p AS "] {
+            sql.run(&a, &format!("{prefix}{query}"));
+        }
+        for text in [&query[..], "TABLE w", "EXECUTE p"] {
+            assert_eq!(sql.run(&a, text), ["2786"]);
+        }
+        sql.run(&a, &format!("SELECT k INTO u FROM t WHERE k IN ({keys})"));
+        sql.run(&a, &format!("SELECT FROM t AS OF SYSTEM TIME '-1ms' WHERE k IN ({keys})"));
+        for (text, state) in [
+            (format!("SELECT 1 IN ({keys}, wrong)"), "42703"),
+            (format!("SELECT 1 IN ({keys}), wrong"), "42703"),
+            (format!("INSERT INTO t VALUES {rows}, (wrong, 1)"), "42703"),
+            (format!("DELETE FROM t; COMMIT; SELECT 1 IN ({keys} wrong)"), "42601"),
+        ] {
+            let error = sql.try_run(&a, &text).unwrap_err();
+            assert_eq!((error.state.code(), error.offset), (state, text.find("wrong")), "{text:.30}");
+        }
+        assert_eq!(sql.run(&a, "SELECT count(*) FROM t"), ["399"]);
+    });
+}
+
+#[test]
+fn the_temporary_memory_of_a_function_call_is_limited() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        // The call builds 5 MB before it fails, so no value of that size is ever charged.
+        let text = "SELECT format(repeat('%1$s', 50) || '%', repeat('x', 100000))";
+        flotilla_sim::THREAD_BYTES.set(thread_bytes);
+        assert_eq!(sql.error(&a, text), "22023");
+        flotilla_sim::THREAD_BYTES.set(|| thread_bytes().wrapping_mul(100));
+        assert_eq!(sql.error(&a, text), "53200");
+        assert_eq!(sql.run(&a, "SELECT 1"), ["1"]);
+    });
+}
+
+/// Each cursor is left where it used to keep far more than was charged for it.
+#[test]
+fn a_cursor_keeps_no_more_than_is_charged() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 1000)");
+        let union = |query: &str, count| numbered(count, " UNION ALL ", |_| format!("({query})"));
+        sql.run(&a, &format!("CREATE VIEW v AS {}", union("SELECT", 70)));
+        sql.run(&a, &format!("CREATE VIEW w AS SELECT {}", numbered(100, ", ", |n| format!("1 c{n}"))));
+        // The optimizer would remove the columns of the joins.
+        sql.run(&a, "SET enable_optimizer = off");
+        let groups = format!("{}a+{}", "(".repeat(20), ")".repeat(20));
+        let queries = [
+            ("SELECT FROM generate_series(1, 60000)".to_owned(), "COMMIT; BEGIN; MOVE ALL c"),
+            (union("SELECT k FROM t", 25), "MOVE 24500 c"),
+            (union("SELECT g FROM generate_series(1, 9000) g ORDER BY g", 20), "MOVE 171001 c"),
+            (union("TABLE v", 100), "MOVE 1 c"),
+            (format!("SELECT FROM w {}", numbered(100, " ", |n| format!("FULL JOIN w w{n} ON true"))), "MOVE 1 c"),
+            (format!("SELECT regexp_matches('a ' || repeat('a', 50000), '{groups}', 'g') IS NULL"), "MOVE 1 c"),
+            ("SELECT ('[' || repeat('[[[0]]],', 5000) || '0]')::jsonb j, generate_series(1, 2)".to_owned(), "MOVE 1 c"),
+        ];
+        for (query, step) in queries {
+            sql.run(&a, "BEGIN");
+            sql.run(&a, &format!("DECLARE c CURSOR WITH HOLD FOR {query}"));
+            sql.run(&a, step);
+            let (real, charged) = (thread_bytes(), memory_bytes(&a));
+            sql.run(&a, "CLOSE c");
+            let (real, charged) = (real.wrapping_sub(thread_bytes()), charged.saturating_sub(memory_bytes(&a)));
+            assert!(real.cast_signed() < (charged + MIB / 2).cast_signed(), "{real} for {charged}: {query:.60}");
+            sql.run(&a, "ROLLBACK");
+        }
     });
 }
 

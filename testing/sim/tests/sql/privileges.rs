@@ -166,6 +166,22 @@ fn a_referential_action_shows_nothing_of_a_child_that_the_user_may_not_read() {
 }
 
 #[test]
+fn the_owner_of_a_parent_cannot_read_a_child_through_a_failing_cast() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(
+            &root,
+            "CREATE TABLE p (k text PRIMARY KEY); INSERT INTO p VALUES ('pg_class'); ALTER TABLE p OWNER TO ann;
+             CREATE TABLE c (k text); INSERT INTO c VALUES ('secret')",
+        );
+        sql.run(&root, "ALTER TABLE c ADD FOREIGN KEY (k) REFERENCES p NOT VALID");
+        sql.run(&ann, "ALTER TABLE p ALTER k TYPE regclass USING k::regclass");
+        let [shown, hidden] = [&root, &ann].map(|user| sql.try_run(user, "DELETE FROM p").unwrap_err().to_string());
+        assert!(shown.contains("secret") && !hidden.contains("secret"), "{shown}; {hidden}");
+    });
+}
+
+#[test]
 fn the_job_of_a_failed_index_build_shows_no_row_values() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
@@ -271,5 +287,33 @@ fn an_insecure_node_accepts_no_password() {
             assert_eq!(sql.error(&root, statement), "55000", "{statement}");
         }
         sql.run(&root, "ALTER USER ann PASSWORD NULL");
+    });
+}
+
+#[test]
+fn an_owner_adds_no_relation_to_a_schema_without_the_privilege_to_create() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "ALTER TABLE t OWNER TO ann");
+        let changes = ["CONSTRAINT a UNIQUE (k)", "b serial", "c int GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME c)"];
+        for change in changes {
+            assert_eq!(sql.error(&ann, &format!("ALTER TABLE t ADD {change}")), "42501", "{change}");
+        }
+        sql.run(&root, "GRANT CREATE ON SCHEMA public TO ann");
+        sql.run(&ann, &format!("ALTER TABLE t ADD {}", changes.join(", ADD ")));
+    });
+}
+
+#[test]
+fn naming_a_table_does_not_abort_the_transactions_that_use_it() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "GRANT CREATE ON SCHEMA public TO ann");
+        let statements = ["CREATE VIEW v AS TABLE t", "DROP VIEW v", "CREATE TABLE u (r regclass DEFAULT 't')"];
+        for (key, statement) in statements.into_iter().enumerate() {
+            sql.run(&root, &format!("BEGIN; INSERT INTO t VALUES ({key}); REVOKE ALL ON t FROM PUBLIC"));
+            sql.run(&ann, statement);
+            sql.run(&root, "COMMIT");
+        }
     });
 }

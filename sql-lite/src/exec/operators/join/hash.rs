@@ -104,7 +104,7 @@ impl<'p> HashJoin<'p> {
 
 impl<'p> Method<'p> for HashJoin<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, _: Demand) {
-        (self.is_built, self.replayed, self.first) = (false, 0, Vec::new());
+        (self.is_built, self.replayed, self.first, self.following) = (false, 0, Vec::new(), Vec::new());
         self.table.clear();
         self.probe.buffer.open(runtime, Demand::All);
         self.build.buffer.open(runtime, Demand::All);

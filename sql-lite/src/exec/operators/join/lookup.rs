@@ -56,6 +56,7 @@ impl<'p> LookupJoin<'p> {
         };
         self.batches = self.batches.saturating_add(1);
         self.left.discard(runtime);
+        self.right.preload(Vec::new(), Vec::new());
         self.memory.clear();
 
         let (mut keys, mut key_counts) = (Vec::new(), Vec::new());

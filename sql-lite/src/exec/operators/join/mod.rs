@@ -9,20 +9,21 @@ use self::hash::HashJoin;
 use self::lookup::LookupJoin;
 use self::nested_loop::NestedLoop;
 use super::{BoxedOperator, Demand, Operator, Runtime};
+use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::plan::{Join, JoinKind, JoinMethod, Plan, Var};
 
 pub(super) fn build<'p>(join: &'p Join, runtime: &Runtime<'p>) -> Result<BoxedOperator<'p>> {
-    Ok(match (&join.method, &join.right) {
-        (JoinMethod::NestedLoop, _) => JoinOperator::boxed(join, NestedLoop::new(join, runtime)?),
+    match (&join.method, &join.right) {
+        (JoinMethod::NestedLoop, _) => JoinOperator::boxed(join, NestedLoop::new(join, runtime)?, runtime),
         (JoinMethod::Hash { left_keys, right_keys }, _) => {
-            JoinOperator::boxed(join, HashJoin::new(join, left_keys, right_keys, runtime)?)
+            JoinOperator::boxed(join, HashJoin::new(join, left_keys, right_keys, runtime)?, runtime)
         }
         (JoinMethod::Lookup, Plan::Scan(scan)) if join.kind != JoinKind::Full => {
-            JoinOperator::boxed(join, LookupJoin::new(join, scan, runtime)?)
+            JoinOperator::boxed(join, LookupJoin::new(join, scan, runtime)?, runtime)
         }
-        (JoinMethod::Lookup, _) => return Err(SqlError::internal("invalid lookup join")),
-    })
+        (JoinMethod::Lookup, _) => Err(SqlError::internal("invalid lookup join")),
+    }
 }
 
 /// A way to find the pairs of rows that may match. The outer side is the left one, unless the join is an inner join.
@@ -66,19 +67,21 @@ struct JoinOperator<'p, M> {
     /// The variables of each side, if the kind of join may have to set them to NULL.
     left_vars: Vec<Var>,
     right_vars: Vec<Var>,
+    _vars_memory: Reservation,
     phase: Phase,
     /// For a full join, whether each inner row has had a match.
     matched: Vec<bool>,
 }
 
 impl<'p, M: Method<'p> + 'p> JoinOperator<'p, M> {
-    fn boxed(join: &'p Join, method: M) -> BoxedOperator<'p> {
+    fn boxed(join: &'p Join, method: M, runtime: &Runtime<'p>) -> Result<BoxedOperator<'p>> {
         let (left_vars, right_vars) = match join.kind {
             JoinKind::Full => (join.left.output_vars(), join.right.output_vars()),
             JoinKind::Left => (Vec::new(), join.right.output_vars()),
             JoinKind::Inner | JoinKind::Semi | JoinKind::Anti => Default::default(),
         };
-        Box::new(Self { join, method, left_vars, right_vars, phase: Phase::NextOuter, matched: Vec::new() })
+        let (phase, _vars_memory) = (Phase::NextOuter, runtime.reserve_vars(left_vars.len() + right_vars.len())?);
+        Ok(Box::new(Self { join, method, left_vars, right_vars, _vars_memory, phase, matched: Vec::new() }))
     }
 
     /// Moves to the next candidate that satisfies the condition.

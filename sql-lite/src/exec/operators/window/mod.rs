@@ -98,6 +98,7 @@ impl<'p> WindowFunctions<'p> {
 impl<'p> Operator<'p> for WindowFunctions<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, _: Demand) {
         (self.edges, self.partition, self.position) = (None, Partition::default(), 0);
+        self.remaining = Vec::new().into_iter();
         self.input.open(runtime, Demand::All);
     }
 
@@ -106,6 +107,7 @@ impl<'p> Operator<'p> for WindowFunctions<'p> {
             Box::pin(self.next_partition(runtime)).await?;
         }
         let Some(&row) = self.partition.rows.get(self.position) else {
+            self.remaining = Vec::new().into_iter();
             self.input.discard(runtime);
             return Ok(false);
         };
