@@ -6,7 +6,7 @@ import threading
 import time
 
 import grpc
-from flotilla.v1 import kv_pb2
+from flotilla.v1 import coordination_pb2, coordination_pb2_grpc, kv_pb2, kv_pb2_grpc, watch_pb2
 
 from abuse_cluster import ATTACKER, MIB, error_of, expect_error, memory_status
 from cluster import Failed, in_background, require
@@ -56,6 +56,96 @@ def expect_rejected(cluster, path, message, copies=2):
         result.result()
 
 
+def put_large_value(kv, name):
+    """Writes a value of the maximum size under the attacker's prefix. Returns its key and its timestamp."""
+    key = f"{ATTACKER}/{name}".encode()
+    return key, kv.Put(kv_pb2.PutRequest(key=key, value=bytes(8 * MIB)), timeout=30).timestamp
+
+
+def send_without_reading(cluster, nodes, path, message, copies=1):
+    """Sends a message in several RPCs to each node, and then reads no response for a while."""
+    body, ends = message.SerializeToString(), path != "/flotilla.v1.Kv/Stream"
+    with contextlib.ExitStack() as stack:
+        connections = [stack.enter_context(GrpcConnection(cluster, ATTACKER, node)) for node in nodes]
+        for connection in connections:
+            for _ in range(copies):
+                connection.begin_message(path, len(body), body, ends)
+        # The connections answer pings but grant no flow-control window.
+        for _ in range(40):
+            time.sleep(0.2)
+            for connection in connections:
+                connection.poll()
+
+
+def stream_of(count, **operation):
+    """Returns a message for `Kv.Stream` that repeats one operation."""
+    operations = [kv_pb2.StreamOperation(operation_id=n, timeout_ms=10_000, **operation) for n in range(count)]
+    return kv_pb2.StreamRequest(operations=operations)
+
+
+def many_historical_reads(cluster):
+    """Any replica serves a read of the past at once, without the leader's limit for one iteration."""
+    with cluster.channel(ATTACKER) as channel:
+        key, at = put_large_value(kv_pb2_grpc.KvStub(channel), "past")
+    # The timestamp is closed after three seconds.
+    time.sleep(5)
+    gets = stream_of(400, get=kv_pb2.GetRequest(key=key, at=at))
+    send_without_reading(cluster, [cluster.target], "/flotilla.v1.Kv/Stream", gets)
+
+
+def large_results_for_other_nodes(cluster):
+    """The leaseholder produces the results of failed comparisons faster than it can send them to its peers."""
+    with cluster.channel(ATTACKER) as channel:
+        key, _ = put_large_value(kv_pb2_grpc.KvStub(channel), "compared")
+    swaps = stream_of(400, compare_and_swap=kv_pb2.CompareAndSwapRequest(key=key, expected=b"other"))
+    send_without_reading(cluster, cluster.nodes, "/flotilla.v1.Kv/Stream", swaps)
+
+
+def transact_in_session(cluster, operations):
+    """Returns a request for `operations` that belongs to a session, and so is executed by the gateway step by step."""
+    with cluster.channel(ATTACKER) as channel:
+        create = coordination_pb2.CreateSessionRequest(ttl_ms=30_000)
+        session = coordination_pb2_grpc.SessionsStub(channel).Create(create, timeout=30).session
+    return kv_pb2.TransactRequest(success=operations, session=session)
+
+
+def one_value_read_many_times(cluster):
+    with cluster.channel(ATTACKER) as channel:
+        key, _ = put_large_value(kv_pb2_grpc.KvStub(channel), "repeated")
+    request = transact_in_session(cluster, [kv_pb2.TransactOp(get=key)] * 4000)
+    send_without_reading(cluster, [cluster.target], "/flotilla.v1.Kv/Stream", stream_of(1, transact=request))
+
+
+def results_of_blocked_transactions(cluster):
+    """Each transaction reads a large value, and keeps it while it waits for a lock."""
+    locked = f"{ATTACKER}/blocking".encode()
+    lock = kv_pb2.TxnRequest(get=kv_pb2.TxnGet(key=locked, lock=kv_pb2.UPDATE)).SerializeToString()
+    with cluster.channel(ATTACKER) as channel, GrpcConnection(cluster, ATTACKER) as holder:
+        key, _ = put_large_value(kv_pb2_grpc.KvStub(channel), "kept")
+        holder.begin_message("/flotilla.v1.Kv/Txn", len(lock), lock)
+        request = transact_in_session(cluster, [kv_pb2.TransactOp(get=key), kv_pb2.TransactOp(delete=locked)])
+        send_without_reading(cluster, [cluster.target], "/flotilla.v1.Kv/Stream", stream_of(300, transact=request))
+
+
+def previous_values_for_many_watchers(cluster):
+    """One small write makes each watcher read the large value that it has replaced."""
+    with cluster.channel(ATTACKER) as channel:
+        kv = kv_pb2_grpc.KvStub(channel)
+        key, at = put_large_value(kv, "watched")
+        kv.Put(kv_pb2.PutRequest(key=key, value=b"small"), timeout=30)
+    after = watch_pb2.WatchCursor(timestamp=at)
+    watch = watch_pb2.WatchRequest(start=key, end=key + b"\0", after=after, previous_values=True)
+    send_without_reading(cluster, [cluster.target], "/flotilla.v1.Watches/Watch", watch, copies=400)
+
+
+def unread_errors(cluster):
+    """Each connection starts as many invalid RPCs as HTTP/2 allows, and does not read its socket."""
+    with contextlib.ExitStack() as stack:
+        for connection in [stack.enter_context(GrpcConnection(cluster, ATTACKER)) for _ in range(25)]:
+            connection.flood("/flotilla.v1.Kv/Put", 60_000)
+        time.sleep(HOLD_SECONDS)
+
+
 def index_on_large_expression(cluster):
     with cluster.session(ATTACKER) as connection:
         connection.execute("CREATE TABLE wide_index AS SELECT a FROM generate_series(1, 512) AS a")
@@ -87,6 +177,48 @@ def many_large_constants(cluster):
 def values_that_expand(cluster):
     run_within_limits(cluster, "SELECT cardinality(string_to_array(repeat(',', 15000000), ','))", sessions=6)
     run_within_limits(cluster, "SELECT ('[' || repeat('[],', 5000000) || '0]')::jsonb IS NULL", sessions=6)
+
+
+def temporaries_of_paused_calls(cluster):
+    """Each call has small arguments, and is paused many times while it builds a large result."""
+    replace = "regexp_replace(repeat('a', 400000), 'a', repeat('x', 40), 'g')"
+    run_within_limits(cluster, f"SELECT length({replace})", sessions=100)
+
+
+def sets_larger_than_their_arguments(cluster):
+    call = f"regexp_matches('a ' || repeat('a', 20000), '{'(' * 100}a+{')' * 100}', 'g')"
+    run_within_limits(cluster, f"SELECT FROM ROWS FROM ({', '.join([call] * 700)}) LIMIT 1")
+
+
+def exhausted_cursors(cluster):
+    """A cursor that has returned its last row has no memory reserved for rows."""
+    with cluster.session(ATTACKER) as connection:
+        for number in range(45):
+            declare = f"DECLARE c{number} CURSOR WITH HOLD FOR SELECT FROM generate_series(1, 1000000)"
+            error = error_of(connection, declare) or error_of(connection, f"MOVE ALL c{number}")
+            require(not error or error.sqlstate in OVER_A_LIMIT, f"cursor {number} failed: {error!r}")
+
+
+def sessions_that_wait_after_a_large_row(cluster):
+    """The first value is small, but each level of nesting doubles the quotes in its text."""
+    nested = "ROW(" * 22 + "'\"'" + ")" * 22
+    query = f"SELECT CASE g WHEN 1 THEN {nested} END, pg_sleep(g / 300 * 60) FROM generate_series(1, 300) AS g"
+    with contextlib.ExitStack() as stack:
+        for _ in range(100):
+            connection = stack.enter_context(PostgresConnection(cluster, ATTACKER))
+            connection.send(b"Q", query.encode() + b"\0")
+            connection.receive_until(b"D", b"E")
+
+
+def long_lists_of_an_ordinary_user(cluster):
+    """Not an attack: these statements need little memory, and must succeed."""
+    with cluster.session(ATTACKER) as connection:
+        connection.execute("CREATE TABLE lists (id bigint PRIMARY KEY, a text, b int, c numeric, d date, e bool)")
+        rows = ", ".join(f"({n}, 'row {n}', -{n}, {n}.5, '2026-01-01'::date, true)" for n in range(10_000))
+        connection.execute(f"INSERT INTO lists VALUES {rows}")
+        ids = ", ".join(str(n) for n in range(100_000))
+        (count,) = connection.execute(f"SELECT count(*) FROM lists WHERE id IN ({ids})").fetchone()
+        require(count == 10_000, f"the query found {count} rows")
 
 
 def set_large_settings(count, length):
@@ -184,6 +316,11 @@ ATTACKS = [
     many_large_arguments,
     many_large_constants,
     values_that_expand,
+    temporaries_of_paused_calls,
+    sets_larger_than_their_arguments,
+    exhausted_cursors,
+    sessions_that_wait_after_a_large_row,
+    long_lists_of_an_ordinary_user,
     settings_under_savepoints,
     settings_in_many_sessions,
     unfinished_queries,
@@ -192,6 +329,12 @@ ATTACKS = [
     empty_nested_messages,
     unfinished_messages,
     unread_steps_of_blocked_transactions,
+    unread_errors,
+    many_historical_reads,
+    large_results_for_other_nodes,
+    one_value_read_many_times,
+    results_of_blocked_transactions,
+    previous_values_for_many_watchers,
     index_on_large_expression,
     large_default_for_existing_rows,
 ]

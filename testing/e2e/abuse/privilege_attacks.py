@@ -1,5 +1,6 @@
 """Users who try to exceed their privileges, or to act without an audit record."""
 
+import contextlib
 import http.client
 import json
 import ssl
@@ -155,8 +156,8 @@ def row_values_in_job_errors(cluster):
         require(SECRET not in node.log.read_text(), f"the log of {node.name} contains a row's value")
 
 
-def http_request(node, method, path, body=None, **headers):
-    """Returns the status and the cookie of the response."""
+@contextlib.contextmanager
+def http_response(node, method, path, body=None, **headers):
     if node.certs:
         context = ssl.create_default_context(cafile=f"{node.certs}/ca.crt")
         connection = http.client.HTTPSConnection(node.http, timeout=30, context=context)
@@ -164,10 +165,15 @@ def http_request(node, method, path, body=None, **headers):
         connection = http.client.HTTPConnection(node.http, timeout=30)
     try:
         connection.request(method, path, body, headers)
-        response = connection.getresponse()
-        return response.status, response.getheader("set-cookie", "").split(";")[0]
+        yield connection.getresponse()
     finally:
         connection.close()
+
+
+def http_request(node, method, path, body=None, **headers):
+    """Returns the status and the cookie of the response."""
+    with http_response(node, method, path, body, **headers) as response:
+        return response.status, response.getheader("set-cookie", "").split(";")[0]
 
 
 def token_after_logout(cluster):
@@ -181,6 +187,49 @@ def token_after_logout(cluster):
     require(statuses() == {200}, "the console does not accept the token of a login")
     http_request(cluster.target, "POST", "/api/logout", "", Cookie=cookie, **CONSOLE)
     wait_for("all nodes to reject the token after the logout", lambda: statuses() == {401}, 10, pause=0.2)
+
+
+def row_values_in_range_bounds(cluster):
+    execute_as(
+        cluster,
+        "root",
+        "CREATE TABLE bounds (number text PRIMARY KEY)",
+        f"ALTER TABLE bounds SPLIT AT VALUES ('{SECRET}')",
+        f"CREATE USER watcher PASSWORD '{PASSWORD}'",
+        "GRANT monitor TO watcher",
+    )
+    cluster.create_certificate("watcher")
+    form = urllib.parse.urlencode({"user": "watcher", "password": PASSWORD})
+    _, cookie = http_request(cluster.target, "POST", "/api/login", form, **CONSOLE)
+
+    def is_hot():
+        execute_as(cluster, "root", *["SELECT * FROM bounds"] * 20)
+        return SECRET in cluster.cli("range", "hot", "--limit", "1000").stdout
+
+    wait_for("an administrator to see the bound of the hot range", is_hot, 60, pause=0.2)
+    for command in (["range", "ls"], ["range", "hot", "--limit", "1000"], ["events"]):
+        output = cluster.cli(*command, "--user", "watcher").stdout
+        require(output and SECRET not in output, f"`flotilla {' '.join(command)}` shows a row's value to `monitor`")
+    for path in ("/api/ranges?prefix=/sql/", "/api/placement"):
+        with http_response(cluster.target, "GET", path, Cookie=cookie, **CONSOLE) as response:
+            require(response.status == 200 and SECRET not in response.read().decode(), f"{path} shows a row's value")
+
+
+def abort_through_a_view(cluster):
+    execute_as(cluster, "root", "CREATE SCHEMA named", "CREATE TABLE named.t (id int)")
+    execute_as(cluster, "root", f"GRANT USAGE ON SCHEMA named TO {ATTACKER}")
+    with cluster.session("root") as root:
+        for statement in ("CREATE VIEW decoy AS TABLE named.t", "DROP VIEW decoy"):
+            root.execute("BEGIN; INSERT INTO named.t VALUES (1); REVOKE ALL ON named.t FROM PUBLIC")
+            execute_as(cluster, ATTACKER, statement)
+            require(error_of(root, "COMMIT") is None, f"`{statement}` aborted a transaction on a foreign table")
+
+
+def relation_in_foreign_schema(cluster):
+    execute_as(cluster, "root", "CREATE TABLE public.given (id int)", f"ALTER TABLE public.given OWNER TO {ATTACKER}")
+    with cluster.session(ATTACKER) as connection:
+        for change in ("CONSTRAINT orders UNIQUE (id)", "n int GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME orders)"):
+            expect_error(connection, f"ALTER TABLE public.given ADD {change}", DENIED)
 
 
 def foreign_host_on_insecure_console(cluster):
@@ -202,5 +251,8 @@ ATTACKS = [
     grants_of_dropped_user,
     row_values_in_job_errors,
     token_after_logout,
+    row_values_in_range_bounds,
+    abort_through_a_view,
+    relation_in_foreign_schema,
     foreign_host_on_insecure_console,
 ]

@@ -7,13 +7,22 @@ import time
 
 import grpc
 import psycopg
-from flotilla.v1 import coordination_pb2, coordination_pb2_grpc, kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
+from flotilla.v1 import (
+    auth_pb2,
+    auth_pb2_grpc,
+    coordination_pb2,
+    coordination_pb2_grpc,
+    kv_pb2,
+    kv_pb2_grpc,
+    watch_pb2,
+    watch_pb2_grpc,
+)
 
 from abuse_cluster import APPLICATION, ATTACKER, MIB, error_of
-from cluster import Failed, in_background, require
+from cluster import Failed, in_background, require, wait_for
 from flotilla_grpc import reason
 from sql_cluster import value
-from wire import GrpcConnection
+from wire import GrpcConnection, PostgresConnection
 
 HOLD_SECONDS = 5
 # A cancelled statement must end within this time. The statements below would take minutes or hours.
@@ -21,6 +30,12 @@ CANCEL_SECONDS = 20
 # More than a user's share of the connections, transactions or watches of a node with 1 GiB.
 OPEN_MAX = 7000
 REQUESTS_PER_CONNECTION = 100
+# The time that another user may need for what takes a fraction of a second on an idle node.
+VICTIM_SECONDS = 10
+# The number of jobs of one kind that a node runs at a time.
+JOBS_MAX = 16
+# Takes long to evaluate, needs little memory, and cannot yield.
+SLOW_EXPRESSION = "repeat('a', 20000 + {0}) LIKE '%' || repeat('_', 2000) || 'b%'"
 
 
 class StepFailed(Failed):
@@ -79,8 +94,96 @@ def slow_to_evaluate(cluster):
     expect_cancellable(cluster, "SELECT regexp_replace(repeat('a', 500000), 'a*b|a', 'x', 'g') IS NULL")
     expect_cancellable(cluster, "SELECT translate(repeat('a', 5000000), repeat('b', 500000), 'c') IS NULL")
     expect_cancellable(cluster, "SELECT count(*) FROM generate_series(1, 2000000000)")
+    expect_cancellable(cluster, "SELECT count(*) FROM generate_series(1e130000, 1e130000 + 1000000)")
     numbers = "SELECT array_agg(n) AS a, array_agg(-n) AS b FROM generate_series(1, 200000) AS n"
     expect_cancellable(cluster, f"SELECT a && b FROM ({numbers}) AS arrays")
+
+
+def expect_served(cluster, *statements):
+    """Runs statements in a new session of the application, which must not take long."""
+
+    def run():
+        with cluster.session(APPLICATION) as connection:
+            for statement in statements:
+                connection.execute(statement)
+
+    try:
+        in_background(run).result(VICTIM_SECONDS)
+    except TimeoutError:
+        raise Failed(f"`{statements[-1][:60]}` of another user took more than {VICTIM_SECONDS} s") from None
+
+
+@contextlib.contextmanager
+def sessions_of_attacker(cluster, count):
+    """Opens connections that never read their responses, and has root end all of the attacker's sessions afterwards."""
+    with contextlib.ExitStack() as stack:
+        root = stack.enter_context(cluster.session("root"))
+        sessions = f"pg_stat_activity WHERE usename = '{ATTACKER}'"
+        stack.callback(root.execute, f"SELECT pg_terminate_backend(pid) FROM {sessions}")
+        yield [stack.enter_context(PostgresConnection(cluster, ATTACKER)) for _ in range(count)]
+
+
+def pipelines_of_slow_messages(cluster):
+    """Each message takes less than a time slice, and none waits for I/O."""
+    with cluster.session(ATTACKER) as connection:
+        connection.execute(f"CREATE VIEW {ATTACKER}.slow_to_plan AS SELECT 1 IN ({', '.join(map(str, range(1000)))})")
+    # A named statement is planned each time, and closing it frees its memory.
+    messages = ((b"P", f"s\0SELECT 1 FROM {ATTACKER}.slow_to_plan\0\0\0".encode()), (b"C", b"Ss\0"))
+    pipeline = b"".join(kind + (4 + len(body)).to_bytes(4, "big") + body for kind, body in messages) * 1000
+    with sessions_of_attacker(cluster, 16) as connections:
+        for connection in connections:
+            connection.socket.sendall(pipeline)
+        expect_served(cluster, *["SELECT 1"] * 20)
+
+
+def many_slow_expressions(cluster):
+    """More statements than tokio has blocking threads by default. The other user's statement cannot yield either."""
+    statement = f"SELECT {SLOW_EXPRESSION.format('n % 2')} FROM generate_series(1, 1000) AS n"
+    with sessions_of_attacker(cluster, 600) as connections:
+        for connection in connections:
+            connection.send(b"Q", statement.encode() + b"\0")
+        expect_served(cluster, "SELECT 1")
+        time.sleep(HOLD_SECONDS)
+        expect_served(cluster, f"SELECT {SLOW_EXPRESSION.format(0)}")
+
+
+def slow_index_builds(cluster):
+    """Starts as many builds as all nodes together run at a time. Each would take hours."""
+    count = JOBS_MAX * len(cluster.nodes)
+    with cluster.session(ATTACKER) as connection:
+        tables = [f"{ATTACKER}.slow_{number}" for number in range(count)]
+        connection.execute(";".join(f"CREATE TABLE {table} (n int PRIMARY KEY)" for table in tables))
+        connection.execute(";".join(f"INSERT INTO {table} SELECT generate_series(1, 500)" for table in tables))
+    with sessions_of_attacker(cluster, count) as builders:
+        for builder, table in zip(builders, tables):
+            builder.send(b"Q", f"CREATE INDEX ON {table} (({SLOW_EXPRESSION.format('n')}))\0".encode())
+        wait_for("the jobs", lambda: cluster.cli("jobs", "ls").stdout.count("of table slow_") >= count, pause=0.5)
+        # The index of an empty table needs no job.
+        expect_served(cluster, "CREATE TABLE app.indexed AS SELECT 1 AS n", "CREATE INDEX ON app.indexed (n)")
+    with cluster.session(ATTACKER) as connection:
+        connection.execute(f"DROP TABLE {', '.join(tables)}")
+
+
+def login_flood(cluster):
+    """The attacker's password is correct, so its logins are not throttled."""
+    password = "correct horse battery"
+    with cluster.session("root") as root:
+        for user in ("flooding", "logging_in"):
+            root.execute(f"CREATE USER {user} PASSWORD '{password}'")
+    credentials = grpc.ssl_channel_credentials((cluster.certs / "ca.crt").read_bytes())
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    with contextlib.ExitStack() as stack:
+        channels = [grpc.secure_channel(cluster.target.listen, credentials, options) for _ in range(17)]
+        victim, *stubs = (auth_pb2_grpc.AuthStub(stack.enter_context(channel)) for channel in channels)
+        flood = auth_pb2.LoginRequest(user="flooding", password=password)
+        for _ in range(10):
+            calls = [stub.Login.future(flood, timeout=cluster.timeout) for stub in stubs for _ in range(16)]
+            try:
+                victim.Login(auth_pb2.LoginRequest(user="logging_in", password=password), timeout=cluster.timeout)
+            except grpc.RpcError as error:
+                raise Failed(f"the login of another user got {reason(error)}") from None
+            for call in calls:
+                call.exception()
 
 
 def cursors_fill_sql_memory(cluster):
@@ -186,4 +289,8 @@ ATTACKS = [
     many_coordination_sessions,
     slow_to_parse,
     slow_to_evaluate,
+    pipelines_of_slow_messages,
+    many_slow_expressions,
+    slow_index_builds,
+    login_flood,
 ]

@@ -60,6 +60,11 @@ class PostgresConnection(contextlib.AbstractContextManager):
         header = self._reader.read(5)
         return header[:1], self._reader.read(struct.unpack("!I", header[1:])[0] - 4) if header else b""
 
+    def receive_until(self, *kinds):
+        """Discards messages up to the first of one of these kinds, or until the server closes the connection."""
+        while self._receive()[0] not in (*kinds, b""):
+            pass
+
     def send(self, kind, body, withheld=0):
         """Sends a message without its last `withheld` bytes. Stops if the server closes or does not read."""
         with contextlib.suppress(OSError):
@@ -68,10 +73,10 @@ class PostgresConnection(contextlib.AbstractContextManager):
 
 
 class GrpcConnection(contextlib.AbstractContextManager):
-    """An HTTP/2 connection to the cluster's target. Without a user, it presents no certificate."""
+    """An HTTP/2 connection to `node` or the cluster's target. Without a user, it presents no certificate."""
 
-    def __init__(self, cluster, user=None):
-        self.socket = _start_tls(_connect(cluster.target.listen), cluster, user, "h2")
+    def __init__(self, cluster, user=None, node=None):
+        self.socket = _start_tls(_connect((node or cluster.target).listen), cluster, user, "h2")
         self.http = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
         self.http.initiate_connection()
         self.socket.sendall(self.http.data_to_send())
@@ -80,8 +85,11 @@ class GrpcConnection(contextlib.AbstractContextManager):
     def __exit__(self, *_):
         self.socket.close()
 
-    def begin_message(self, path, announced, body=b""):
-        """Starts an RPC whose message announces `announced` bytes, and sends what flow control allows of `body`."""
+    def begin_message(self, path, announced, body=b"", ends=False):
+        """Starts an RPC whose message announces `announced` bytes, and sends what flow control allows of `body`.
+
+        With `ends`, closes the request stream afterwards.
+        """
         headers = {":method": "POST", ":scheme": "https", ":authority": "localhost", ":path": path}
         headers |= {"content-type": "application/grpc", "te": "trailers"}
         with contextlib.suppress(OSError, h2.exceptions.ProtocolError):
@@ -93,6 +101,23 @@ class GrpcConnection(contextlib.AbstractContextManager):
                 self.http.send_data(stream, bytes(data[:size]))
                 self.socket.sendall(self.http.data_to_send())
                 data = data[size:]
+            if ends:
+                self.http.end_stream(stream)
+                self.socket.sendall(self.http.data_to_send())
+
+    def flood(self, path, count):
+        """Starts `count` RPCs without a message, and reads nothing. Stops if the server closes or does not read."""
+        headers = {":method": "POST", ":scheme": "https", ":authority": "localhost", ":path": path}
+        headers |= {"content-type": "application/grpc"}
+        # The library takes quadratic time for this. After the first block, all headers are in the dynamic table.
+        blocks = [self.http.encoder.encode(list(headers.items())) for _ in range(2)]
+        kind, flags = 1, 5  # HEADERS, with END_STREAM and END_HEADERS.
+        frames = (
+            struct.pack("!BHBBI", 0, len(blocks[n > 0]), kind, flags, 2 * n + 1) + blocks[n > 0] for n in range(count)
+        )
+        self.socket.settimeout(0.5)
+        with contextlib.suppress(OSError):
+            self.socket.sendall(b"".join(frames))
 
     def poll(self):
         """Handles what the server has sent, which acknowledges its pings. Returns whether it extended a window."""
