@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_client::progress::limit_unsent_bytes;
@@ -56,7 +56,8 @@ impl Listener {
     ) -> io::Result<Self> {
         let socket = listen(address).await?;
         let (rejections, closing) = (Arc::new(Rejections::new(label(port))), CancellationToken::new());
-        let acceptor = Arc::new(Acceptor { port, tls, handshake_timeout, rejections, closing });
+        let acceptor =
+            Arc::new(Acceptor { port, tls, handshake_timeout, rejections, backlog: Arc::default(), closing });
         Ok(Self { address: socket.local_addr()?, socket, slots, acceptor })
     }
 
@@ -124,6 +125,7 @@ struct Acceptor {
     tls: Option<Arc<Tls>>,
     handshake_timeout: Duration,
     rejections: Arc<Rejections>,
+    backlog: Arc<AtomicUsize>,
     closing: CancellationToken,
 }
 
@@ -227,6 +229,7 @@ impl Acceptor {
             handshake_timeout: self.handshake_timeout,
             handshake_done: Arc::clone(handshake_done),
             rejections: Arc::clone(&self.rejections),
+            backlog: Arc::clone(&self.backlog),
         };
         let write_timeout = self.handshake_timeout.saturating_mul(WRITE_TIMEOUT_FACTOR);
         Ok(Connection { stream: Stream::new(transport, trust, write_timeout, Arc::clone(slot) as _), is_raft, control })

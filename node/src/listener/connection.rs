@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_security::tls::CertificateInfo;
@@ -99,6 +99,8 @@ pub struct Control {
     pub(super) handshake_timeout: Duration,
     pub(super) handshake_done: Arc<AtomicBool>,
     pub(super) rejections: Arc<Rejections>,
+    /// The number of requests on all connections of the port whose handlers have not run yet.
+    pub(super) backlog: Arc<AtomicUsize>,
 }
 
 impl Control {

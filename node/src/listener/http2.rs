@@ -10,7 +10,8 @@
 //! and to the bytes read from it.
 //!
 //! h2 decodes all input that it can get, and queues the headers of responses without limit. Neither is charged to a
-//! user, so the input of every connection is read in portions, and not at all while many responses cannot be sent.
+//! user, and nor is the task of a request until its handler runs. So the input of every connection is read in portions,
+//! in small ones while many tasks have not run, and not at all while many responses cannot be sent.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,7 +24,8 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, Bytes};
 use flotilla_client::connection::Connection as Coalescing;
 use flotilla_client::progress::{Keepalive, PING_TIMEOUT_DISABLED, Progress};
-use futures::future::{BoxFuture, Either};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Either, lazy};
 use futures::task::AtomicWaker;
 use hyper::body::{Frame, Incoming};
 use hyper::rt::{Sleep, Timer};
@@ -57,6 +59,11 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
 /// Number of bytes after which a connection's task yields, so that the requests in them are admitted or rejected before
 /// more are decoded. Compressed headers can expand a hundredfold.
 const POLL_BYTES_MAX: usize = 64 << 10;
+/// Number of requests on a port whose handlers have not run, from which connections are read in small portions. Each
+/// takes about 5 KiB, and tokio may poll the connections many times before it reaches the tasks that they spawned.
+const BACKLOG_MAX: usize = 4096;
+/// The size of a small portion, in bytes. It can start about 50 requests.
+const BACKLOGGED_POLL_BYTES_MAX: usize = 512;
 /// Number of requests that a client may start while it does not read its socket. Reading then pauses until it does.
 const BLOCKED_REQUESTS_MAX: usize = 256;
 
@@ -115,7 +122,7 @@ pub async fn serve<H, F>(
         Err(error) => return tracing::debug!(remote = %info.remote, ?error, "HTTP/2 handshake failed"),
     };
     control.set_handshake_done();
-    let requests = Arc::new(Requests::default());
+    let requests = Arc::new(Requests { port_backlog: Arc::clone(&control.backlog), ..Requests::default() });
     let input = Throttled::new(handshake, stream, Arc::clone(info), Arc::clone(&requests));
     let (info, counts) = (Arc::clone(info), Arc::clone(&requests));
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -125,7 +132,8 @@ pub async fn serve<H, F>(
         }
         request.extensions_mut().insert(Arc::clone(&info));
         // The handler may authenticate the connection, so it is called first.
-        let response = handler(request);
+        let (response, queued) = (handler(request), Queued::new(&requests));
+        let response = lazy(move |_| drop(queued)).then(move |()| response);
         if info.is_authenticated() { Either::Left(response) } else { Either::Right(requests.limit(response)) }
     });
     let progress = Progress::default();
@@ -171,11 +179,25 @@ struct Requests {
     started: AtomicUsize,
     /// The number of bytes that have been read in the current poll of the connection's task.
     poll_bytes: AtomicUsize,
+    /// The number of requests whose handlers have not run yet.
+    backlog: AtomicUsize,
+    /// The same for all connections of the port.
+    port_backlog: Arc<AtomicUsize>,
     /// Wakes the task that reads the connection when a request makes progress, because reading may then resume.
     reader: AtomicWaker,
 }
 
 impl Requests {
+    /// Returns how many bytes the current poll of the connection's task may read in all. If the port has a large
+    /// backlog, a connection first waits for its own part of it, so that it does not delay the others.
+    fn poll_portion(&self, context: &Context<'_>) -> Poll<usize> {
+        if self.port_backlog.load(Ordering::Relaxed) < BACKLOG_MAX {
+            return Poll::Ready(POLL_BYTES_MAX);
+        }
+        self.reader.register(context.waker());
+        if self.backlog.load(Ordering::Acquire) > 0 { Poll::Pending } else { Poll::Ready(BACKLOGGED_POLL_BYTES_MAX) }
+    }
+
     /// Counts a request until its response has ended, or rejects it if there are too many.
     fn limit(
         self: &Arc<Self>,
@@ -199,6 +221,26 @@ impl Requests {
             let response = std::future::poll_fn(poll).await?;
             Ok(response.map(|body| Body::new(CountedBody { body, request: Arc::new(request) })))
         })
+    }
+}
+
+/// Keeps one request in the backlogs of its connection and its port until it is dropped.
+struct Queued(Arc<Requests>);
+
+impl Queued {
+    fn new(requests: &Arc<Requests>) -> Self {
+        requests.backlog.fetch_add(1, Ordering::AcqRel);
+        requests.port_backlog.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(requests))
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.0.port_backlog.fetch_sub(1, Ordering::Relaxed);
+        if self.0.backlog.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.0.reader.wake();
+        }
     }
 }
 
@@ -290,12 +332,14 @@ impl Throttled {
             self.requests.reader.register(context.waker());
             return Poll::Pending;
         }
-        if self.requests.poll_bytes.load(Ordering::Relaxed) >= POLL_BYTES_MAX {
+        let portion = ready!(self.requests.poll_portion(context));
+        let left = portion.saturating_sub(self.requests.poll_bytes.load(Ordering::Relaxed));
+        if left == 0 {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = to.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, to))?;
+        ready!(pin!((&mut self.stream).take(left as u64)).poll_read(context, to))?;
         self.requests.poll_bytes.fetch_add(to.filled().len() - before, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
@@ -345,5 +389,24 @@ impl AsyncWrite for Throttled {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn a_large_backlog_pauses_the_connections_that_caused_it_and_slows_the_others() {
+        let port = Arc::new(AtomicUsize::new(0));
+        let connect = || Arc::new(Requests { port_backlog: Arc::clone(&port), ..Requests::default() });
+        let (busy, other, context) = (connect(), connect(), Context::from_waker(Waker::noop()));
+        let portions = || [&busy, &other].map(|requests| requests.poll_portion(&context));
+        let mut queued: Vec<_> = (0..BACKLOG_MAX).map(|_| Queued::new(&busy)).collect();
+        assert_eq!(portions(), [Poll::Pending, Poll::Ready(BACKLOGGED_POLL_BYTES_MAX)]);
+        drop(queued.pop());
+        assert_eq!(portions(), [Poll::Ready(POLL_BYTES_MAX); 2]);
     }
 }
