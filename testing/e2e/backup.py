@@ -286,7 +286,7 @@ def checked_schedule(cluster):
     url = cluster.storage.url("scheduled")
     intervals = ("--every", "10s", "--full-every", "20s", "--retain", "15s")
     cluster.command("backup", "schedule", "set", "regular", url, *intervals)
-    cluster.wait("the first scheduled backup", lambda: cluster.query("backup", "ls", url))
+    cluster.wait("the first scheduled backup", lambda: cluster.cli("backup", "ls", url, check=False).returncode == 0)
     first = cluster.query("backup", "ls", url)[0]
     files = f"scheduled/data/{first['backup']}"
     require(cluster.storage.files(files), f"{files} is empty")

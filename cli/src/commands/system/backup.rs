@@ -68,6 +68,10 @@ async fn report_job(
 }
 
 fn list_backups(mut backups: Vec<v1::Backup>, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    if backups.is_empty() {
+        print_stderr("there is no backup at this URL: check it, and that it is mounted");
+        return Ok(Outcome::of(false));
+    }
     mark_broken_chains(&mut backups);
     let column = |object: &Value, name: &str| match object["bytes"].as_u64() {
         Some(bytes) if name == "size" => size(bytes),

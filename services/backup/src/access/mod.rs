@@ -34,6 +34,7 @@ pub(crate) async fn open_for_writing(
 ) -> Result<(Collection, Unchecked)> {
     let mut collection = Collection::connect(&env.storage, location).await?;
     check_not_inside_a_backup(collection.url())?;
+    check_not_inside_a_collection(env, collection.url()).await?;
     collection.identify().await?;
     collection.check_owner(&env.cluster)?;
     // This precedes the claim, so that a rejected request leaves no collection in the directory of one node.
@@ -71,9 +72,36 @@ fn check_not_inside_a_backup(url: &str) -> Result<()> {
     Ok(())
 }
 
+/// Fails if `url` is in one of the directories of another collection, whose owner and key would seem to apply to it.
+async fn check_not_inside_a_collection(env: &Environment, url: &str) -> Result<()> {
+    for outer in possible_outer_urls(url) {
+        // The nodes need not have access outside `url`, so an error proves nothing.
+        let Ok(storage) = env.storage.open(&outer).await else { continue };
+        if storage.get(LATEST).await.is_ok_and(|file| file.is_some()) {
+            return Err(SystemError::Rejected(format!("{url} is inside the backups in {outer}: use another URL")));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the URLs at which a collection would have a directory that contains `url`.
+fn possible_outer_urls(url: &str) -> Vec<String> {
+    let (path, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let segments: Vec<_> = path.split('/').collect();
+    let positions = (1..segments.len()).filter(|at| segments[*at] == "data" || is_collection_path(segments[*at]));
+    positions.map(|at| segments[..at].join("/") + query).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outer_urls_end_before_a_directory_of_a_collection() {
+        let outer = possible_outer_urls("s3://b/a/data/x/probes?region=r");
+        assert_eq!(outer, ["s3://b/a?region=r", "s3://b/a/data/x?region=r"]);
+        assert!(possible_outer_urls("/mnt/backups/database").is_empty());
+    }
 
     #[test]
     fn url_inside_the_data_of_a_backup_is_rejected() {
