@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use flotilla_types::Strength;
+use flotilla_types::{Purpose, Strength};
 
 use super::batch::{Batch, Change};
 use super::foreign_key::{Checks, first_with_child, without_parent};
@@ -138,7 +138,15 @@ impl Cascade<'_> {
             }
             context.env.work.yield_after_batch().await;
         }
-        batch.write(context).await?;
+        if matches!(action, ReferentialAction::SetNull) && removed.values().all(Option::is_none) {
+            // Clearing the references to deleted rows adds no data, and must not block the deletion on a full disk.
+            context.txn().set_purpose(Purpose::FreeSpace).await?;
+            let written = batch.write(context).await;
+            let restored = context.txn().set_purpose(Purpose::Data).await;
+            written.and(restored)?;
+        } else {
+            batch.write(context).await?;
+        }
         self.queue.push_back(batch);
         Ok(())
     }

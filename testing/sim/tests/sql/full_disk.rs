@@ -32,6 +32,8 @@ fn full_disk_admits_the_statements_that_free_space_and_their_jobs() {
              CREATE TABLE t (k serial PRIMARY KEY, v int, w int); CREATE INDEX i ON t (v); CREATE VIEW v AS SELECT 1;
              INSERT INTO t (v) VALUES (1), (2), (3); GRANT SELECT ON t TO ann;
              CREATE TABLE parent (k int PRIMARY KEY); CREATE TABLE child (k int REFERENCES parent ON DELETE CASCADE);
+             CREATE TABLE team (k int PRIMARY KEY); CREATE TABLE player (k int REFERENCES team ON DELETE SET NULL);
+             INSERT INTO team VALUES (1), (2); INSERT INTO player VALUES (1), (2);
              INSERT INTO parent VALUES (1), (2); INSERT INTO child VALUES (1), (2)",
         );
         // The schema change window closes, so that it has to be announced again.
@@ -45,6 +47,8 @@ fn full_disk_admits_the_statements_that_free_space_and_their_jobs() {
             "DROP VIEW v; CREATE VIEW new AS SELECT 1",
             "INSERT INTO parent VALUES (3); DROP TABLE s.t",
             "TRUNCATE child; INSERT INTO child VALUES (1)",
+            "DELETE FROM team WHERE k = 1; INSERT INTO team VALUES (3)",
+            "INSERT INTO team VALUES (3); DELETE FROM team WHERE k = 1",
         ] {
             assert_eq!(sql.error(&session, adds_data), DISK_FULL, "{adds_data}");
         }
@@ -53,6 +57,10 @@ fn full_disk_admits_the_statements_that_free_space_and_their_jobs() {
             "DROP VIEW v",
             "DELETE FROM t WHERE k = 1",
             "BEGIN ISOLATION LEVEL READ COMMITTED; DELETE FROM parent WHERE k = 1; COMMIT",
+            "DELETE FROM team WHERE k = 1",
+            "BEGIN ISOLATION LEVEL READ COMMITTED; DELETE FROM team WHERE k = 2; COMMIT",
+            "DROP TABLE team CASCADE",
+            "DROP TABLE player",
             "DROP INDEX i",
             "ALTER TABLE t DROP COLUMN w",
             "REVOKE SELECT ON t FROM ann",
