@@ -137,6 +137,10 @@ async fn the_jobs_of_one_user_leave_room_for_those_of_another() {
     }
     runner.wait_until(ids[4], "the job of the other user", |job| job.state == JobState::Running).await;
     assert_eq!(runner.job(ids[3]).await.state, JobState::Pending);
+    for (user, kind, is_rejected) in [("eve", "count", true), ("eve", "other", false), ("ann", "count", false)] {
+        let checked = runner.jobs.check_backlog(user, kind, 4, deadline(&runner.system)).await;
+        assert_eq!(matches!(checked, Err(SystemError::Rejected(_))), is_rejected, "{user}, {kind}: {checked:?}");
+    }
     stop([first, second]).await;
 }
 

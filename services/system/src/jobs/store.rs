@@ -161,6 +161,28 @@ impl Jobs {
         records::scan(&self.router, records::span(UNFINISHED), deadline).await
     }
 
+    /// Checks that `user` has fewer than `max` unfinished jobs of `kind`. This is not part of the transaction that
+    /// creates the next one, so concurrent requests can each exceed the limit by one.
+    ///
+    /// # Errors
+    /// Returns `Rejected` if the user has too many. See also [`Jobs`].
+    pub async fn check_backlog(
+        &self,
+        user: &str,
+        kind: &str,
+        max: usize,
+        deadline: Duration,
+    ) -> Result<(), SystemError> {
+        let jobs = self.unfinished(deadline).await?;
+        let count = jobs.iter().filter(|job| job.kind == kind && job.user.as_deref() == Some(user)).count();
+        if count < max {
+            return Ok(());
+        }
+        Err(SystemError::Rejected(format!(
+            "user {user} has {count} unfinished jobs of kind {kind}: end open transactions, and retry later"
+        )))
+    }
+
     /// Returns the unfinished jobs in order of id, as part of `txn`.
     ///
     /// # Errors

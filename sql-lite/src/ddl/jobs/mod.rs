@@ -35,6 +35,9 @@ use crate::schema::{Oid, StorageId};
 
 /// Time limit for one request of a job. The job runner repeats what fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of unfinished jobs of one kind for a user who is not an administrator. Every node polls them all, and
+/// a user can keep them from finishing with an open transaction.
+const BACKLOG_MAX: usize = 2000;
 
 /// The storage ids that a transaction has allocated, each with its relation.
 pub(super) type Allocations = BTreeSet<(Oid, StorageId)>;
@@ -91,6 +94,9 @@ async fn create(
     let txn = context.txn();
     let marker = context.catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?;
     let user = Some(&*context.env.session_user).filter(|user| !context.env.roles.is_admin(user));
+    if let Some(user) = user {
+        services.jobs.check_backlog(user, kind, BACKLOG_MAX, txn.deadline()).await?;
+    }
     let job = NewJob::new(kind, description, &Payload { marker, work })?.charged_to(user);
     let value = Some(Bytes::from_static(b"committed"));
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;
