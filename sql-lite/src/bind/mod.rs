@@ -90,16 +90,18 @@ impl<'a> Binder<'a> {
         let Some(parts) = self.lists.and_then(|lists| lists.parts_of(items)) else {
             return items.iter().map(|item| bind(self, item)).collect();
         };
-        let (env, mut bound) = (self.env, Vec::new());
-        for part in parts {
+        // The locations in a part are relative to it, so a bit string there could be mistaken for a placeholder.
+        let (env, lists, mut bound) = (self.env, self.lists.take(), Vec::new());
+        let result = parts.iter().try_for_each(|part| {
             part.with_items(&env.memory, |items| {
                 for item in items {
                     bound.push(bind(self, item)?);
                 }
                 Ok(())
-            })?;
-        }
-        Ok(bound)
+            })
+        });
+        self.lists = lists;
+        result.map(|()| bound)
     }
 }
 
