@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import queue
 import time
 
@@ -147,6 +148,11 @@ def many_slow_expressions(cluster):
         expect_served(cluster, f"SELECT {SLOW_EXPRESSION.format(0)}")
 
 
+def was_altered(cluster, table):
+    events = cluster.cli("events", "--kind", "schema.altered", "--limit", "1000").stdout
+    return f"table {table.partition('.')[2]} " in events
+
+
 def slow_index_builds(cluster):
     """Starts as many builds as all nodes together run at a time. Each would take hours."""
     count = JOBS_MAX * len(cluster.nodes)
@@ -157,7 +163,8 @@ def slow_index_builds(cluster):
     with sessions_of_attacker(cluster, count) as builders:
         for builder, table in zip(builders, tables):
             builder.send(b"Q", f"CREATE INDEX ON {table} (({SLOW_EXPRESSION.format('n')}))\0".encode())
-        wait_for("the jobs", lambda: cluster.cli("jobs", "ls").stdout.count("of table slow_") >= count, pause=0.5)
+            # Concurrent schema changes conflict, and some would fail. The event follows the commit.
+            wait_for(f"the build on {table}", functools.partial(was_altered, cluster, table), cluster.timeout)
         # The index of an empty table needs no job.
         expect_served(cluster, "CREATE TABLE app.indexed AS SELECT 1 AS n", "CREATE INDEX ON app.indexed (n)")
     with cluster.session(ATTACKER) as connection:
