@@ -1,4 +1,9 @@
-//! Threads for code of the SQL layer.
+//! The tokio runtimes on which SQL sessions and jobs run, and the hooks through which the SQL layer controls its
+//! threads.
+//!
+//! Some SQL work, such as parsing or evaluating one expression, cannot yield. When it takes long, the statement calls
+//! [`release_thread`], which hands the worker's other tasks to another thread. The statement keeps the original thread,
+//! which is called a released thread and counts towards tokio's blocking pool.
 
 use std::cell::Cell;
 use std::io;
@@ -13,14 +18,15 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 /// The number of polls after which a busy thread looks for I/O events. A poll can take milliseconds here, so tokio's
 /// default of 61 would delay new messages for too long.
 const EVENT_INTERVAL: u32 = 8;
-/// The time that another thread gets to take over the tasks of a released one.
+/// The minimum sleep of a released thread, which gives another thread time to take over its tasks.
 const HANDOVER: Duration = Duration::from_millis(1);
 /// The interval at which a paused statement checks whether it has been interrupted.
 const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of released threads. Each belongs to a session or a job, and those have limits of their own. At
-/// tokio's default of 512, further statements would pause on the threads that serve all other sessions.
+/// Maximum number of released threads. This is effectively unlimited, because each belongs to a session or a job, and
+/// their numbers are limited. With tokio's default of 512, no thread would be left to take over a worker's tasks, and
+/// further paused statements would block all other sessions.
 const RELEASED_THREADS_MAX: usize = 1 << 20;
-/// The time from which a poll counts as slow. Ordinary short statements stay far below it.
+/// The duration at or above which a poll counts as slow. Ordinary short statements stay far below it.
 const SLOW_POLL: Duration = Duration::from_millis(2);
 /// The time after which an unused thread exits, and thereby frees its stack and its caches.
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(100);
@@ -32,24 +38,27 @@ thread_local! {
 
 static THREAD_BYTES: OnceLock<fn() -> usize> = OnceLock::new();
 
-/// Lets the SQL layer limit temporary memory. `read` returns the bytes that the calling thread has allocated less those
-/// that it has freed, which only the program that has chosen the allocator can know. Call this before a node starts.
+/// Installs the counter with which the SQL layer measures temporary memory. `read` returns the bytes that the calling
+/// thread has allocated minus those that it has freed. The binary must supply it, because the binary chooses the
+/// allocator. Call this before a node starts.
 pub fn count_thread_bytes_with(read: fn() -> usize) {
     THREAD_BYTES.get_or_init(|| read);
 }
 
-/// Calls the argument of [`count_thread_bytes_with`], or returns zero if there is none.
+/// Returns the calling thread's net allocated bytes, or zero if [`count_thread_bytes_with`] has not been called.
 pub(crate) fn thread_bytes() -> usize {
     THREAD_BYTES.get().map_or(0, |read| read())
 }
 
-/// Moves the other tasks of this thread to a new one, for a statement that computes without yielding. The statement
-/// keeps its thread until it yields. It first sleeps for `pause`, unless it is interrupted.
+/// Hands this thread's other tasks to another thread, so that a statement that computes without yielding does not block
+/// them. Then sleeps for `pause`, or until `is_interrupted` returns true. The statement keeps this thread until it
+/// yields. Does nothing outside a multi-threaded runtime.
 pub(crate) fn release_thread(pause: Duration, is_interrupted: &dyn Fn() -> bool) {
     if !Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
         return;
     }
-    // Any number of threads can be released, so none may keep what earlier statements have left on it.
+    // Free the regular expressions and stack pages that earlier statements have left on this thread. No budget covers
+    // them, and any number of threads can be released.
     clear_pattern_cache();
     discard_unused_stack();
     tokio::task::block_in_place(|| {
@@ -72,7 +81,8 @@ fn stack_address() -> usize {
 /// Returns the pages below the current frame to the kernel. A deeply nested statement touches tens of megabytes.
 #[expect(unsafe_code, reason = "the standard library does not expose `madvise`")]
 fn discard_unused_stack() {
-    /// Covers the frames of the call, and the thread-local storage, which takes a part of the stack's size.
+    /// The bytes to keep below the current frame, for the call to `madvise`, and above the computed bottom of the
+    /// stack. That bottom is too low, because thread-local storage above `STACK_TOP` takes a part of `STACK_BYTES`.
     const MARGINS: (usize, usize) = (64 << 10, STACK_BYTES / 16);
     let (Some(top), page) = (STACK_TOP.get(), rustix::param::page_size()) else { return };
     let (start, end) = ((top - STACK_BYTES + MARGINS.1).next_multiple_of(page), stack_address() - MARGINS.0);
@@ -81,7 +91,8 @@ fn discard_unused_stack() {
     unsafe { libc::madvise(std::ptr::without_provenance_mut(start), length, libc::MADV_DONTNEED) };
 }
 
-/// Detects that a future keeps its thread for long. Unlike the steps that statements count, this covers all work.
+/// Detects slow polls of a connection's future, after which the session lets other users go first. It measures elapsed
+/// time, so it also covers work that the SQL layer's estimates of CPU cost omit.
 #[derive(Default)]
 pub(crate) struct PollTimer(Mutex<Polls>);
 
@@ -110,7 +121,8 @@ impl PollTimer {
         .await
     }
 
-    /// Returns whether a poll since the last call was slow, including the current one. Only `work` may call this.
+    /// Returns whether a poll since the last call was slow, including the current one. Call this only from the future
+    /// passed to [`Self::run`], because time between polls would otherwise count as part of the latest one.
     pub(crate) fn take_was_slow(&self) -> bool {
         let mut polls = self.0.lock();
         polls.update();
@@ -118,8 +130,9 @@ impl PollTimer {
     }
 }
 
-/// A tokio runtime whose threads have the deep stack that nested expressions need. Its work never delays the node's
-/// heartbeats or gRPC clients. Dropping it stops the threads, and drops their tasks.
+/// A tokio runtime whose threads have the deep stack that nested expressions need. It is separate from the runtimes for
+/// heartbeats and gRPC clients, so SQL work cannot occupy their threads. Dropping it stops the threads, and drops their
+/// tasks.
 ///
 /// The KV router spawns its background work, such as the rollback of a dropped transaction, on the runtime of its
 /// caller. The threads must therefore be dropped only after the router has shut down.

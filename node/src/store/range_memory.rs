@@ -1,15 +1,16 @@
 //! Limits the memory of the range requests and results that one process holds for its users
 //! (docs/design/adr/0044-shares-and-message-memory.md).
 //!
-//! The size of a result is unknown until it has been read, and the request may then keep it for long: while it waits
-//! for a lock, for another range, or for a slow peer. A result is therefore charged where it first appears in a
-//! process, which is when the raftstore replies or a peer's response arrives. The charge lasts as long as the result's
-//! largest value, whichever code holds that.
+//! The size of a result is unknown until it has been read, and the request may then keep it for a long time: while it
+//! waits for a lock, for another range, or for a slow peer. A result is therefore charged to its user's share where it
+//! enters a process, which is when the raftstore replies or a peer's response arrives. The reservation for the whole
+//! result is attached to the `Bytes` of its largest value, and is released when the last clone of that value is
+//! dropped. Code that passes results on thus needs no accounting of its own.
 //!
-//! A request is charged while it is in the raftstore. Its gateway also counts it, but there may be many gateways, and
-//! the request stays here when its client cancels it.
+//! A request is charged while it is in the raftstore. The limit on its gateway is not enough, because many gateways can
+//! send to one store, and a request stays in the raftstore after its client has cancelled it.
 //!
-//! The cluster's own work is not charged, because it limits its concurrency itself.
+//! Requests of [`Account::CLUSTER`], such as those of jobs, are not charged. Their senders limit their own concurrency.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use flotilla_types::{
 
 /// Requests and results of up to this size are not charged. The limits on the requests in flight bound their total.
 const SMALL_BYTES: usize = 4 << 10;
-/// One user can always hold the largest result, together with the value that has made it exceed its limit.
+/// The amount that a lone user must be able to reserve, or the largest result could never be returned. That result is a
+/// conditional transaction's read limit, plus headroom for the one value that crosses the limit.
 const SHARE_BYTES_MIN: usize = ConditionalTxn::READ_BYTES_MAX + (16 << 20);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -60,7 +62,8 @@ impl Default for RangeMemory {
 }
 
 impl RangeMemory {
-    /// Limits requests and results to `bytes` each, or to 64 MiB if that is more.
+    /// Creates a budget of `bytes` for requests and another for results. Each is raised to at least 64 MiB, so that one
+    /// user's share fits the largest result.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let limit = bytes.max(Budget::limit_for(SHARE_BYTES_MIN));
@@ -78,7 +81,8 @@ impl RangeMemory {
     }
 
     /// Charges `reply` to its owner, or discards it if the owner's share is used up. The error is then `Ambiguous` if
-    /// the request may have written or locked a key, as for any lost response, and `Overloaded` otherwise.
+    /// the request may have written or locked a key, as for any lost response. Otherwise it is `Overloaded`, which
+    /// tells the caller that the request had no effect.
     pub(crate) fn charge_result(&self, owner: ResultOwner, mut reply: RangeReply) -> Result<RangeReply, RangeError> {
         if owner.account == Account::CLUSTER {
             return Ok(reply);
@@ -97,7 +101,8 @@ impl RangeMemory {
     }
 }
 
-/// Reserves `bytes` for the user of `account`. A request does not carry the user's name, so the account stands for it.
+/// Reserves `bytes` for the user of `account`, or returns `None` if the share is used up. A request carries neither the
+/// user's name nor roles, so the account number serves as the name, and nobody is treated as an administrator.
 fn reserve(budget: &Budget, account: Account, bytes: usize) -> Option<Reservation> {
     budget.share(&Consumer::user(&account.0.to_string(), false)).try_reserve(bytes).ok()
 }
@@ -107,7 +112,8 @@ fn overloaded(what: &str) -> RangeError {
     RangeError::Overloaded { queue, retry_after: RETRY_AFTER }
 }
 
-/// Returns the memory of the rows or the value in `reply`, and its largest value. Returns `None` if it has none.
+/// Returns the total size in bytes of the rows or the value in `reply`, and the largest value, to which the caller
+/// attaches the reservation. Returns `None` if `reply` contains no value.
 fn measure(reply: &mut Reply) -> Option<(usize, &mut Bytes)> {
     match reply {
         Reply::Get(row) | Reply::Txn { result: TxnOpResult::Row(row), .. } => measure_rows(row.iter_mut()),
@@ -132,7 +138,7 @@ fn measure_rows<'a>(rows: impl Iterator<Item = &'a mut Row>) -> Option<(usize, &
     largest.map(|value| (bytes, value))
 }
 
-/// A value that keeps the reservation of its result.
+/// The owner behind the `Bytes` of a result's largest value. Dropping it releases the whole result's reservation.
 struct ChargedValue {
     value: Bytes,
     _memory: Reservation,

@@ -1,13 +1,19 @@
 //! Finds the conflicts between a schema change that adds a dependency and a concurrent one that removes its target.
 //!
 //! A view or a stored expression can name a relation on which its creator has no privilege. Creating one therefore does
-//! not write that relation's descriptor. That would abort all transactions that use the relation, and a loop of such
-//! statements would keep its owner from committing a `REVOKE`.
+//! not write that relation's descriptor. Such a write would abort all transactions that use the relation, so an
+//! unprivileged user could repeat it to keep the owner from committing a `REVOKE`.
+//!
+//! The two schema changes thus write different descriptors, and comparing descriptor versions does not reveal their
+//! conflict. The commit calls [`check`] in both directions instead: for its own descriptors against the concurrent
+//! changes, and for the concurrently changed descriptors against its own changes.
 
 use crate::error::Result;
 use crate::schema::{ColumnDefault, ColumnId, Descriptor, Index, Oid, Snapshot, StoredExpr, Table};
 
-/// Fails with a retryable error if one of `dependents` needs something that has changed between `base` and `changed`.
+/// Fails with a serialization failure if one of `dependents` refers to a relation or column that was dropped or changed
+/// incompatibly. `base` is the catalog before both schema changes, and `changed` is the catalog after the one that did
+/// not write `dependents`.
 pub(super) fn check<'a>(
     dependents: impl Iterator<Item = &'a Descriptor>,
     base: &Snapshot,
@@ -23,7 +29,8 @@ pub(super) fn check<'a>(
     Ok(())
 }
 
-/// Returns the relations and columns that a view's query or a table's expressions refer to.
+/// Returns the relations and columns that a view's query or a table's expressions refer to. A column of `None` stands
+/// for a dependency on the relation itself.
 fn dependencies(descriptor: &Descriptor) -> Vec<(Oid, Option<ColumnId>)> {
     let mut found = Vec::new();
     match descriptor {
@@ -47,12 +54,14 @@ fn dependencies(descriptor: &Descriptor) -> Vec<(Oid, Option<ColumnId>)> {
     found
 }
 
+/// Returns whether the change from `old` to `new` breaks a dependency: the relation was dropped (`new` is `None`), the
+/// table's `column` was dropped or changed its type, or the view's sources changed.
 fn is_broken(old: &Descriptor, new: Option<&Descriptor>, column: Option<ColumnId>) -> bool {
     let type_in = |table: &Table| table.columns.iter().find(|it| Some(it.id) == column).map(|it| it.ty);
     match (old, new) {
         (_, None) => true,
         (Descriptor::Table(old), Some(Descriptor::Table(new))) => type_in(old) != type_in(new),
-        // Two views could otherwise come to read each other.
+        // Otherwise, two concurrent `CREATE OR REPLACE VIEW` statements could make two views read each other.
         (Descriptor::View(old), Some(Descriptor::View(new))) => old.sources != new.sources,
         _ => false,
     }

@@ -18,13 +18,14 @@ use crate::value::Datum;
 /// The work after which other tasks may run.
 const STEPS_PER_YIELD: usize = 4 << 20;
 
-/// The work that is assumed for a batch of a loop that does not count its steps.
+/// The steps that [`WorkMeter::yield_after_batch`] assumes for one batch of work.
 const BATCH_STEPS: usize = STEPS_PER_YIELD / 16;
 /// The time for which work that cannot yield may keep its thread before it calls [`Turns::release_thread`].
 pub(crate) const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// Moves the other tasks of the calling thread to another thread. It then blocks for the given time, or until the given
-/// function returns true.
+/// A hook that hands the calling thread's other tasks to another thread, so that the caller can keep computing without
+/// blocking them. The calling thread is then called released. The hook sleeps for the given time before it returns, but
+/// wakes early if the given function reports that the statement was interrupted.
 pub type ReleaseThread = fn(Duration, &dyn Fn() -> bool);
 
 /// Divides a node's CPU time for statements and jobs among their users.
@@ -53,23 +54,26 @@ impl Scheduler {
     }
 }
 
-/// The queue in which the statements of one user wait when they yield. They return to the scheduler one after the
-/// other, so other users wait behind a few of them, however many there are.
+/// The FIFO queue in which the statements of one user wait when they yield. Only its head is runnable, so a user with
+/// many busy statements delays other users about as much as a user with one.
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
     /// Completes when the last statement in the queue has left it.
     last: Mutex<Option<oneshot::Receiver<()>>>,
+    /// `None` in a default queue, which belongs to no [`Scheduler`] and never pauses a statement.
     release_thread: Option<ReleaseThread>,
     /// The number of this user's statements in [`Self::release_thread`].
     paused: AtomicU32,
+    /// The node-wide count of users with a paused statement, which is shared with the [`Scheduler`].
     paused_users: Arc<AtomicU32>,
 }
 
 impl Turns {
-    /// Lets the other tasks of this thread go on elsewhere, and pauses work that cannot yield.
+    /// Hands this thread's other tasks to another thread, and throttles the calling statement, which cannot yield.
     ///
-    /// The operating system would give each released thread as much CPU time as the one that sends heartbeats. The
-    /// pause limits all of them together to about one core, of which each user gets an equal part.
+    /// Without throttling, the operating system would give each released thread as much CPU time as the thread that
+    /// sends heartbeats. A statement therefore sleeps for `statements * users - 1` time slices after each one that it
+    /// runs. That limits all released threads together to about one core, divided equally among their users.
     pub(crate) fn release_thread(&self, is_interrupted: &dyn Fn() -> bool) {
         let Some(release_thread) = self.release_thread else { return };
         let statements = self.paused.fetch_add(1, Ordering::SeqCst) + 1;
@@ -83,6 +87,7 @@ impl Turns {
         }
     }
 
+    /// Joins the queue, waits until the previous statement has left it, and then yields to the runtime once.
     async fn wait(&self) {
         // Dropping the sender lets the next statement go on, also if this one is cancelled while it waits.
         let (_sender, receiver) = oneshot::channel();
@@ -107,7 +112,7 @@ struct Counts {
 }
 
 impl WorkMeter {
-    /// Maximum work of something that cannot yield, such as the evaluation of one expression.
+    /// Maximum number of steps for evaluating one expression, which cannot yield. Beyond it, the statement fails.
     pub(crate) const STEPS_MAX: usize = 256 << 20;
     /// The work after which something that cannot yield checks whether it has been interrupted.
     pub(crate) const STEPS_PER_CHECK: usize = 1 << 20;
@@ -146,8 +151,9 @@ impl WorkMeter {
         if self.steps() >= STEPS_PER_YIELD { self.yield_if_due().await } else { yield_now().await }
     }
 
-    /// Waits in the user's queue before a message, if the session `was_slow` or its user has work that cannot yield.
-    /// Otherwise the messages of many sessions could each take a time slice before another user's next one.
+    /// Waits in the user's queue before the session handles a PostgreSQL protocol message, if the session has recently
+    /// had a slow poll (`was_slow`) or one of the user's statements is paused. Otherwise, each of a user's many
+    /// sessions could run for a time slice before another user's message is handled.
     pub(crate) async fn yield_before_message(&self, was_slow: bool) {
         if was_slow || self.0.turns.paused.load(Ordering::Relaxed) > 0 {
             self.0.turns.wait().await;
@@ -159,7 +165,7 @@ impl WorkMeter {
         if self.steps() >= STEPS_PER_YIELD {
             self.0.steps.store(0, Ordering::Relaxed);
             self.0.checked.store(0, Ordering::Relaxed);
-            // This future is part of that of every row, which must stay small.
+            // Boxing keeps this future small. It is embedded in the futures that are created for each row.
             Box::pin(self.0.turns.wait()).await;
         }
     }

@@ -1,8 +1,11 @@
-//! Charges the memory that a statement holds while it cannot yield, and that no reservation covers.
+//! Charges a statement for temporary memory: allocations that it makes between two yields, and that no reservation
+//! covers, such as the intermediate values of a function call or of planning.
 //!
-//! Such a statement pauses on a thread of its own, so any number of them can be in the middle of a function call or of
-//! planning. Within one poll a statement stays on its thread, and the allocator's counters for that thread show what it
-//! has allocated. They say nothing across polls, because other threads free the memory of KV requests.
+//! A statement that computes for long without yielding keeps its thread, and the runtime starts another one for the
+//! other sessions. The number of worker threads therefore does not limit how many statements hold such memory at once.
+//!
+//! The memory is measured with the allocator's per-thread counters. That works only within one poll of the statement's
+//! future: between polls the task can move to another thread, and other threads free the memory of its KV requests.
 
 use std::sync::Arc;
 
@@ -12,13 +15,15 @@ use parking_lot::Mutex;
 use super::engine::NodeState;
 use crate::context::MemoryBudget;
 
-/// The memory that is not charged, in bytes. Ordinary statements need less, so they never fail for lack of it.
+/// The temporary memory that each poll may hold without being charged, in bytes. Ordinary statements need less, so they
+/// do not fail when the budget for temporary memory is exhausted.
 const FREE_BYTES: usize = 128 << 10;
 
 /// The temporary memory of one session.
 pub(super) struct Temporaries {
     node: Arc<NodeState>,
-    /// Everything else that the session holds.
+    /// The budget with the session's explicit reservations. Their growth is subtracted, so that it is not charged
+    /// twice.
     counted: MemoryBudget,
     state: Mutex<State>,
 }
@@ -32,11 +37,13 @@ struct State {
 
 #[derive(Clone, Copy)]
 struct Reading {
+    /// The bytes that the thread has allocated minus those that it has freed. This wraps, so only differences matter.
     thread_bytes: usize,
+    /// The total of the session's explicit reservations.
     counted_bytes: usize,
 }
 
-/// Ends the measurement of a poll when it is dropped, also after a panic.
+/// A guard that ends the measurement of a poll and releases its charge when it is dropped, even by a panic.
 pub(super) struct Measurement<'a>(&'a Temporaries);
 
 impl Drop for Measurement<'_> {
@@ -64,7 +71,8 @@ impl Temporaries {
         Some(Measurement(self))
     }
 
-    /// Charges what the current poll holds now. Fails if that exceeds the user's share of the temporary memory.
+    /// Adjusts the charge to the temporary memory that the current poll holds. Fails if that exceeds the user's share.
+    /// Does nothing outside a poll. The session calls this whenever it checks for cancellation.
     pub(super) fn charge(&self) -> Result<(), Exhausted> {
         let State { baseline: Some(baseline), memory } = &mut *self.state.lock() else { return Ok(()) };
         let bytes = baseline.uncounted_growth(self.read()).saturating_sub(FREE_BYTES);
@@ -85,8 +93,10 @@ impl Temporaries {
 }
 
 impl Reading {
-    /// Returns by how much more the thread's memory has grown up to `now` than the session's reservations. If it has
-    /// shrunk, `now` replaces this reading, so that freeing older memory does not hide later allocations.
+    /// Returns the growth of the thread's memory from this reading to `now`, minus the growth of the reservations.
+    ///
+    /// If the thread's memory has shrunk, `now` becomes the baseline, so that freeing memory from before the poll does
+    /// not hide later allocations.
     fn uncounted_growth(&mut self, now: Self) -> usize {
         let Ok(growth) = usize::try_from(now.thread_bytes.wrapping_sub(self.thread_bytes).cast_signed()) else {
             *self = now;
