@@ -123,7 +123,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Tls`] if the client does not use TLS. After [`Error::Ambiguous`], either password may be the valid one.
-    /// `INVALID` if the client connects with a certificate. See also [`Error`].
+    /// `PERMISSION_DENIED` if the client connects with a certificate, or `INVALID` for an administrator. See [`Error`].
     pub async fn change_password(&self, password: &Password) -> Result<(), Error> {
         let text = self.sendable(password)?;
         let current = self.shared.pool.login().map(|login| self.sendable(&login.password())).transpose()?;

@@ -69,6 +69,8 @@ pub(crate) enum Missing {
     RootCertificate,
     /// The request names a transaction that another user began.
     OwnTransaction,
+    /// The proof of the current password, for changing it.
+    CurrentPassword,
 }
 
 impl Missing {
@@ -84,6 +86,9 @@ impl Missing {
             Self::HighPriority => "needs the role admin for priority HIGH: use NORMAL or LOW".to_owned(),
             Self::RootCertificate => "may not do this: connect with the certificate of root".to_owned(),
             Self::OwnTransaction => "did not begin this transaction: connect as the user who did".to_owned(),
+            Self::CurrentPassword => {
+                "must log in with the current password to change it; an administrator can set it without".to_owned()
+            }
         }
     }
 }

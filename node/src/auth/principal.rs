@@ -210,6 +210,11 @@ impl Principal {
         self.audited(self.forbidden(Missing::OwnTransaction))
     }
 
+    /// Audits and returns the denial of a change of the own password that does not prove the current one.
+    pub(crate) fn unproven_password(&self) -> Denial {
+        self.audited(self.forbidden(Missing::CurrentPassword))
+    }
+
     /// Audits a denial that the SQL engine has decided.
     pub(crate) fn audit_denial(&self, message: &str) {
         self.auditor().deny(self.0.path, message, None);

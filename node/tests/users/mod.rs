@@ -143,7 +143,7 @@ async fn tokens_follow_the_password(certs: &Certs, root: &Client, node: &Node) {
     // Somebody who has stolen a certificate or a token does not know the password.
     certs.issue_client("bob", Validity::from_now(Duration::from_secs(3600)));
     let mut thief = AuthClient::new(certs.channel(node, Some("bob")).await);
-    for (guess, expected) in [("", Reason::Invalid), ("wrong", Reason::Unauthenticated)] {
+    for (guess, expected) in [("", Reason::PermissionDenied), ("wrong", Reason::Unauthenticated)] {
         let change =
             v1::ChangePasswordRequest { request_id: None, password: "mine".into(), current_password: guess.into() };
         assert_eq!(reason(&thief.change_password(change).await.unwrap_err()), expected);

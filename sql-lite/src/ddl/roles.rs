@@ -170,7 +170,10 @@ fn password(option: &DefElem) -> Option<String> {
     tree::option_text(option).ok().filter(|text| !text.is_empty())
 }
 
-fn verifier(editor: &Editor<'_>, option: &DefElem) -> Result<Option<Verifier>> {
+fn verifier(editor: &mut Editor<'_>, option: &DefElem) -> Result<Option<Verifier>> {
+    if tree::option_text(option).is_ok_and(|text| text.is_empty()) {
+        editor.notice(error!(SUCCESSFUL_COMPLETION, "empty string is not a valid password, clearing password"));
+    }
     let Some(text) = password(option) else { return Ok(None) };
     if editor.is_insecure {
         return Err(error!(

@@ -39,6 +39,20 @@ impl Shared {
         granted.map_or(error, |role| role_conflict(role, "granted"))
     }
 
+    /// Fails with SQLSTATE 42501 if the setting `name` would let the user act as a role that PostgreSQL would deny. The
+    /// permitted changes are not supported either, but only a denial is audited.
+    pub(super) fn check_role_setting(&self, name: &str, value: Option<&str>) -> Result<()> {
+        let roles = self.node.roles.current();
+        let Some(role) = value.filter(|role| roles.roles().contains_key(*role)) else { return Ok(()) };
+        if name.eq_ignore_ascii_case("role") && !roles.is_member(&self.user, role) {
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set role \"{role}\""));
+        }
+        if name.eq_ignore_ascii_case("session_authorization") && *role != *self.user && !roles.is_admin(&self.user) {
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set session authorization \"{role}\""));
+        }
+        Ok(())
+    }
+
     /// Writes `error` to the audit log if it is a denial. Every error that a client receives passes through this.
     pub(super) fn audit_denial(&self, error: &SqlError) {
         if error.state == SqlState::INSUFFICIENT_PRIVILEGE {

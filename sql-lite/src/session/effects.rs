@@ -139,6 +139,7 @@ fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> 
         return Err(error!(NULL_VALUE_NOT_ALLOWED, "SET requires parameter name"));
     }
     let (name, value) = (name.as_str()?, if value.is_null() { None } else { Some(value.as_str()?) });
+    session.check_role_setting(name, value)?;
     let mut settings = session.settings.lock();
     settings.set(name, value, is_local, true, &session.memory)?;
     Ok(settings.current().get(name).into())

@@ -31,7 +31,8 @@ pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) 
         executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
     }
     let is_started = executor.txn.is_started();
-    let assign = |name: &str, value: Option<&str>| {
+    let assign = |name: &str, value: Option<&str>| -> Result<()> {
+        session.check_role_setting(name, value)?;
         session.settings.lock().set(name, value, statement.is_local, is_started, &session.memory)
     };
     match kind {

@@ -22,7 +22,7 @@ use self::hashing::HashingPool;
 use self::login::Logins;
 use super::admin::protect::parse_span;
 use super::admission::{Admission, Admitted};
-use super::status::{error_status, internal, retryable_status, system_status};
+use super::status::{denial_status, error_status, internal, retryable_status, system_status};
 use crate::auth::{Principal, audit};
 use crate::listener::ConnectionInfo;
 use crate::system::OwnChanges;
@@ -186,6 +186,9 @@ impl auth_server::Auth for AuthService {
         let v1::ChangePasswordRequest { request_id, password, current_password } = request.get_ref();
         let admitted = self.admission.admit_admin(&request)?;
         if current_password.is_empty() {
+            if !password.is_empty() && !admitted.principal.is_admin() {
+                return Err(denial_status(&admitted.principal.unproven_password()));
+            }
             let message = "changing your password needs the current one; an administrator can set it without";
             return Err(error_status(Reason::Invalid, message));
         }

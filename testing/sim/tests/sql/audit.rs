@@ -80,6 +80,7 @@ const DENIALS: &[(&str, &[&str])] = &[
     ("DROP TABLE t", &["sql | denied | must be owner of table t | DROP TABLE t"]),
     ("CREATE USER eve", &["sql | denied | permission denied to create role | CREATE USER eve"]),
     ("ALTER USER nobody SUPERUSER", &[]),
+    ("SET ROLE root", &["sql | denied | permission denied to set role \"root\" | SET ROLE root"]),
 ];
 
 #[test]

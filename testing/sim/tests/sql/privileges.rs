@@ -317,3 +317,25 @@ fn naming_a_table_does_not_abort_the_transactions_that_use_it() {
         }
     });
 }
+
+#[test]
+fn assuming_a_foreign_role_is_denied() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        for statement in ["SET ROLE root", "SET SESSION AUTHORIZATION root", "SELECT set_config('role', 'admin', true)"]
+        {
+            assert_eq!(sql.error(&ann, statement), "42501", "{statement}");
+        }
+        sql.run(&ann, "SET ROLE NONE; SET SESSION AUTHORIZATION ann");
+        assert_eq!(sql.error(&root, "SET ROLE ann"), "0A000");
+    });
+}
+
+#[test]
+fn an_empty_password_causes_a_notice() {
+    with_stack(|| {
+        let (mut sql, root, _ann) = with_user();
+        let output = format!("{:?}", sql.try_run(&root, "CREATE USER bob PASSWORD ''").unwrap());
+        assert!(output.contains("empty string is not a valid password"), "{output}");
+    });
+}
