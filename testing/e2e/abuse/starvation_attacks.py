@@ -189,8 +189,9 @@ def login_flood(cluster):
                 victim.Login(auth_pb2.LoginRequest(user="logging_in", password=password), timeout=cluster.timeout)
             except grpc.RpcError as error:
                 raise Failed(f"the login of another user got {reason(error)}") from None
+            # Waiting for these would only measure how fast the machine hashes passwords.
             for call in calls:
-                call.exception()
+                call.cancel()
 
 
 def cursors_fill_sql_memory(cluster):
