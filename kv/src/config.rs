@@ -62,8 +62,7 @@ pub struct TxnConfig {
     pub one_phase: bool,
     /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
     pub parallel_commit: bool,
-    /// Whether the commit request itself resolves the locks if they all lie in the range of the transaction record
-    /// (local commit).
+    /// Whether the commit request itself resolves the locks in the range of the transaction record.
     pub local_commit: bool,
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use flotilla_types::budget::Exhausted;
 use flotilla_types::{
-    ClockError, Fence, Key, KeySpan, LockedBy, RangeDescriptor, RangeId, RequestId, StoreId, Timestamp, TxnId, keys,
+    AbortCause, ClockError, Fence, Key, KeySpan, LockedBy, RangeDescriptor, RangeId, RequestId, StoreId, Timestamp,
+    TxnId, keys,
 };
 use thiserror::Error;
 
@@ -26,6 +27,8 @@ pub enum RetryReason {
     ResponseLost,
     /// The caller dropped the future of a write or a locking read before it had finished.
     Interrupted,
+    /// A lock that the transaction relies on was lost when the leader of its range failed.
+    LocksLost,
 }
 
 impl RetryReason {
@@ -39,6 +42,7 @@ impl RetryReason {
             Self::Pushed => "pushed",
             Self::ResponseLost => "response_lost",
             Self::Interrupted => "interrupted",
+            Self::LocksLost => "locks_lost",
         }
     }
 }
@@ -176,6 +180,8 @@ pub enum KvError {
         message: String,
         /// The transaction that aborted this one, if known.
         other: Option<TxnId>,
+        /// Why it was aborted, if known.
+        cause: Option<AbortCause>,
     },
     /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]

@@ -43,6 +43,7 @@ mod protect;
 mod read;
 mod restore;
 mod router;
+mod scan_meter;
 mod state;
 mod trace;
 mod txn;
@@ -59,10 +60,13 @@ pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::Router;
 pub use router::relay::relay;
+pub use scan_meter::ScanMeter;
 pub use state::txn::registry::{LockWait, OpenTxn};
 pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::{Attempt, Trace};
-pub use txn::{AsOf, Committed, GetManyRequest, KeyWrite, Savepoint, Txn, TxnOptions, TxnResult};
+pub use txn::{
+    AsOf, Committed, GetManyRequest, KeyWrite, Projected, Projection, Savepoint, Txn, TxnOptions, TxnResult, WaitHandle,
+};
 pub use txn_handle::TxnHandle;
 pub use watch::{ChangeScan, Watch, WatchRequest};
 pub use write::DeleteResult;

@@ -280,7 +280,11 @@ impl<'a> ChunkBuilder<'a> {
         let request = self.request;
         self.bytes += result.rows.iter().map(Row::size_bytes).sum::<u64>();
         self.partial_responses += usize::from(result.resume.is_some());
-        self.chunk.rows.extend(result.rows);
+        if self.chunk.rows.is_empty() {
+            self.chunk.rows = result.rows;
+        } else {
+            self.chunk.rows.extend(result.rows);
+        }
         self.chunk.resume = result.resume.or_else(|| resume_after(requested, &self.rest, request.reverse));
         let Some(next) = self.chunk.resume.clone() else { return true };
         if self.bytes >= request.bytes_max

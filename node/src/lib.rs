@@ -54,6 +54,7 @@ pub mod stderr;
 pub mod store;
 pub mod system;
 
+pub use self::observability::process::count_allocations_with;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::pg::fuzz as pg_fuzz;
 pub use self::sql_threads::count_thread_bytes_with;

@@ -120,6 +120,7 @@ impl Command {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     flotilla_node::count_thread_bytes_with(thread_bytes);
+    flotilla_node::count_allocations_with(allocations);
     // Nodes and gateways log the notice, but the demo shows no log.
     if cfg!(unoptimised) && matches!(cli.command, Command::Demo(_)) {
         let _ = writeln!(std::io::stderr(), "note: {UNOPTIMISED_NOTICE}");
@@ -172,6 +173,25 @@ fn purge_allocator() {
     if error != 0 {
         tracing::debug!(error, "cannot purge the allocator");
     }
+}
+
+/// Returns the number of allocations of all threads, or zero if jemalloc does not count. A thread cache reports its
+/// allocations only when it is next filled or flushed.
+#[expect(unsafe_code, reason = "jemalloc has only a C interface")]
+fn allocations() -> u64 {
+    use std::ptr::null_mut;
+    let mut epoch = 1_u64;
+    // SAFETY: the name is a C string, and its value is one `u64`. Writing it makes jemalloc update its statistics.
+    unsafe {
+        tikv_jemalloc_sys::mallctl(c"epoch".as_ptr(), null_mut(), null_mut(), (&raw mut epoch).cast(), size_of::<u64>())
+    };
+    let read = |name: &std::ffi::CStr| {
+        let (mut count, mut size) = (0_u64, size_of::<u64>());
+        // SAFETY: the name is a C string, and its value is one `u64`. A failure leaves `count` zero.
+        unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), (&raw mut count).cast(), &raw mut size, null_mut(), 0) };
+        count
+    };
+    read(c"stats.arenas.4096.small.nrequests") + read(c"stats.arenas.4096.large.nrequests")
 }
 
 /// Returns the bytes that this thread has allocated less those that it has freed, or zero if jemalloc does not count.

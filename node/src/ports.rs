@@ -91,6 +91,4 @@ pub struct Ports {
     pub range_tasks: Arc<dyn RangeTasks>,
     /// The node's clock. The store initialises it from the durable HLC upper bound; until then it issues no timestamps.
     pub clock: Arc<NodeClock>,
-    /// The runtime on which the store's callers wait for responses.
-    pub runtime: tokio::runtime::Handle,
 }

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
+mod allocations;
 mod authorization;
 mod backup;
 mod binary;

@@ -359,7 +359,7 @@ fn store_of_a_development_build_is_rejected_and_not_modified() {
         let entries = ["", "kv", "log"].into_iter().flat_map(|part| fs::read_dir(dir.path().join(part)).unwrap());
         entries.map(|entry| entry.unwrap().path()).map(|path| (path.clone(), fs::read(path).ok())).collect()
     };
-    for format in ["format 1", "format 3", "format 9", "cluster version 2", "cluster version 7"] {
+    for format in ["format 1", "format 3", "format 9", "cluster version 2", "cluster version 8"] {
         fs::write(dir.path().join("FORMAT"), format!("flotilla store, {format}\n")).unwrap();
         let before = files();
         let error = open_error(dir.path());

@@ -41,6 +41,11 @@ pub struct Now {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerId(pub u64);
 
+impl CallerId {
+    /// The caller of the requests that a leader sends to itself. The I/O layer discards their replies.
+    pub const NONE: Self = Self(u64::MAX);
+}
+
 /// The sequence number of a submission to the log writer. Each [`Effect::Append`] increments it by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct AppendSeq(pub u64);

@@ -12,7 +12,8 @@ use flotilla_storage::mvcc::SCAN_BUDGET_DELETED;
 use flotilla_storage::rocks::Skipped;
 use flotilla_types::{
     BatchOp, Command, EndKind, EndTxn, Increment, Key, KeySpan, OnePhaseCommit, Outcome, PushKind, Read, ReadAt,
-    RecordOp, Reply, RequestId, Resolve, ResolveTarget, StoreId, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, Write,
+    RecordOp, RefreshSpan, Reply, RequestId, Resolve, ResolveTarget, StoreId, Strength, Timestamp, TxnHeader, TxnMeta,
+    TxnOp, Write,
 };
 
 use crate::world::txns::{
@@ -92,7 +93,7 @@ fn work_by_request(world: &mut World) -> Vec<(&'static str, Skipped)> {
     let locked = lock_timestamp(&run(world, "write", step(4, write("hot", "12345678"))));
     let rows = TxnOp::Scan { span: span.clone(), reverse: false, rows_max: 0, bytes_max: 1 << 20 };
     run(world, "transactional scan", step(5, rows));
-    run(world, "refresh", step(5, TxnOp::Refresh { span: span.clone(), from: at, to: locked }));
+    run(world, "refresh", step(5, TxnOp::Refresh { spans: vec![RefreshSpan::new(span.clone(), at)], to: locked }));
     run(world, "query intent", step(5, query_intent("hot", 4, locked)));
     run(world, "heartbeat", record(RecordOp::Heartbeat { meta: first.clone(), lock_spans: Vec::new() }));
     run(world, "push", push(&first, PushKind::End));
@@ -102,7 +103,7 @@ fn work_by_request(world: &mut World) -> Vec<(&'static str, Skipped)> {
     let locked = lock_timestamp(&run(world, "one-shot", txn(&one_shot, now(world), 1, write("hot", "12345678"))));
     run(world, "commit", end(&one_shot, EndKind::Commit(locked), &["hot"]));
     run(world, "resolve a key", resolve(&one_shot, Outcome::Committed { at: locked }, "hot", &[]));
-    run(world, "collect", record(RecordOp::Collect { meta: one_shot }));
+    run(world, "collect", record(RecordOp::Collect { metas: vec![one_shot] }));
 
     let aborted = meta(world, 5, "hot");
     let delete = TxnOp::DeleteRange { span: KeySpan { start: user("a"), end: user("i") }, keys_max: 10 };
@@ -213,7 +214,7 @@ fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
             // Those hide one entry each. The attempt on the raftstore thread adds a little.
             let deleted_max = if is_collected { SCAN_BUDGET_DELETED + 2 * DELETED_RUN_MAX + 16 } else { 0 };
             let is_bounded =
-                |work: &Skipped| work.deleted <= deleted_max && work.entries <= (2 * deleted_max).max(8500);
+                |work: &Skipped| work.deleted <= deleted_max && work.entries <= (2 * deleted_max).max(8700);
             assert!(responses.len() > 1 && responses.iter().all(is_bounded), "{reverse} {is_collected} {responses:?}");
         }
         let (key, responses) = first_row(&mut world, KeySpan { start: item(first - 1).next(), ..queue.clone() }, false);

@@ -2,8 +2,8 @@
 
 use flotilla_range::event::CallerId;
 use flotilla_types::{
-    Command, EndKind, Isolation, KeySpan, Outcome, RangeError, Reply, Row, Strength, TxnHeader, TxnMeta, TxnOp,
-    TxnOpResult, TxnRejection, Wait,
+    Command, EndKind, Isolation, KeySpan, LockIf, LockOp, LockOptions, Outcome, RangeError, Reply, Row, Strength,
+    TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 
 use crate::world::txns::{end, exec, header, meta, new_request_id, now, resolve, txn, write};
@@ -37,6 +37,24 @@ impl WaitQueue {
         let (leader, command) = (self.world.leader(USER).unwrap(), lock(&self.world, &meta, strength));
         let caller = self.world.submit(leader, command);
         self.submitted.push((meta, caller));
+    }
+
+    /// Requests a lock as SQL does, for a new transaction or as an upgrade for that of an earlier request.
+    fn request_row_lock(&mut self, strength: Strength, upgrades: Option<usize>) {
+        let new = meta(&self.world, 10 + self.submitted.len() as u32, "k");
+        let meta = upgrades.map_or(new, |n| self.submitted[n].0.clone());
+        let locking = LockOptions { condition: LockIf::Present, ..LockOptions::default() };
+        let header = Box::new(TxnHeader { locking, ..header_of(&self.world, &meta) });
+        let (leader, op) = (self.world.leader(USER).unwrap(), TxnOp::Get { key: user("k"), lock: Some(strength) });
+        let caller = self.world.submit(leader, Command::Txn { header, op });
+        self.submitted.push((meta, caller));
+    }
+
+    /// Returns whether the range confirms that the transaction of request `waiter` waits for that of `holder`.
+    fn is_waiting(&mut self, waiter: usize, holder: usize) -> bool {
+        let op = TxnOp::Locks { keys: vec![user("k")], op: LockOp::QueryWait { holder: self.submitted[holder].0.id } };
+        let query = txn(&self.submitted[waiter].0, now(&self.world), 0, op);
+        exec(&mut self.world, query) == Reply::Txn { result: TxnOpResult::Waiting(true), locked: None }
     }
 
     /// Asserts that, after a while, exactly these transactions have been granted the lock.
@@ -143,6 +161,36 @@ fn shared_waiters_are_granted_together_up_to_first_exclusive() {
     queue.assert_granted(&[0, 1, 2, 3]);
     queue.abort(3);
     queue.assert_granted(&[0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn row_lock_waits_only_for_the_holders_that_it_conflicts_with() {
+    let mut queue = WaitQueue::new();
+    queue.abort(0);
+    for strength in [Strength::KeyShared, Strength::Exclusive, Strength::NoKeyExclusive, Strength::NoKeyExclusive] {
+        queue.request_row_lock(strength, None);
+        queue.world.tick();
+    }
+    queue.request_row_lock(Strength::KeyShared, None);
+    queue.assert_granted(&[0, 1, 3, 5]);
+    assert!(queue.is_waiting(4, 3) && !queue.is_waiting(4, 1) && !queue.is_waiting(3, 1));
+    queue.abort(3);
+    queue.assert_granted(&[0, 1, 3, 4, 5]);
+    assert!(!queue.is_waiting(4, 3));
+}
+
+#[test]
+fn upgrade_is_granted_before_the_waiters_that_it_blocks() {
+    let mut queue = WaitQueue::new();
+    queue.abort(0);
+    for strength in [Strength::Shared, Strength::Shared, Strength::Exclusive] {
+        queue.request_lock(strength);
+        queue.world.tick();
+    }
+    queue.request_row_lock(Strength::Exclusive, Some(1));
+    queue.assert_granted(&[0, 1, 2]);
+    queue.abort(2);
+    queue.assert_granted(&[0, 1, 2, 4]);
 }
 
 #[test]
@@ -275,6 +323,7 @@ fn header_of(world: &World, meta: &TxnMeta) -> TxnHeader {
 fn unreplicated_lock_needs_no_proposal_and_dies_with_leader() {
     assert_eq!(grants(Isolation::Serializable, false), (false, false));
     assert_eq!(grants(Isolation::Serializable, true), (true, true));
-    assert_eq!(grants(Isolation::Snapshot, false), (true, true));
-    assert_eq!(grants(Isolation::ReadCommitted, false), (true, true));
+    assert_eq!(grants(Isolation::Snapshot, false), (false, false));
+    assert_eq!(grants(Isolation::ReadCommitted, false), (false, false));
+    assert_eq!(grants(Isolation::ReadCommitted, true), (true, true));
 }

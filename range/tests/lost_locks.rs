@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Isolation, KeySpan, Outcome, RangeError, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnRejection,
+    Command, Isolation, KeySpan, LockOp, Outcome, RangeError, RefreshSpan, Seq, SeqRange, Strength, Timestamp,
+    TxnHeader, TxnMeta, TxnOp, TxnRejection,
 };
 
-use crate::world::txns::{exec, header, lock_timestamp, meta, now, resolve, try_exec, txn};
+use crate::world::txns::{exec, header, lock_timestamp, meta, now, resolve, try_exec, txn, write};
 use crate::world::{USER, World, put, user};
 
 fn lock() -> TxnOp {
@@ -14,8 +15,68 @@ fn lock() -> TxnOp {
 }
 
 fn refresh(meta: &TxnMeta, from: Timestamp, to: Timestamp) -> Command {
-    let header = Box::new(TxnHeader { has_unreplicated_locks: true, ..header(meta, from, 0) });
-    Command::Txn { header, op: TxnOp::Refresh { span: KeySpan::point(user("k")), from, to } }
+    let read = RefreshSpan { span: KeySpan::point(user("k")), from, has_unreplicated_locks: true };
+    txn(meta, from, 0, TxnOp::Refresh { spans: vec![read], to })
+}
+
+fn on_locks(op: LockOp) -> TxnOp {
+    TxnOp::Locks { keys: vec![user("k")], op }
+}
+
+/// Builds an operation that relies on the lock that was granted at `granted_at`.
+fn relying(meta: &TxnMeta, granted_at: Timestamp, op: TxnOp) -> Command {
+    let header = Box::new(TxnHeader { held: [(user("k"), granted_at)].into(), ..header(meta, granted_at, 2) });
+    Command::Txn { header, op }
+}
+
+fn validate(meta: &TxnMeta, granted_at: Timestamp, at: Timestamp) -> Command {
+    relying(meta, granted_at, on_locks(LockOp::Validate { at }))
+}
+
+fn read_committed(world: &World, n: u32) -> TxnMeta {
+    TxnMeta { isolation: Isolation::ReadCommitted, ..meta(world, n, "k") }
+}
+
+#[test]
+fn lock_that_a_duplicate_has_taken_again_is_not_valid() {
+    let mut world = World::new();
+    world.write(1, put("other", "1")).unwrap();
+    let loser = read_committed(&world, 2);
+    let granted_at = lock_timestamp(&exec(&mut world, txn(&loser, loser.min_ts, 1, lock())));
+    exec(&mut world, validate(&loser, granted_at, granted_at));
+
+    let leader = world.leader(USER).unwrap();
+    world.kill(leader);
+    world.write(3, put("other", "2")).unwrap();
+    for has_duplicate in [false, true] {
+        if has_duplicate {
+            exec(&mut world, txn(&loser, loser.min_ts, 1, lock()));
+        }
+        let batch = TxnOp::Batch { writes: vec![(user("k"), None)] };
+        for command in [validate(&loser, granted_at, now(&world)), relying(&loser, granted_at, batch)] {
+            let result = try_exec(&mut world, command);
+            assert!(matches!(result, Err(RangeError::Txn(TxnRejection::LocksLost))), "{result:?}");
+        }
+    }
+}
+
+#[test]
+fn duplicates_around_a_release_change_nothing() {
+    let mut world = World::new();
+    world.write(1, put("other", "1")).unwrap();
+    let (owner, at) = (read_committed(&world, 2), now(&world));
+    let after_rollback = |seq, op| {
+        let ignored = vec![SeqRange { from: Seq(1), to: Seq(1) }];
+        Command::Txn { header: Box::new(TxnHeader { ignored, ..header(&owner, at, seq) }), op }
+    };
+    exec(&mut world, txn(&owner, at, 1, write("k", "rolled back")));
+    exec(&mut world, after_rollback(2, on_locks(LockOp::Release)));
+    let late = try_exec(&mut world, txn(&owner, at, 1, write("k", "rolled back")));
+    assert!(matches!(late, Err(RangeError::Txn(TxnRejection::StaleWrite { .. }))), "{late:?}");
+
+    let granted_at = lock_timestamp(&exec(&mut world, after_rollback(3, lock())));
+    exec(&mut world, after_rollback(2, on_locks(LockOp::Release)));
+    exec(&mut world, validate(&owner, granted_at, granted_at));
 }
 
 #[test]
@@ -31,9 +92,10 @@ fn lost_lock_fails_the_refresh_and_is_replaced_above_the_holders_in_between() {
     world.kill(leader);
     world.write(3, put("other", "1")).unwrap();
     let holder = TxnMeta { isolation: Isolation::ReadCommitted, ..meta(&world, 4, "k") };
-    exec(&mut world, txn(&holder, holder.min_ts, 1, lock()));
+    let granted_at = lock_timestamp(&exec(&mut world, txn(&holder, holder.min_ts, 1, lock())));
     world.run_busy_for(Duration::from_millis(100));
-    let committed = now(&world);
+    let committed = now(&world).max(granted_at);
+    exec(&mut world, validate(&holder, granted_at, committed));
     exec(&mut world, resolve(&holder, Outcome::Committed { at: committed }, "k", &[]));
 
     // A delayed duplicate of the first request takes an unreplicated lock again, which proves nothing.

@@ -101,7 +101,7 @@ fn delayed_commit_is_rejected_once_the_coordinator_has_moved_on() {
 fn refresh_of_a_long_scan_is_left_to_the_coordinator() {
     let mut world = started();
     let row = |n| BatchOp::Put { key: user(&format!("c{n:03}")), value: Bytes::from_static(b"old") };
-    world.write(2, Write::Batch { ops: (0..200).map(row).collect() }).unwrap();
+    world.write(2, Write::Batch { ops: (0..300).map(row).collect() }).unwrap();
     world.run_busy_for(Duration::from_millis(100));
     let (own, read) = (meta(&world, 3, "a"), now(&world));
     world.run_busy_for(Duration::from_millis(100));

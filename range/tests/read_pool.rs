@@ -9,15 +9,15 @@ use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
     Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Origin, Outcome, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader, TxnOp,
-    TxnOpResult, Write, WriteResult,
+    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader,
+    TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
 use crate::world::{USER, World, get, put, text, user};
 
 /// More rows than the raftstore reads itself.
-const ROWS: usize = 200;
+const ROWS: usize = 300;
 const SHORT_TTL: GcConfig = GcConfig {
     ttl: Duration::from_secs(10),
     interval: Duration::from_secs(2),
@@ -25,7 +25,7 @@ const SHORT_TTL: GcConfig = GcConfig {
     min_tombstones: 1,
 };
 
-/// Writes the keys `r000` to `r199` with the value `old`. Returns the leader.
+/// Writes the keys `r000` to `r299` with the value `old`. Returns the leader.
 fn load(world: &mut World) -> StoreId {
     let ops = (0..ROWS).map(|n| BatchOp::Put { key: user(&format!("r{n:03}")), value: "old".into() }).collect();
     world.write(1, Write::Batch { ops }).unwrap();
@@ -85,7 +85,7 @@ fn scans_and_refreshes_delay_no_other_request_and_miss_no_earlier_write() {
     let at = from.plus(Duration::from_millis(200));
     let reads = [scan(ReadAt::Leaseholder), txn(&reader, at, 1, txn_scan())];
     let scans = reads.map(|read| enter_pool(&mut world, leader, read));
-    let refresh = txn(&reader, from, 1, TxnOp::Refresh { span: rows(), from, to: at });
+    let refresh = txn(&reader, from, 1, TxnOp::Refresh { spans: vec![RefreshSpan::new(rows(), from)], to: at });
     let refresh = enter_pool(&mut world, leader, refresh);
 
     let put = Command::Write { id: new_request_id(&world, 2), write: put("r100", "new") };
@@ -100,16 +100,43 @@ fn scans_and_refreshes_delay_no_other_request_and_miss_no_earlier_write() {
 }
 
 #[test]
+fn only_scans_wait_for_the_bulk_class_even_if_all_requests_are_in_the_background() {
+    let (mut world, leader) = stalled(ReadClass::Bulk);
+    world.pool(leader).stalled.push(ReadClass::Background);
+    world.pool(leader).cold = Some("r100");
+    let (other, at) = (meta(&world, 1, "r"), now(&world));
+    let delete = Write::DeleteRange { span: KeySpan { start: user("r100a"), end: user("r100b") }, keys_max: 10 };
+    let commands = [
+        scan(ReadAt::Leaseholder),
+        txn(&other, at, 1, txn_scan()),
+        txn(&other, at, 1, TxnOp::Refresh { spans: vec![RefreshSpan::new(rows(), at)], to: at.next() }),
+        Command::Write { id: new_request_id(&world, 2), write: delete },
+        get("r100"),
+    ];
+    let origin = Origin { class: WorkClass::Background, ..Origin::default() };
+    let callers = commands.map(|command| {
+        let request = RangeRequest { range: USER, timeout: Duration::from_secs(10), origin, command };
+        world.submit_from(leader, leader, request)
+    });
+    assert!(callers[2..].iter().all(|caller| response(&mut world, *caller).is_ok()));
+    let in_foreground = world.submit(leader, scan(ReadAt::Leaseholder));
+    assert_eq!(scanned(&mut world, in_foreground).1, 0);
+    assert!(callers[..2].iter().all(|caller| !world.responses.contains_key(caller)));
+    world.resume_pool(leader);
+    assert!(callers[..2].iter().all(|caller| scanned(&mut world, *caller).1 == 0));
+}
+
+#[test]
 fn scan_behind_deleted_keys_leaves_the_raftstore_but_a_short_scan_does_not() {
     let (mut world, leader) = stalled(ReadClass::Scan);
-    let read = Read::Scan { span: rows(), reverse: false, rows_max: 1, bytes_max: u64::MAX };
+    let read = Read::Scan { span: rows(), reverse: false, rows_max: 100, bytes_max: u64::MAX };
     let first = Command::Read { at: ReadAt::Leaseholder, read };
     assert!(world.request(leader, first.clone()).is_ok());
     world.write(2, Write::DeleteRange { span: rows(), keys_max: ROWS as u64 - 1 }).unwrap();
     let caller = enter_pool(&mut world, leader, first);
     world.resume_pool(leader);
     let Reply::Scan(found) = response(&mut world, caller).unwrap().reply else { panic!("not a scan") };
-    assert_eq!(found.rows[0].key, user("r199"));
+    assert_eq!(found.rows[0].key, user("r299"));
 }
 
 #[test]
@@ -280,11 +307,12 @@ fn uncertain_read_is_repeated_once_above_the_writes_since() {
     let began = now(&world);
     let limit = began.plus(Duration::from_millis(250));
     let header = TxnHeader { limit, can_forward: true, ..header(&meta(&world, 1, "r"), began, 1) };
-    world.write(2, put("r150", "new")).unwrap();
+    // These keys lie beyond the rows that the raftstore reads itself.
+    world.write(2, put("r280", "new")).unwrap();
     let fixed = Command::Txn { header: Box::new(TxnHeader { can_forward: false, ..header.clone() }), op: txn_scan() };
     let fixed = enter_pool(&mut world, leader, fixed);
     let movable = enter_pool(&mut world, leader, Command::Txn { header: Box::new(header), op: txn_scan() });
-    world.write(3, put("r160", "new")).unwrap();
+    world.write(3, put("r290", "new")).unwrap();
     world.resume_pool(leader);
     world.pool(leader).stalled.push(ReadClass::Scan);
     assert!(matches!(response(&mut world, fixed), Err(RangeError::Uncertain { .. })));

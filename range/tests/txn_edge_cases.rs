@@ -133,7 +133,7 @@ fn committed_txn_with_expired_record_is_not_reported_aborted() {
     // collected.
     exec(&mut world, recover(&meta, locked, true));
     exec(&mut world, resolve(&meta, Outcome::Committed { at: locked }, "k", &[]));
-    exec(&mut world, record(RecordOp::Collect { meta: meta.clone() }));
+    exec(&mut world, record(RecordOp::Collect { metas: vec![meta.clone()] }));
     assert_eq!(world::text(world.get("k")).as_deref(), Some("2"));
     world.run_busy_for(Duration::from_secs(100));
     // A coordinator that abandons a staged commit sends this abort, and reports the result to its client.

@@ -9,8 +9,9 @@ use flotilla_storage::engine::{Engine as _, WriteBatch};
 use flotilla_storage::mvcc;
 use flotilla_types::{
     Admin, BatchOp, Command, EndKind, EndTxn, InFlightWrite, Increment, Isolation, KeySpan, Outcome, Priority,
-    PushKind, PushResult, QueryTxn, RangeError, RangeReply, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq,
-    SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Write,
+    PushKind, PushResult, QueryTxn, RangeError, RangeReply, RecordOp, RefreshSpan, Reply, RequestId, Resolve,
+    ResolveTarget, Seq, SeqRange, Staged, Staging, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult,
+    TxnRejection, TxnState, Wait, Write,
 };
 
 use crate::world::txns::{
@@ -100,7 +101,7 @@ fn late_recovery_does_not_override_final_record() {
     assert_eq!(exec(&mut world, recover(&meta, locked, false)), ended(higher));
     assert_eq!(exec(&mut world, recover(&meta, locked, true)), ended(higher));
     exec(&mut world, resolve(&meta, Outcome::Committed { at: higher }, "k", &[]));
-    exec(&mut world, record(RecordOp::Collect { meta: meta.clone() }));
+    exec(&mut world, record(RecordOp::Collect { metas: vec![meta.clone()] }));
     assert_eq!(exec(&mut world, recover(&meta, locked, false)), ended(higher));
     assert_eq!(text(world.get("k")).as_deref(), Some("2"));
 }
@@ -186,12 +187,31 @@ fn push_outlives_lease_but_does_not_affect_staged_txn() {
 }
 
 #[test]
+fn readers_push_a_pending_txn_until_its_commit_is_rejected() {
+    let mut world = world();
+    let (writer, at) = (meta(&world, 10, "a"), now(&world));
+    let locked = lock_timestamp(&exec(&mut world, txn(&writer, at, 1, write("k", "2"))));
+    let above = now(&world).max(locked);
+    let limit = above.plus(Duration::from_millis(100));
+    let pushed = exec(&mut world, push(&writer, PushKind::Timestamp { above, limit }));
+    assert_eq!(pushed, Reply::Pushed(PushResult::Passed));
+    world.run_for(Duration::from_millis(300));
+    let rejected = try_exec(&mut world, end(&writer, EndKind::Commit(locked), &["k"]));
+    assert_eq!(rejected, Err(RangeError::Txn(TxnRejection::Pushed { above: limit })), "above the reader's uncertainty");
+    let later = now(&world);
+    let waiting = Reply::Pushed(PushResult::Waiting { waits_for: vec![] });
+    assert_eq!(exec(&mut world, push(&writer, PushKind::Timestamp { above: later, limit: later })), waiting);
+    assert_eq!(exec(&mut world, end(&writer, EndKind::Commit(limit.next()), &["k"])), ended(limit.next()));
+}
+
+#[test]
 fn commit_without_refresh_moves_above_push_and_extends_locks() {
     let mut world = world();
     let weak = TxnMeta { isolation: Isolation::ReadCommitted, ..meta(&world, 10, "a") };
     let (other, at) = (meta(&world, 11, "b"), now(&world));
     exec(&mut world, txn(&weak, at, 1, write("a", "2")));
-    exec(&mut world, txn(&weak, at, 2, TxnOp::Get { key: user("k"), lock: Some(Strength::Exclusive) }));
+    let (durable, lock) = (Box::new(TxnHeader { durable: true, ..header(&weak, at, 2) }), Some(Strength::Exclusive));
+    exec(&mut world, Command::Txn { header: durable, op: TxnOp::Get { key: user("k"), lock } });
     let p = now(&world);
     let kind = PushKind::Timestamp { above: p, limit: p };
     assert_eq!(exec(&mut world, push(&weak, kind)), Reply::Pushed(PushResult::Passed));
@@ -238,7 +258,7 @@ fn logical_request_commits_once_across_txn_retries() {
             if by_recovery { recover(&mine, locked, true) } else { end(&mine, EndKind::Commit(locked), &["k"]) };
         assert_eq!(exec(&mut world, verdict), ended(locked));
         exec(&mut world, resolve(&mine, Outcome::Committed { at: locked }, "k", &[]));
-        exec(&mut world, record(RecordOp::Collect { meta: mine.clone() }));
+        exec(&mut world, record(RecordOp::Collect { metas: vec![mine.clone()] }));
         world.write(50, put("k", "other")).unwrap();
         let already = |response: &Result<RangeReply, RangeError>| matches!(response, Err(RangeError::Txn(TxnRejection::AlreadyCommitted { at, .. })) if *at == locked);
         let later = now(&world);
@@ -299,7 +319,7 @@ fn refresh_blocks_later_writes_and_fails_on_versions_and_intents() {
     let from = now(&world);
     world.write(20, put("other", "1")).unwrap();
     let to = now(&world);
-    let refresh = |key: &str| TxnOp::Refresh { span: KeySpan::point(user(key)), from, to };
+    let refresh = |key: &str| TxnOp::Refresh { spans: vec![RefreshSpan::new(KeySpan::point(user(key)), from)], to };
     assert!(try_exec(&mut world, txn(&mine, from, 0, refresh("k"))).is_ok());
     let above = lock_timestamp(&exec(&mut world, txn(&other, from, 1, write("k", "2"))));
     assert!(above > to, "{above} is at or below the refreshed timestamp {to}");
@@ -309,7 +329,9 @@ fn refresh_blocks_later_writes_and_fails_on_versions_and_intents() {
     failed(try_exec(&mut world, txn(&mine, from, 0, refresh("other"))));
     let intent = lock_timestamp(&exec(&mut world, txn(&other, from, 2, write("l", "2"))));
     assert!(intent <= to);
-    failed(try_exec(&mut world, txn(&mine, from, 0, refresh("l"))));
+    // With the wait policy `Block`, the refresh would push the intent's owner instead.
+    let no_wait = TxnHeader { wait: Wait::Error, ..header(&mine, from, 0) };
+    failed(try_exec(&mut world, Command::Txn { header: Box::new(no_wait), op: refresh("l") }));
 }
 
 #[test]
@@ -412,13 +434,82 @@ fn scan_and_refresh_of_many_keys_are_paginated() {
     let (mut rest, mut pieces) = (KeySpan::new(user("l"), user("n")).unwrap(), Vec::new());
     let scan = |span| TxnOp::Scan { span, reverse: false, rows_max: 1, bytes_max: 1 << 20 };
     while rest.start < rest.end {
-        let refreshed = exec(&mut world, txn(&meta, from, 0, TxnOp::Refresh { span: rest.clone(), from, to }));
+        let spans = [KeySpan::point(user("b")), rest.clone()].map(|span| RefreshSpan::new(span, from)).to_vec();
+        let refreshed = exec(&mut world, txn(&meta, from, 0, TxnOp::Refresh { spans, to }));
         let scanned = exec(&mut world, txn(&meta, from, 1, scan(rest.clone())));
         let Reply::Txn { result: TxnOpResult::Rows(found), .. } = scanned else { panic!("{scanned:?}") };
-        let resume = found.resume.clone();
-        assert_eq!(refreshed, Reply::Txn { result: TxnOpResult::Refreshed { resume }, locked: None });
+        let (done, resume) = (if found.resume.is_some() { 1 } else { 2 }, found.resume.clone());
+        assert_eq!(refreshed, Reply::Txn { result: TxnOpResult::Refreshed { done, resume }, locked: None });
         pieces.push(found.rows.len());
         rest.start = found.resume.unwrap_or(rest.end.clone());
     }
     assert_eq!(pieces, [0, 1]);
+}
+
+/// Builds a batch that writes `k` with sequence number 1, and also stages the record at `at`.
+fn write_and_stage(meta: &TxnMeta, at: Timestamp) -> Command {
+    let in_flight = vec![InFlightWrite { key: user("k"), seq: Seq(1) }];
+    let staging = Some(Box::new(Staging { in_flight, lock_spans: vec![KeySpan::point(user("k"))] }));
+    let op = TxnOp::Batch { writes: vec![(user("k"), Some(Bytes::from_static(b"2")))] };
+    Command::Txn { header: Box::new(TxnHeader { staging, ..header(meta, at, 1) }), op }
+}
+
+#[test]
+fn write_stages_the_record_or_reports_a_higher_timestamp() {
+    for obstacle in ["none", "read", "push"] {
+        let mut world = world();
+        let (meta, at) = (TxnMeta { isolation: Isolation::Snapshot, ..meta(&world, 10, "a") }, now(&world));
+        if obstacle == "read" {
+            exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, at)));
+        } else if obstacle == "push" {
+            let pushed = exec(&mut world, push(&meta, PushKind::Timestamp { above: at, limit: at }));
+            assert_eq!(pushed, Reply::Pushed(PushResult::Passed));
+        }
+        // The second request is a duplicate.
+        for _ in 0..2 {
+            let locked = lock_timestamp(&exec(&mut world, write_and_stage(&meta, at)));
+            let is_staged = matches!(state(&mut world, &meta), Some(TxnState::Staging(_)));
+            assert_eq!((is_staged, locked > at), (obstacle != "push", obstacle != "none"), "{obstacle}");
+            assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, locked))), intent_found(true));
+        }
+    }
+}
+
+#[test]
+fn staging_write_of_an_aborted_transaction_leaves_no_intent() {
+    let mut world = world();
+    let (meta, at) = (meta(&world, 10, "a"), now(&world));
+    assert_eq!(exec(&mut world, end(&meta, EndKind::Abort, &[])), ABORTED);
+    assert_eq!(try_exec(&mut world, write_and_stage(&meta, at)), Err(RangeError::Txn(TxnRejection::Aborted)));
+    assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, at))), intent_found(false));
+}
+
+#[test]
+fn commit_resolves_local_locks_even_after_a_recovery_and_keeps_the_record_for_the_others() {
+    let mut world = world();
+    let mut metas = Vec::new();
+    for (n, is_recovered) in [(10, false), (11, true)] {
+        world.run_for(Duration::from_millis(100));
+        let (meta, at) = (meta(&world, n, "a"), now(&world));
+        assert_eq!(lock_timestamp(&exec(&mut world, write_and_stage(&meta, at))), at);
+        if is_recovered {
+            assert_eq!(exec(&mut world, recover(&meta, at, true)), ended(at));
+        }
+        let commit = EndTxn::new(meta.clone(), EndKind::Commit(at), vec![KeySpan::point(user("z"))]);
+        assert_eq!(exec(&mut world, record(RecordOp::End(EndTxn { local: vec![user("k")], ..commit }))), ended(at));
+        assert_eq!(exec(&mut world, write_and_stage(&meta, at)), ended(at), "a delayed duplicate");
+        let later = now(&world);
+        assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, later))), intent_found(false));
+        assert_eq!(text(world.get("k")).as_deref(), Some("2"));
+        metas.push(meta);
+    }
+    let has_record = |world: &mut World, meta: &TxnMeta| match exec(world, push(meta, PushKind::End)) {
+        Reply::Pushed(PushResult::Final { outcome: Outcome::Committed { .. }, lock_spans, .. }) => {
+            !lock_spans.is_empty()
+        }
+        other => panic!("{other:?}"),
+    };
+    assert!(metas.iter().all(|meta| has_record(&mut world, meta)));
+    assert_eq!(exec(&mut world, record(RecordOp::Collect { metas: metas.clone() })), Reply::Collected);
+    assert!(!metas.iter().any(|meta| has_record(&mut world, meta)));
 }

@@ -54,7 +54,7 @@ pub use functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
-    Format, Output, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer, StatementTotals,
-    TransactionStatus,
+    Format, Output, PlanCacheTotals, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer,
+    StatementTotals, TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

@@ -184,7 +184,7 @@ pub fn txn_record(anchor: &Key, id: TxnId) -> Vec<u8> {
 #[must_use]
 pub fn lock(key: &Key, strength: Strength, id: TxnId) -> Vec<u8> {
     let mut physical = encoded(LOCK, key);
-    physical.push(if strength == Strength::Shared { LOCK_SHARED } else { LOCK_EXCLUSIVE });
+    physical.push(if strength.is_shared() { LOCK_SHARED } else { LOCK_EXCLUSIVE });
     physical.extend_from_slice(&id.0);
     physical
 }
@@ -443,7 +443,7 @@ mod tests {
 
         #[test]
         fn lock_key_round_trips(key in any_key(), id in any::<[u8; 16]>(), shared in any::<bool>()) {
-            let strength = if shared { Strength::Shared } else { Strength::Intent };
+            let strength = if shared { Strength::Shared } else { Strength::Exclusive };
             let physical = lock(&key, strength, TxnId(id));
             prop_assert_eq!(decode_lock(&physical), Ok((key.clone(), TxnId(id))));
             prop_assert_eq!(filter_prefix(&physical), &lock_prefix(&key)[..]);

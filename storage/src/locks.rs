@@ -1,12 +1,12 @@
 //! Reads of the replicated lock table, which is stored under its own key prefix, separate from the MVCC versions.
 
-use flotilla_types::{Key, KeySpan, LockRecord, Strength};
+use flotilla_types::{Key, KeySpan, LockRecord, Strength, TxnId};
 
 use crate::engine::{EngineError, Reader};
 use crate::keys;
 use crate::mvcc::STEP_COST_BYTES;
 
-/// Returns all locks on `key`: one exclusive lock, or any number of shared locks.
+/// Returns all locks on `key`: at most one exclusive lock, followed by any number of shared locks.
 ///
 /// # Errors
 /// Fails on a read error or a corrupt lock.
@@ -15,7 +15,14 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
     // Most keys have no lock or one exclusive lock. Neither case needs a cursor.
     let Some((_, first)) = reader.first_in_prefix(&seek, &upper)? else { return Ok(Vec::new()) };
     let first = decode(&first)?;
-    if first.strength != Strength::Shared {
+    let is_alone = match first.strength() {
+        Strength::KeyShared | Strength::Shared => false,
+        Strength::NoKeyExclusive => {
+            reader.first_in_prefix(&keys::lock(key, Strength::KeyShared, TxnId([0; 16])), &upper)?.is_none()
+        }
+        Strength::Exclusive | Strength::Removal => true,
+    };
+    if is_alone {
         return Ok(vec![first]);
     }
     let mut cursor = reader.cursor(&seek, &upper);

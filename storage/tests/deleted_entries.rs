@@ -26,7 +26,7 @@ fn counted<T>(read: impl FnOnce() -> T) -> (T, u64) {
 fn lock_and_release(engine: &dyn Engine) {
     let mut batch = WriteBatch::default();
     for n in 0..500_u128 {
-        let lock = keys::lock(&key(1), Strength::Intent, TxnId(n.to_be_bytes()));
+        let lock = keys::lock(&key(1), Strength::Exclusive, TxnId(n.to_be_bytes()));
         batch.put(lock.clone(), "lock");
         batch.delete(lock);
     }
@@ -48,7 +48,7 @@ fn released_locks_are_never_stepped_over() {
     check(&engine, false, "in the memtable");
     engine.flush().unwrap();
     let (start, end) = keys::lock_span(&KeySpan::point(key(2)));
-    let pairs = vec![(keys::lock(&key(2), Strength::Intent, TxnId([1; 16])), Bytes::from_static(b"lock"))];
+    let pairs = vec![(keys::lock(&key(2), Strength::Exclusive, TxnId([1; 16])), Bytes::from_static(b"lock"))];
     engine.build_sst("snapshot", &SstFile { start, end, pairs }).unwrap();
     engine.ingest(&["snapshot".to_owned()]).unwrap();
     check(&engine, true, "after an ingestion");

@@ -462,8 +462,7 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
     let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
     let commit_id = RequestId([n; 16]);
     let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
-    let value = (strength == Strength::Intent).then(|| Bytes::from_static(b"v"));
-    LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength, value, history: Vec::new() }
+    LockRecord::new(txn, at, Seq(1), strength)
 }
 
 /// Covers many key lengths, because the bloom filter prefix depends on the length of the physical key.
@@ -476,12 +475,16 @@ fn locks_are_found_for_every_key_length() {
     let key = |length: usize, first: u8| Key::new([&[first][..], &vec![b'k'; length]].concat());
     let (mut batch, mut expected_locks) = (WriteBatch::default(), Vec::new());
     for length in 0..48 {
-        expected_locks.push((key(length, 1), vec![lock_on(&key(length, 1), Strength::Intent, 1)]));
+        expected_locks.push((key(length, 1), vec![lock_on(&key(length, 1), Strength::Exclusive, 1)]));
+        let updated = [(Strength::NoKeyExclusive, 2), (Strength::KeyShared, 1), (Strength::KeyShared, 3)];
+        let updated = updated.map(|(strength, n)| lock_on(&key(length, 3), strength, n));
+        expected_locks.push((key(length, 3), updated.to_vec()));
+        expected_locks.push((key(length, 4), vec![lock_on(&key(length, 4), Strength::NoKeyExclusive, 1)]));
         expected_locks.push((key(length, 2), (1..4).map(|n| lock_on(&key(length, 2), Strength::Shared, n)).collect()));
     }
     for (key, records) in &expected_locks {
         for record in records {
-            batch.put(keys::lock(key, record.strength, record.txn.id), record.encode());
+            batch.put(keys::lock(key, record.strength(), record.txn.id), record.encode());
         }
     }
     for engine in engines {

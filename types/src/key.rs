@@ -40,6 +40,8 @@ impl Key {
     pub const MIN: Self = Self(Bytes::from_static(b""));
     /// A key that sorts after all valid keys. Used only as the end of a span.
     pub const MAX: Self = Self(Bytes::from_static(b"\xff"));
+    /// Maximum length of an [index prefix](Self::index_prefix): the keyspace byte and two tagged 32-bit ids.
+    pub const INDEX_PREFIX_MAX: usize = 11;
 
     /// Wraps the bytes of a logical key, including the keyspace byte.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
@@ -104,18 +106,28 @@ impl Key {
     /// rest consists of column values, which need the privilege `SELECT`. Returns any other key unchanged.
     #[must_use]
     pub fn without_row_values(&self) -> Self {
-        // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/src/codec/key.rs).
-        const ZERO: u8 = 0x28;
-        let after_id = |at: usize| at + 1 + usize::from(self.0.get(at).map_or(0, |tag| tag.saturating_sub(ZERO)));
         let keyspace = self.0.iter().take_while(|byte| matches!(byte, 0x01 | 0x02)).count();
-        match self.0[keyspace..] {
-            // Table 0 is the catalog.
-            [0x08, table, ..] if table != ZERO => {
-                Self(self.0.slice(..after_id(after_id(keyspace + 1)).min(self.0.len())))
-            }
-            _ => self.clone(),
+        match index_prefix_len(&self.0[keyspace..]) {
+            Some(len) => Self(self.0.slice(..(keyspace + len).min(self.0.len()))),
+            None => self.clone(),
         }
     }
+
+    /// Returns the prefix that all keys of this key's SQL index share, and no others: the keyspace and the ids of the
+    /// table and the index. Returns `None` for a key outside the indexes.
+    #[must_use]
+    pub fn index_prefix(&self) -> Option<&[u8]> {
+        self.0.get(..index_prefix_len(&self.0).filter(|len| *len <= Self::INDEX_PREFIX_MAX)?)
+    }
+}
+
+/// Returns the position after the ids of the table and the index, if `key` is in a SQL table. It may be past the end.
+fn index_prefix_len(key: &[u8]) -> Option<usize> {
+    // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/src/codec/key.rs).
+    const ZERO: u8 = 0x28;
+    let after_id = |at: usize| at + 1 + usize::from(key.get(at).map_or(0, |tag| tag.saturating_sub(ZERO)));
+    // Table 0 is the catalog.
+    matches!(key, [0x08, table, ..] if *table != ZERO).then(|| after_id(after_id(1)))
 }
 
 impl fmt::Display for Key {

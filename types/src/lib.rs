@@ -67,7 +67,7 @@ pub use key::{Key, KeySpan, Keyspace, SpanError, keys};
 pub use limits::Limits;
 pub use locality::{Locality, LocalityError, Tier};
 pub use member::{Contact, Member};
-pub use origin::{Account, Origin, Purpose};
+pub use origin::{Account, Origin, Purpose, WorkClass};
 pub use protection::{Protection, Protections};
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{
@@ -75,15 +75,16 @@ pub use report::{
 };
 pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
-    ReplicaHash, Reply, TxnState, Write, WriteResult,
+    ReplicaHash, Reply, SequenceOp, TxnState, Write, WriteResult,
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
-    AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,
-    Increment, Isolation, LockRecord, LockedBy, OnePhaseCommit, Outcome, OwnValue, Priority, PushKind, PushResult,
-    PushTxn, QueryTxn, RecordOp, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, TxnDedupRecord, TxnHeader,
-    TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
+    AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, Grants, HISTORY_MAX, InFlightWrite,
+    Increment, Isolation, LockIf, LockOp, LockOptions, LockRecord, LockedBy, OnePhaseCommit, Outcome, OwnValue,
+    Priority, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, RefreshSpan, Resolve, ResolveTarget, Seq, SeqRange,
+    Staged, Staging, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection,
+    TxnStatus, Wait, WaitsFor, is_ignored,
 };
 pub use version::{ClusterVersion, VersionRange};

@@ -1,5 +1,5 @@
-//! For whom and why a request is sent. A store whose disk is nearly full admits writes by these two facts
-//! (docs/design/durability.md, "A full disk").
+//! For whom, why and how urgently a request is sent. A store whose disk is nearly full admits writes by the first two
+//! (docs/design/durability.md, "A full disk"), and the read pool schedules scans by the third (docs/design/reads.md).
 
 use crate::stable_hash;
 
@@ -31,11 +31,24 @@ impl Account {
     }
 }
 
-/// The account and the purpose of a request.
+/// The CPU priority of a scan. Only the code of a node chooses this, never a client. Other requests ignore it, because
+/// they are short or hold latches. The variants are ordered from the higher priority to the lower.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum WorkClass {
+    /// A scan that is short so far, or whose transaction holds locks that others may wait for.
+    #[default]
+    Foreground,
+    /// A large scan, or the scan of a job. It yields busy CPUs to all other work.
+    Background,
+}
+
+/// The account, the purpose and the work class of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Origin {
     /// For whom the request is sent.
     pub account: Account,
     /// What its writes are for.
     pub purpose: Purpose,
+    /// The priority of its scans.
+    pub class: WorkClass,
 }

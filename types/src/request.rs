@@ -160,6 +160,14 @@ pub enum Write {
     },
     /// Adds to a counter.
     Increment(Increment),
+    /// Reads or changes the counter of a SQL sequence. Its stored value, which other requests see, may be further
+    /// along. Any other write of the key replaces both.
+    Sequence {
+        /// The key of the counter.
+        key: Key,
+        /// The operation to perform.
+        op: SequenceOp,
+    },
     /// Executes a conditional transaction whose keys are all in this range, as a one-phase commit.
     ConditionalTxn(Box<ConditionalTxn>),
     /// Writes an addressing record, unless the existing record has a newer generation. Idempotent.
@@ -168,6 +176,26 @@ pub enum Write {
         key: Key,
         /// The descriptor to store.
         descriptor: RangeDescriptor,
+    },
+}
+
+/// The operation of a [`Write::Sequence`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SequenceOp {
+    /// Adds to the counter, and returns its new value. Unlike other writes, this is not deduplicated. A retry, a
+    /// duplicate or a leader change can therefore skip values, but no two requests get the same.
+    Advance {
+        /// The amount to add. Zero only reads the counter.
+        by: i64,
+        /// How much more the leaseholder may reserve, to serve later requests from memory. It has the sign of `by`.
+        ahead: i64,
+    },
+    /// Stores a new value if the counter has the expected one, and ends any reservation.
+    Swap {
+        /// The required current value.
+        expected: i64,
+        /// The new value.
+        new: i64,
     },
 }
 
@@ -326,7 +354,8 @@ pub enum Reply {
         locked: Option<Timestamp>,
     },
     /// The transaction's final outcome, according to its record. Returned for `RecordOp::End`, `RecordOp::Recover` and
-    /// `TxnOp::Commit`, including retries that arrive after the transaction has ended.
+    /// `TxnOp::Commit`, including retries that arrive after the transaction has ended. Also returned for a write that
+    /// would stage the record of a committed transaction.
     Ended(Outcome),
     /// The result of `EndKind::Stage`: the staging record was written.
     Staged,
@@ -405,7 +434,7 @@ impl Command {
             Self::Read { read: Read::Get { key }, .. } => Some(KeySpan::point(key.clone())),
             Self::Read { read: Read::Scan { span, .. } | Read::Protect { span, .. }, .. } => Some(span.clone()),
             Self::Write { write, .. } => write.span(),
-            Self::Txn { header, op: op @ TxnOp::Commit(_) } => {
+            Self::Txn { header, op } if header.staging.is_some() || matches!(op, TxnOp::Commit(_)) => {
                 Some(op.span().hull(&KeySpan::point(header.meta.anchor.clone())))
             }
             Self::Txn { op, .. } => Some(op.span()),
@@ -453,6 +482,7 @@ impl Write {
             | Self::Delete { key }
             | Self::CompareAndSwap { key, .. }
             | Self::Increment(Increment { key, .. })
+            | Self::Sequence { key, .. }
             | Self::PutMeta { key, .. } => Some(KeySpan::point(key.clone())),
             Self::DeleteRange { span, .. } => Some(span.clone()),
             Self::Batch { ops } => covering_span(ops.iter().map(BatchOp::key)),
@@ -478,15 +508,29 @@ impl RangeRequest {
                 rows.iter().map(|(key, value)| key_size(key) + value.len()).sum()
             }
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
-            Command::Txn { op: TxnOp::GetMany { keys, .. }, .. } => keys.iter().map(key_size).sum(),
+            Command::Txn { op: TxnOp::GetMany { keys, .. } | TxnOp::Locks { keys, .. }, .. } => {
+                keys.iter().map(key_size).sum()
+            }
             Command::Txn { op: TxnOp::Batch { writes }, .. } => writes_size(writes),
+            Command::Txn { op: TxnOp::Refresh { spans, .. }, .. } => {
+                spans.iter().map(|read| key_size(&read.span.start) + key_size(&read.span.end)).sum()
+            }
             Command::Txn { op: TxnOp::Commit(commit), .. } => {
                 writes_size(&commit.writes) + 64 * (commit.locks.len() + commit.read_spans().len())
             }
             Command::Txn { op: TxnOp::CompareAndSet { expected, new, .. }, .. } => length(expected) + length(new),
             _ => 0,
         };
-        256 + values
+        let listed_keys = match &self.command {
+            Command::Txn { header, .. } => header.staging.as_ref().map_or(0, |staging| staging.in_flight.len()),
+            Command::Record(op) => op.metas().len() - 1,
+            _ => 0,
+        };
+        let held: usize = match &self.command {
+            Command::Txn { header, .. } => header.held.keys().map(key_size).sum(),
+            _ => 0,
+        };
+        256 + values + held + 128 * listed_keys
     }
 }
 

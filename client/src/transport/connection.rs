@@ -13,8 +13,9 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// Size of the write buffer. Larger writes go directly to the socket.
-const BUFFER_BYTES: usize = 8 << 10;
+/// Size of the write buffer. Larger writes go directly to the socket. h2 writes a large frame in two parts, its first
+/// 1 KiB and the rest, so a buffer below the frame size of 16 KiB would double the system calls of a scan.
+const BUFFER_BYTES: usize = 17 << 10;
 
 /// A TCP or TLS stream with a write buffer and without vectored writes, for use under HTTP/2.
 pub struct Connection<S>(BufWriter<S>);

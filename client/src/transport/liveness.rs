@@ -58,6 +58,11 @@ impl Liveness {
         self.round_trip_ns.store(nanoseconds(time), Ordering::Relaxed);
     }
 
+    /// Returns whether the node has ever sent anything. Every request asks this, so it stops at the first connection.
+    pub(super) fn has_responded(&self) -> bool {
+        self.progress.iter().any(|progress| progress.received_at().is_some())
+    }
+
     /// Returns when the node last sent anything, or `None` if it never has.
     pub(super) fn last_heard(&self) -> Option<Instant> {
         self.progress.iter().filter_map(Progress::received_at).max()

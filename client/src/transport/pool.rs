@@ -59,7 +59,7 @@ impl Connections {
 
     /// Returns whether the node has ever sent anything on these connections.
     pub(super) fn have_responded(&self) -> bool {
-        self.liveness.last_heard().is_some()
+        self.liveness.has_responded()
     }
 
     /// Waits up to `timeout` for any response from the node at `address`.

@@ -18,9 +18,9 @@ pub struct TxnOptions {
     pub causality_token: Option<Timestamp>,
     /// Makes the transaction a read-only historical read.
     pub historical: Option<HistoricalRead>,
-    /// Whether to replicate the locks of locking reads, so that they survive a change of leader. Each such lock costs
-    /// a Raft round. Weaker isolation levels always replicate them. A serializable transaction is correct without
-    /// this option, but may have to be retried after a change of leader.
+    /// Whether to replicate the locks of locking reads, so that they survive the failure of a leader. Each such lock
+    /// costs a Raft round. A transaction is correct without this option, but may have to be retried after such a
+    /// failure.
     pub durable_locks: bool,
     /// Whether every write locks its key before its step returns, at the cost of a Raft round per step.
     ///

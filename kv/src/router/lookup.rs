@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId, Read, ReadAt, Row, keys};
+use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId, Read, ReadAt, Row, WorkClass, keys};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 
@@ -23,6 +23,12 @@ impl Router {
     /// Returns the descriptor for `target`, from the cache if possible and otherwise from the addressing records.
     pub(crate) async fn find(&self, target: &Target, deadline: Duration) -> Result<Arc<RangeDescriptor>, KvError> {
         self.find_unless_suspect(target, None, deadline).await
+    }
+
+    /// Returns the end of the range that contains `key`, in order to divide a batch into requests. Returns `Key::MAX`
+    /// if the lookup fails, which leaves it to the requests to repeat the lookup and to divide their keys.
+    pub(crate) async fn range_end(&self, key: &Key, deadline: Duration) -> Key {
+        self.find(&Target::Key(key.clone()), deadline).await.map_or(Key::MAX, |owner| owner.span.end.clone())
     }
 
     /// Looks up `target` like `find`, but reads the addressing record if the cache still holds the descriptor
@@ -186,7 +192,8 @@ impl Router {
 
     /// Reads up to `max` addressing records from the start of `records`. The result is empty only if the span has none.
     async fn page(&self, records: &KeySpan, max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
-        let mut start = records.start.clone();
+        // A lookup may be for a write, or for the release of a lock, even if this handle scans in the background.
+        let (router, mut start) = (self.in_class(WorkClass::Foreground), records.start.clone());
         loop {
             let target = Target::Key(start.clone());
             let read = |owner: &RangeDescriptor| {
@@ -194,7 +201,7 @@ impl Router {
                 let read = Read::Scan { span, reverse: false, rows_max: max, bytes_max: 1 << 20 };
                 Action::Send(Command::Read { at: ReadAt::Leaseholder, read })
             };
-            let (reply, owner) = self.send(&target, deadline, read).await?;
+            let (reply, owner) = router.send(&target, deadline, read).await?;
             let result = scanned(reply.reply)?;
             if !result.rows.is_empty() {
                 return result.rows.iter().map(decode).collect();

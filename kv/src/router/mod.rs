@@ -15,7 +15,7 @@ use std::time::Duration;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
     Account, ClusterVersion, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId, RequestId,
-    StoreId, Timestamp, nanoseconds,
+    StoreId, Timestamp, WorkClass, nanoseconds,
 };
 use futures::future::{Either, select};
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use self::cache::RangeCache;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
+use crate::state::txn::collect::CollectQueue;
 use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
 use crate::state::txn::registry::{Registry, Waits};
@@ -56,6 +57,7 @@ pub(crate) struct Shared {
     pub(crate) waits: Waits,
     /// Limits the background cleanup of ended transactions.
     pub(crate) cleanup_limiter: CleanupLimiter,
+    pub(crate) collect_queue: CollectQueue,
     pub(crate) txn_memory: TxnMemory,
     pub(crate) watches: Mutex<WatchRegistry>,
     /// The cached results of [`Router::recovered_at`].
@@ -99,6 +101,7 @@ impl Router {
             registry,
             waits,
             cleanup_limiter,
+            collect_queue: CollectQueue::default(),
             txn_memory,
             cluster_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             request_counter,
@@ -125,6 +128,13 @@ impl Router {
     #[must_use]
     pub fn for_purpose(&self, purpose: Purpose) -> Self {
         Self { origin: Origin { purpose, ..self.origin }, ..self.clone() }
+    }
+
+    /// Returns a handle whose scans have the priority of `class`. Its range lookups stay in the foreground, and so do
+    /// the scans of its transactions once they have written or locked a key.
+    #[must_use]
+    pub fn in_class(&self, class: WorkClass) -> Self {
+        Self { origin: Origin { class, ..self.origin }, ..self.clone() }
     }
 
     /// Returns a handle that calls [`crate::Txn::charge_to`] on each of its transactions, including the one-shots.

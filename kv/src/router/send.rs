@@ -108,12 +108,13 @@ impl From<Failed> for KvError {
                 Self::AlreadyCommitted { at, succeeded }
             }
             Failed::Rejected(TxnRejection::Aborted) => {
-                Self::TxnAborted { message: TxnRejection::Aborted.to_string(), other: None }
+                Self::TxnAborted { message: TxnRejection::Aborted.to_string(), other: None, cause: None }
             }
             Failed::Rejected(rejection) => Self::RetryTxn {
                 reason: match &rejection {
                     TxnRejection::RefreshFailed { .. } => RetryReason::RefreshFailed,
                     TxnRejection::Pushed { .. } => RetryReason::Pushed,
+                    TxnRejection::LocksLost => RetryReason::LocksLost,
                     _ => RetryReason::WriteTooOld,
                 },
                 message: rejection.to_string(),

@@ -1,9 +1,12 @@
 //! Background cleanup of ended transactions, and queries for a transaction's outcome.
 //!
-//! Cleanup commits or aborts the record, resolves the locks, and then replaces the record with a smaller dedup record,
-//! which keeps the outcome for retries. It is best effort: if the gateway crashes or gives up, the requests that run
-//! into the remaining locks, or the range's leader, finish the work.
+//! Cleanup commits or aborts the record, and only then resolves the locks, in all ranges concurrently. The command that
+//! commits the record also resolves the locks in its own range. `collect` finally replaces the record with a dedup
+//! record. Cleanup is best effort: if the gateway crashes or gives up, the requests that run into the remaining locks,
+//! or the range's leader, finish the work.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use flotilla_types::{
@@ -11,6 +14,7 @@ use flotilla_types::{
     RecordOp, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnMeta, TxnState,
 };
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
 
 use super::heartbeat::spans;
 use crate::backoff::Backoff;
@@ -23,51 +27,70 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of keys that one request resolves.
 const KEYS_MAX: usize = 256;
+/// Number of a transaction's locks that are resolved without regard to the gateway's rate limit.
+const UNTHROTTLED_KEYS: usize = 2 * KEYS_MAX;
+/// Maximum number of ranges in which one task has a request in flight.
+const CONCURRENT_RANGES: usize = 64;
+
+/// Divides a transaction's locks into those that its commit request to `owner` resolves, and all others. The former
+/// are the locks in that range, provided that `may_be_local` is set and one request can resolve them all.
+pub(super) fn divide_locks(
+    locks: &BTreeSet<Key>,
+    owner: &RangeDescriptor,
+    may_be_local: bool,
+) -> (Vec<Key>, BTreeSet<Key>) {
+    let in_range = || locks.range::<Key, _>(&owner.span.start..&owner.span.end);
+    if !may_be_local || in_range().nth(KEYS_MAX).is_some() {
+        return (Vec::new(), locks.clone());
+    }
+    (in_range().cloned().collect(), locks.iter().filter(|key| !owner.span.contains(key)).cloned().collect())
+}
+
+/// Runs the tasks of several ranges concurrently. A failure does not stop the others, and the first one is returned.
+pub(super) fn for_each_range(tasks: Vec<BoxFuture<'_, Result<(), KvError>>>) -> BoxFuture<'_, Result<(), KvError>> {
+    let results = stream::iter(tasks).buffer_unordered(CONCURRENT_RANGES).collect::<Vec<_>>();
+    results.map(|results| results.into_iter().collect::<Result<(), KvError>>()).boxed()
+}
 
 impl Router {
-    /// Resolves the locks of a committed transaction and replaces its record with a dedup record, in the background.
+    /// Resolves the locks that the commit of a record has left, and has the record collected, in the background.
     pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
         self.spawn_cleanup(async move {
             let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
+            // On failure, the record stays until the leader's scan for old records finds it.
             if router.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
-                let collect = RecordOp::Collect { meta: meta.clone() };
-                let collected = router.send_to_record(collect, until).await;
-                // On failure, the record stays until the leader's scan for old records finds it.
-                drop(collected);
+                router.collect(meta);
             }
         });
     }
 
     /// Makes a parallel commit explicit, in the background: marks the staged record as committed and resolves the
-    /// locks. If all locks are in the record's range, one request does both.
+    /// locks. For `may_be_local`, see [`divide_locks`].
     pub(crate) fn finish_staged(
         &self,
         meta: TxnMeta,
         at: Timestamp,
         ignored: Vec<SeqRange>,
-        locks: Vec<Key>,
+        locks: BTreeSet<Key>,
         may_be_local: bool,
     ) {
         let router = self.clone();
         self.spawn_cleanup(async move {
             let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
-            let lock_spans = spans(&locks.iter().cloned().collect());
-            let mut local = false;
+            let mut remaining = BTreeSet::new();
             let end = |owner: &RangeDescriptor| {
-                local = may_be_local && locks.iter().all(|key| owner.span.contains(key));
-                EndTxn {
-                    ignored: ignored.clone(),
-                    local: if local { locks.clone() } else { Vec::new() },
-                    ..EndTxn::new(meta.clone(), EndKind::Commit(at), lock_spans.clone())
-                }
+                let (local, others) = divide_locks(&locks, owner, may_be_local);
+                remaining = others;
+                let end = EndTxn::new(meta.clone(), EndKind::Commit(at), spans(&remaining));
+                EndTxn { ignored: ignored.clone(), local, ..end }
             };
             let ended = router.end_record(&meta.anchor, until, end).await;
             // If the record could not be updated, transaction recovery will complete the commit.
             if let Some(outcome) = ended
-                && !local
+                && !remaining.is_empty()
             {
-                router.clean_up(meta, outcome, ignored, locks);
+                router.clean_up(meta, outcome, ignored, remaining.into_iter().collect());
             }
         });
     }
@@ -182,7 +205,20 @@ impl Router {
         Ok(reply.reply)
     }
 
-    /// Resolves a transaction's locks on the given keys, range by range.
+    /// Divides sorted keys into the runs that lie in one range each, according to the cached range boundaries.
+    pub(super) async fn runs_by_range(&self, keys: &[Key], deadline: Duration) -> Vec<Range<usize>> {
+        let (mut runs, mut start) = (Vec::new(), 0);
+        while let Some(first) = keys.get(start) {
+            let range_end = self.range_end(first, deadline).await;
+            let end = keys.partition_point(|key| *key < range_end).max(start + 1);
+            runs.push(start..end);
+            start = end;
+        }
+        runs
+    }
+
+    /// Resolves a transaction's locks on the given keys, in all their ranges concurrently. A range that is slow or
+    /// unavailable thus keeps no lock in another range.
     pub(crate) fn resolve_keys<'a>(
         &'a self,
         meta: &'a TxnMeta,
@@ -192,33 +228,44 @@ impl Router {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<(), KvError>> {
         Box::pin(async move {
-            let mut sorted: Vec<&Key> = locks.iter().collect();
+            let mut sorted = locks.to_vec();
             sorted.sort_unstable();
-            let mut rest = &sorted[..];
-            while let Some(first) = rest.first() {
-                let mut done = 1;
-                let build = |owner: &RangeDescriptor| {
-                    let in_range: Vec<Key> = rest
-                        .iter()
-                        .take(KEYS_MAX)
-                        .take_while(|key| owner.span.contains(key))
-                        .map(|key| (*key).clone())
-                        .collect();
-                    done = in_range.len().max(1);
-                    Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(in_range)))
-                };
-                let (reply, _) = self.send(&Target::Key((*first).clone()), deadline, build).await?;
-                if let Reply::Resolved { resume: Some(next) } = reply.reply {
-                    // The range stopped early because the values are large.
-                    done = rest.partition_point(|key| **key < next).clamp(1, done);
-                }
-                rest = &rest[done..];
-                if rest.len() > KEYS_MAX {
-                    self.throttle(KEYS_MAX, deadline).await;
-                }
+            let mut tasks = Vec::new();
+            for run in self.runs_by_range(&sorted, deadline).await {
+                tasks.push(self.resolve_in_range(meta, outcome, ignored, &sorted, run, deadline).boxed());
             }
-            Ok(())
+            for_each_range(tasks).await
         })
+    }
+
+    /// Resolves the locks on the part `rest` of the sorted `keys`, which lay in one range at lookup time.
+    async fn resolve_in_range(
+        &self,
+        meta: &TxnMeta,
+        outcome: Outcome,
+        ignored: &[SeqRange],
+        keys: &[Key],
+        mut rest: Range<usize>,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        while !rest.is_empty() {
+            let batch = &keys[rest.start..rest.end.min(rest.start + KEYS_MAX)];
+            if rest.start >= UNTHROTTLED_KEYS {
+                self.throttle(batch.len(), deadline).await;
+            }
+            let mut done = 1;
+            let build = |owner: &RangeDescriptor| {
+                done = batch.partition_point(|key| *key < owner.span.end).max(1);
+                Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(batch[..done].to_vec())))
+            };
+            let (reply, _) = self.send(&Target::Key(batch[0].clone()), deadline, build).await?;
+            if let Reply::Resolved { resume: Some(next) } = reply.reply {
+                // The range stopped early because the values are large.
+                done = batch.partition_point(|key| *key < next).clamp(1, done);
+            }
+            rest.start += done;
+        }
+        Ok(())
     }
 
     /// Resolves all of a transaction's locks in a span, range by range and in bounded pieces.

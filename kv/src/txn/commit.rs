@@ -6,11 +6,12 @@
 //!   writes versions, commits, and resolves the locks.
 //! - Parallel: the record is staged while the buffered writes become intents.
 //! - Local: all writes are intents in the record's range, and one request commits and resolves them.
-//! - Explicit: the record is committed after all writes are known to be intents.
+//! - Explicit: the record is committed after all writes are known to be intents. That resolves those in its range.
 //!
 //! Once a commit may have been sent, a failure is reported only after the record confirms the abort. If the record
 //! cannot be reached, the result is `CommitUnknown`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use flotilla_types::{
 };
 use futures::future::BoxFuture;
 
+use super::cleanup::divide_locks;
 use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
 use super::refresh::refresh_failed;
@@ -30,8 +32,6 @@ use crate::{KvError, RetryReason, Router, TxnHandle};
 
 /// Maximum number of commit attempts. Each push by a reader requires another attempt at a higher timestamp.
 const COMMIT_ATTEMPTS_MAX: u32 = 10;
-/// Maximum number of locks that a local commit resolves.
-const LOCAL_MAX: usize = 256;
 /// Maximum number of scanned spans that a one-phase commit refreshes. Each can take as long as a short read on the
 /// raftstore thread.
 const ONE_PHASE_SCANS_MAX: usize = 4;
@@ -119,7 +119,7 @@ impl Txn {
                     Err(KvError::AlreadyCommitted { at, succeeded: None })
                 }
                 Ok(Some(Outcome::Committed { at })) => Ok(Committed { at }),
-                Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None }),
+                Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None, cause: None }),
                 Ok(None) | Err(_) => Err(KvError::Ambiguous { message }),
             },
             result => result,
@@ -172,7 +172,7 @@ impl Txn {
         })
     }
 
-    /// Returns the timestamp at which to attempt the commit, after refreshing the reads to it if necessary.
+    /// Returns the timestamp at which to attempt the commit, after validating the reads or the locks up to it.
     async fn prepare_commit(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
@@ -182,6 +182,8 @@ impl Txn {
             self.check_age(at)?;
             if self.is_serializable() {
                 self.refresh_to(at, deadline).await?;
+            } else {
+                self.validate_locks(at, deadline).await?;
             }
             // A refresh that replaces lost locks raises the write timestamp. That happens at most once.
             if self.timestamps()?.write == at {
@@ -196,11 +198,11 @@ impl Txn {
     pub(super) fn assert_may_commit_at(&self, at: Timestamp) {
         let Timestamps { read, write, .. } = self.timestamps.expect("a transaction with a record has timestamps");
         assert!(write <= at, "a commit at {at} would be below an intent or a push at {write}");
-        if self.is_serializable() && !self.reads.spans.is_empty() {
+        if self.is_serializable() && !self.reads.is_empty() {
             assert_eq!(read, at, "serializable reads must be refreshed to the commit timestamp");
         }
-        if let Some(max) = self.guards.commit_max() {
-            assert!(at <= max, "a commit at {at} would be above a guard or the commit deadline at {max}");
+        if let Some(max) = self.commit_max() {
+            assert!(at <= max, "a commit at {at} would be above a guard, a validated lock or the deadline at {max}");
         }
     }
 
@@ -216,9 +218,9 @@ impl Txn {
         self.savepoints.clear();
         let Some(layer) = self.buffer.oldest_layer(&[]) else { return Ok(None) };
         self.check_usable(true)?;
-        // A write waits for any other holder of its key and lands above it, as a replacement of the lock would.
+        // At SERIALIZABLE, a write waits for any other holder of its key and lands above it, as a new lock would.
         layer.writes.iter().for_each(|(key, _)| self.held.forget_unreplicated(key));
-        if !self.is_serializable() || self.reads.spans.is_empty() {
+        if !self.is_serializable() || self.reads.is_empty() {
             // A later timestamp costs no refresh, and is less likely to be below another transaction's read.
             let now = self.router.shared.clock.now()?;
             // Fences have just been checked, and a commit above that check would have to repeat it.
@@ -263,8 +265,17 @@ impl Txn {
                 Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
                     // Every duplicate of the request fails too, so the record need not confirm this.
                     self.state.record_final_rejection();
-                    metrics::count_refresh(false);
-                    return Err(refresh_failed(key, other));
+                    if self.reads.has_whole_value(&key) {
+                        metrics::count_refresh(false);
+                        return Err(refresh_failed(key, other));
+                    }
+                    // Only the coordinator can tell whether the part that was read has changed.
+                    if self.state.has_failed() {
+                        self.state.recover();
+                    }
+                    let now = self.router.shared.clock.now()?;
+                    self.raise_write_timestamp(now);
+                    commit.reads = None;
                 }
                 Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
                     let now = self.router.shared.clock.now()?;
@@ -303,11 +314,12 @@ impl Txn {
         }
         let owner = router.find(&Target::Key(meta.anchor.clone()), deadline).await.ok()?;
         let locks = self.heartbeat.locks().iter().filter(|key| !self.buffer.contains(key)).cloned().collect();
-        let reads = if self.is_serializable() { &self.reads.spans[..] } else { &[] };
+        let count_max = if self.is_serializable() { GROUP_MAX + 1 } else { 0 };
+        let reads: Vec<&KeySpan> = self.reads.spans().take(count_max).collect();
         let is_refreshable = reads.len() <= GROUP_MAX
             && reads.iter().filter(|span| !span.is_point()).count() <= ONE_PHASE_SCANS_MAX
             && reads.iter().all(|span| owner.span.covers(span));
-        let reads = is_refreshable.then(|| reads.iter().filter(|span| span.start < span.end).cloned().collect());
+        let reads = is_refreshable.then(|| reads.into_iter().filter(|span| span.start < span.end).cloned().collect());
         let commit = OnePhaseCommit { writes: writes.to_vec(), locks, reads, commit_max };
         let is_local = commit.keys().all(|key| owner.span.contains(key));
         is_local.then_some(commit)
@@ -322,6 +334,7 @@ impl Txn {
         self.seq = self.seq.next();
         let mut header = Box::new(self.header(&meta.anchor, self.seq, Wait::Block)?);
         header.has_unreplicated_locks = self.held.has_unreplicated(&KeySpan::ALL);
+        self.rely_on_locks(&mut header, commit.keys());
         let command = Command::Txn { header, op: TxnOp::Commit(Box::new(commit)) };
         let build = |owner: &RangeDescriptor| {
             if command.span().is_some_and(|span| owner.span.covers(&span)) {
@@ -371,8 +384,8 @@ impl Txn {
         Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None })
     }
 
-    /// Commits or aborts the record. A local commit also resolves the locks. After any other commit, they are resolved
-    /// in the background.
+    /// Commits or aborts the record. A commit also resolves the locks in the record's range, and has the others
+    /// resolved in the background.
     pub(super) fn end<'a>(
         &'a mut self,
         meta: &'a TxnMeta,
@@ -380,38 +393,36 @@ impl Txn {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
         Box::pin(async move {
-            let locks: Vec<_> = self.heartbeat.locks().iter().cloned().collect();
-            let lock_spans = spans(&self.heartbeat.locks());
-            let covering = locks.first().zip(locks.last());
-            let covering = covering.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
-            let (may_be_local, mut local) = (self.may_be_local(), false);
+            let locks = self.heartbeat.locks().clone();
+            let may_be_local = self.may_be_local() && matches!(kind, EndKind::Commit(_));
+            let mut remaining = BTreeSet::new();
             let build = |owner: &RangeDescriptor| {
-                local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
+                let (local, others) = divide_locks(&locks, owner, may_be_local);
+                remaining = others;
                 let end = EndTxn {
                     succeeded: self.succeeded,
-                    commit_max: self.guards.commit_max(),
+                    commit_max: self.commit_max(),
                     ignored: self.ignored.clone(),
-                    local: if local { locks.clone() } else { Vec::new() },
-                    ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())
+                    local,
+                    ..EndTxn::new(meta.clone(), kind.clone(), spans(&remaining))
                 };
                 Action::Send(Command::Record(Box::new(RecordOp::End(end))))
             };
             let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
             let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
             if matches!(outcome, Outcome::Committed { .. }) {
-                metrics::count_commit(if local { "local" } else { "explicit" });
-                if !local {
-                    self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), locks);
+                metrics::count_commit(if remaining.is_empty() && !locks.is_empty() { "local" } else { "explicit" });
+                if !remaining.is_empty() {
+                    self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), remaining.into_iter().collect());
                 }
             }
             Ok(outcome)
         })
     }
 
-    /// Returns whether local commits are enabled and the transaction is small enough for one.
+    /// Returns whether the commit request may resolve locks: that is enabled, and all values would fit in one command.
     pub(super) fn may_be_local(&self) -> bool {
-        let is_small = self.heartbeat.locks().len() <= LOCAL_MAX && self.bytes <= REQUEST_BYTES_MAX;
-        is_small && self.router.shared.config.txn.local_commit
+        self.bytes <= REQUEST_BYTES_MAX && self.router.shared.config.txn.local_commit
     }
 
     /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
@@ -448,7 +459,7 @@ impl Txn {
                         AbortCause::Deadlock => format!("it was chosen as a deadlock victim{aborter}"),
                         AbortCause::Priority => format!("a higher-priority request needed its locks{aborter}"),
                     };
-                    KvError::TxnAborted { message, other: by.pusher }
+                    KvError::TxnAborted { message, other: by.pusher, cause: Some(by.cause) }
                 }
                 _ => error,
             }

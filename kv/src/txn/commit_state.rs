@@ -53,8 +53,10 @@ pub(super) struct CommitState {
     staging_sent: bool,
     /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
     lock_in_flight: Option<(TxnMeta, Key)>,
-    /// Whether a write or a locking read ended with an unknown outcome. If its key was already locked, the lock may now
-    /// have a higher timestamp than the coordinator knows.
+    /// Whether the last write or locking read is a write of a key that already had an intent.
+    rewrites_intent: bool,
+    /// Whether such a write ended with an unknown outcome. The intent may now have a higher timestamp than the
+    /// coordinator knows.
     has_ambiguous_op: bool,
     /// Whether a write or a locking read has started and not finished. It stays set if that step is interrupted.
     has_unfinished_write: bool,
@@ -107,9 +109,8 @@ impl CommitState {
 
     /// Returns `RetryTxn` if the future of a write or a locking read was dropped.
     ///
-    /// Any subset of that step's requests may take effect, even later, so a commit could apply a part of the step. A
-    /// rollback to a savepoint does not help: as after a lost response, a request may have raised the timestamp of an
-    /// existing lock without the coordinator's knowledge.
+    /// Any subset of that step's requests may take effect, even later, so a commit could apply a part of the step,
+    /// unless a rollback to a savepoint has undone it.
     pub(super) fn check_not_interrupted(&self) -> Result<(), KvError> {
         if !self.has_unfinished_write {
             return Ok(());
@@ -119,10 +120,24 @@ impl CommitState {
     }
 
     /// Records that a write or a locking read is about to send requests. The transaction counts as interrupted until
-    /// [`Self::finish_write`], which must follow on every path, including errors.
-    pub(super) fn start_write(&mut self) {
+    /// [`Self::finish_write`], which must follow on every path, including errors. `rewrites_intent` is set if the step
+    /// may write a key on which the transaction has an intent.
+    pub(super) fn start_write(&mut self, rewrites_intent: bool) {
         assert!(self.is_active(), "a transaction cannot start a write in state {self:?}");
-        self.has_unfinished_write = true;
+        (self.has_unfinished_write, self.rewrites_intent) = (true, rewrites_intent);
+    }
+
+    /// Ends an interrupted step, if there is one, whose effects the caller is about to roll back. Returns the lock that
+    /// it may have acquired without tracking it.
+    ///
+    /// # Errors
+    /// Returns `RetryTxn` if the step may have raised the timestamp of an earlier intent, as after a lost response.
+    pub(super) fn undo_interruption(&mut self) -> Result<Option<(TxnMeta, Key)>, KvError> {
+        if self.rewrites_intent {
+            self.check_not_interrupted()?;
+        }
+        self.has_unfinished_write = false;
+        Ok(self.lock_in_flight.take())
     }
 
     /// Records that the step has a result, which may be an error. May be called without [`Self::start_write`].
@@ -144,7 +159,7 @@ impl CommitState {
     /// Records that a write or a locking read ended with an unknown outcome.
     pub(super) fn record_ambiguous_op(&mut self) {
         self.transition("lose a response", &[Phase::Active, Phase::Committing], self.phase);
-        self.has_ambiguous_op = true;
+        self.has_ambiguous_op |= self.rewrites_intent;
     }
 
     /// Records `error` as the cause of the abort, for metrics.

@@ -5,14 +5,17 @@
 //! registers before it searches, so the last one to close a cycle sees all of it, and one push is enough. All members
 //! of a cycle choose the same victim.
 //!
-//! The registered waits are only hints. A lost edge delays detection, and a stale edge causes an unnecessary restart.
+//! The registered waits are only hints. A lost edge delays detection. An edge may also outlast its wait, so each edge
+//! of a cycle is verified at the range of its key before the victim is chosen.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use flotilla_types::{QueryTxn, RecordOp, Reply, TxnId, TxnMeta, WaitsFor};
+use flotilla_types::{LockOp, QueryTxn, RecordOp, Reply, Seq, TxnHeader, TxnId, TxnMeta, TxnOpResult, WaitsFor};
+use futures::future::join_all;
 
+use super::reported_waits;
 use crate::Router;
 
 /// Maximum number of transactions that one search visits. A longer cycle lasts until one of its members gives up.
@@ -33,12 +36,12 @@ impl Search {
         Self { from, reached: BTreeMap::new(), queue: VecDeque::new() }
     }
 
-    /// Adds the outgoing edges of `waiter`. If one closes a cycle, returns the cycle's edge that points to the victim.
-    fn add_edges(&mut self, waiter: TxnId, edges: Vec<WaitsFor>) -> Option<WaitsFor> {
+    /// Adds the outgoing edges of `waiter`. If one closes a cycle, returns that cycle.
+    fn add_edges(&mut self, waiter: TxnId, edges: Vec<WaitsFor>) -> Option<Vec<WaitsFor>> {
         for wait in edges {
             let next = wait.holder.id;
             if next == self.from {
-                return Some(self.victim(waiter, wait));
+                return Some(self.cycle(waiter, wait));
             }
             if self.reached.len() < VISITED_MAX && !self.reached.contains_key(&next) {
                 self.queue.push_back(wait.holder.clone());
@@ -48,18 +51,20 @@ impl Search {
         None
     }
 
-    /// Chooses the cycle's victim: the lowest priority, then the youngest, then the largest id.
-    fn victim(&self, mut waiter: TxnId, last: WaitsFor) -> WaitsFor {
-        let rank = |wait: &WaitsFor| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id);
-        let mut victim = last;
+    /// Returns the edges of the cycle that `last` closes, backwards: each starts at the holder of the next one.
+    fn cycle(&self, mut waiter: TxnId, last: WaitsFor) -> Vec<WaitsFor> {
+        let mut cycle = vec![last];
         while let Some((before, wait)) = self.reached.get(&waiter) {
-            if rank(wait) > rank(&victim) {
-                victim = wait.clone();
-            }
+            cycle.push(wait.clone());
             waiter = *before;
         }
-        victim
+        cycle
     }
+}
+
+/// Returns the edge that points to the cycle's victim: the lowest priority, then the youngest, then the largest id.
+fn victim(cycle: Vec<WaitsFor>) -> Option<WaitsFor> {
+    cycle.into_iter().max_by_key(|wait| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id))
 }
 
 impl Router {
@@ -101,7 +106,24 @@ impl Router {
             };
             found = search.add_edges(id, edges);
         }
-        found
+        let (cycle, mut checks) = (found?, Vec::new());
+        for (index, wait) in cycle.iter().enumerate() {
+            checks.push(self.is_waiting(&cycle[(index + 1) % cycle.len()].holder, wait, deadline));
+        }
+        let is_deadlock = join_all(checks).await.into_iter().all(|is_waiting| is_waiting);
+        if is_deadlock { victim(cycle) } else { None }
+    }
+
+    /// Returns whether the range of the edge's key confirms that `waiter` is still waiting. If the range cannot be
+    /// reached, a later push checks again. No range knows of the waits in [`reported_waits`].
+    async fn is_waiting(&self, waiter: &TxnMeta, wait: &WaitsFor, deadline: Duration) -> bool {
+        if wait.key == reported_waits::key() {
+            return true;
+        }
+        let header = TxnHeader::new(waiter.clone(), waiter.min_ts, Seq::default());
+        let (keys, op) = (std::slice::from_ref(&wait.key), LockOp::QueryWait { holder: wait.holder.id });
+        let reply = self.send_lock_op(&header, keys, &BTreeMap::new(), op, deadline).await;
+        matches!(reply, Ok(Some(Reply::Txn { result: TxnOpResult::Waiting(true), .. })))
     }
 }
 
@@ -138,7 +160,7 @@ mod tests {
         while let (None, Some(next)) = (&found, search.queue.pop_front()) {
             found = search.add_edges(next.id, edges(next.id));
         }
-        found.map(|victim| victim.holder.id.0[0])
+        found.and_then(victim).map(|victim| victim.holder.id.0[0])
     }
 
     #[test]

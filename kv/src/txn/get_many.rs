@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Key, KeySpan, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp, TxnHeader, TxnOp,
-    TxnOpResult, Wait,
+    Command, Isolation, Key, KeySpan, LockIf, LockOptions, RangeDescriptor, RangeReply, Row, ScanResult, Strength,
+    Timestamp, TxnHeader, TxnOp, TxnOpResult, Wait,
 };
 use futures::future::{BoxFuture, join_all};
 
@@ -34,7 +34,7 @@ pub(super) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 pub struct GetManyRequest {
     /// The keys, in any order. A key may be repeated.
     pub keys: Vec<Key>,
-    /// The lock to acquire on every key, whether it exists or not: `Shared` or `Exclusive`. `None` for no lock.
+    /// The lock to acquire on the keys. `None` for no lock.
     pub lock: Option<Strength>,
     /// Maximum total size of the keys and values in the result, in bytes.
     pub bytes_max: u64,
@@ -55,15 +55,30 @@ type Response = (Timestamp, Vec<(Key, KeyRead)>);
 #[derive(Clone, Copy)]
 pub(super) struct Batch {
     pub(super) lock: Option<Strength>,
+    pub(super) locking: LockOptions,
     /// The batch stops early once the rows found exceed this size.
     pub(super) bytes_max: u64,
     pub(super) wait: Wait,
     pub(super) deadline: Duration,
 }
 
+impl Batch {
+    pub(super) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
+        Self { lock, locking: LockOptions::default(), bytes_max, wait, deadline }
+    }
+
+    /// Returns whether the results depend on the read timestamp, so that a refresh must cover them. Those of a read of
+    /// the newest versions do not, and the locks for blind writes reveal nothing.
+    fn is_snapshot_read(&self) -> bool {
+        let is_blind = self.locking.omit_values && self.locking.condition == LockIf::Always;
+        !self.locking.newest && !is_blind
+    }
+}
+
 impl Txn {
-    /// Reads several keys from one snapshot, and optionally locks them. Returns one entry for each key of the request,
-    /// in the same order. With `Wait::Skip`, a locking read reports each key with a conflicting lock as absent.
+    /// Reads several keys from one snapshot, and optionally locks them, whether they exist or not. Returns one entry
+    /// for each key of the request, in the same order. With `Wait::Skip`, a locking read reports each key with a
+    /// conflicting lock as absent.
     ///
     /// The locks in different ranges are acquired concurrently, so the order of the keys does not prevent deadlocks. If
     /// the step fails, the locks that it has acquired are kept.
@@ -77,8 +92,58 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let GetManyRequest { keys, lock, bytes_max } = request;
-        let found = self.read_keys(keys.iter().cloned().collect(), lock, bytes_max, wait, deadline).await;
+        self.get_many_with(request, LockOptions::default(), wait, deadline).await
+    }
+
+    /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in three ways:
+    ///
+    /// - An absent key is not locked, and its read does not wait for the locks of others.
+    /// - The request does not queue behind other waiters if no holder of the key blocks it.
+    /// - At READ COMMITTED it returns the newest committed versions, even above the snapshot, which stays as it is.
+    ///
+    /// # Errors
+    /// See [`Self::get_many`].
+    pub async fn lock_rows(
+        &mut self,
+        request: GetManyRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let locking = self.lock_if(LockIf::Present);
+        self.get_many_with(request, locking, wait, deadline).await
+    }
+
+    /// Locks the absent keys, as for an insert into a unique index, and returns the rows of the others without locking
+    /// them. For those it waits only for an intent or a lock of [`Strength::Removal`]. Otherwise it works like
+    /// [`Self::lock_rows`].
+    ///
+    /// # Errors
+    /// See [`Self::get_many`].
+    pub async fn lock_absent(
+        &mut self,
+        request: GetManyRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let locking = self.lock_if(LockIf::Absent);
+        self.get_many_with(request, locking, wait, deadline).await
+    }
+
+    /// Returns the options of a locking read with a condition.
+    pub(super) fn lock_if(&self, condition: LockIf) -> LockOptions {
+        LockOptions { condition, newest: self.options.isolation == Isolation::ReadCommitted, omit_values: false }
+    }
+
+    async fn get_many_with(
+        &mut self,
+        GetManyRequest { keys, lock, bytes_max }: GetManyRequest,
+        locking: LockOptions,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let locking = if lock.is_some() { locking } else { LockOptions::default() };
+        let batch = Batch { lock, locking, bytes_max, wait, deadline };
+        let found = self.read_keys(keys.iter().cloned().collect(), batch).await;
         let found = self.end_step(found).await?;
         let rows: Vec<_> = keys.iter().map(|key| found.get(key).cloned()).collect();
         if rows.iter().flatten().map(Row::size_bytes).sum::<u64>() > bytes_max {
@@ -88,16 +153,14 @@ impl Txn {
     }
 
     /// Returns the rows that exist among `keys`, including the transaction's own writes. The result may be incomplete
-    /// if it exceeds `bytes_max`.
+    /// if it exceeds the batch's `bytes_max`.
     pub(super) fn read_keys(
         &mut self,
         keys: BTreeSet<Key>,
-        lock: Option<Strength>,
-        bytes_max: u64,
-        wait: Wait,
-        deadline: Duration,
+        batch: Batch,
     ) -> BoxFuture<'_, Result<BTreeMap<Key, Row>, KvError>> {
         Box::pin(async move {
+            let lock = batch.lock;
             self.check_usable(lock.is_some())?;
             self.start_statement()?;
             let (buffered, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.buffer_serves(key, lock));
@@ -111,9 +174,9 @@ impl Txn {
                 self.require_record(first)?;
                 self.track_locks(stored.iter().cloned())?;
                 self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
-                self.state.start_write();
+                self.state.start_write(false);
             }
-            let found = self.read_at_one_timestamp(&stored, Batch { lock, bytes_max, wait, deadline }).await;
+            let found = self.read_at_one_timestamp(&stored, batch).await;
             self.state.finish_write();
             for (key, read) in found? {
                 match read {
@@ -121,7 +184,9 @@ impl Txn {
                     KeyRead::Absent => {}
                     KeyRead::Skipped => continue,
                 }
-                self.record_read(KeySpan::point(key));
+                if batch.is_snapshot_read() {
+                    self.record_read(KeySpan::point(key));
+                }
             }
             Ok(rows)
         })
@@ -139,7 +204,7 @@ impl Txn {
             if attempt > OP_ATTEMPTS_MAX {
                 return Err(repeated_conflict(first));
             }
-            let mut header = self.header(first, self.seq, batch.wait)?;
+            let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.seq, batch.wait)? };
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
             let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
@@ -183,7 +248,7 @@ impl Txn {
                 Ok((reply, sent)) => {
                     let at = reply.timestamp.max(header.read);
                     read = read.max(at);
-                    results.push((at, self.handle_rows(reply, &keys[group][..sent], batch.lock)?));
+                    results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
                 }
                 Err(failed) => match self.newer_version(failed, &keys[group.start]) {
                     Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
@@ -195,27 +260,29 @@ impl Txn {
     }
 
     /// Records the locks in the response to a read of `keys`, and returns the result for each key that it covers.
-    fn handle_rows(
-        &mut self,
-        reply: RangeReply,
-        keys: &[Key],
-        lock: Option<Strength>,
-    ) -> Result<Vec<(Key, KeyRead)>, KvError> {
+    fn handle_rows(&mut self, reply: RangeReply, keys: &[Key], batch: Batch) -> Result<Vec<(Key, KeyRead)>, KvError> {
         let (ScanResult { rows, resume }, locked) = match self.handle_reply(reply)? {
             (TxnOpResult::Row(row), locked) => (ScanResult { rows: row.into_iter().collect(), resume: None }, locked),
             (TxnOpResult::Rows(found), locked) => (found, locked),
             _ => return Err(self.unexpected_reply()),
         };
         let keys = &keys[..resume.map_or(keys.len(), |resume| keys.partition_point(|key| *key < resume))];
-        if let Some(strength) = lock {
-            if locked.is_none() {
-                return Ok(keys.iter().map(|key| (key.clone(), KeyRead::Skipped)).collect());
-            }
-            self.confirm_locks(keys, strength);
+        // A row that exists only in the buffer gets the same response as a skipped one.
+        let is_own_row = batch.locking.condition == LockIf::Present && keys.iter().any(|key| self.buffer.contains(key));
+        if batch.lock.is_some() && batch.wait == Wait::Skip && locked.is_none() && rows.is_empty() && !is_own_row {
+            return Ok(keys.iter().map(|key| (key.clone(), KeyRead::Skipped)).collect());
         }
         let (mut rows, at) = (rows.into_iter().peekable(), self.timestamps()?.write);
         let read = |key: &Key| {
             let stored = rows.next_if(|row| row.key == *key);
+            let is_locked = match batch.locking.condition {
+                LockIf::Always => true,
+                LockIf::Present => stored.is_some(),
+                LockIf::Absent => stored.is_none(),
+            };
+            if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_locked) {
+                self.confirm_lock(key, strength, granted_at);
+            }
             (key.clone(), self.buffer.row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
         };
         Ok(keys.iter().map(read).collect())

@@ -14,11 +14,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{Key, KeySpan, Seq, Timestamp, TxnHeader, Wait};
-use futures::future::{BoxFuture, try_join_all};
+use flotilla_types::{Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
+use futures::future::BoxFuture;
 
 use super::Txn;
-use super::refresh::{CONCURRENT_SPANS, refresh};
+use super::refresh::refresh;
 use crate::{KvError, RetryReason};
 
 #[derive(Debug, Default)]
@@ -61,7 +61,8 @@ impl Txn {
         self.check_usable(false)?;
         let header = self.header(&span.start, Seq::default(), Wait::Error)?;
         // No version lies in an empty interval, so only an intent can fail this refresh.
-        match refresh(&self.router, &header, span, header.read, deadline).await.map_err(KvError::from) {
+        let spans = vec![RefreshSpan::new(span, header.read)];
+        match refresh(&self.router, &header, spans, header.read, deadline).await.map_err(KvError::from) {
             Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, key, .. }) => Ok(key),
             refreshed => refreshed.map(|()| None),
         }
@@ -101,18 +102,11 @@ impl Txn {
     fn refresh_guards(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
         Box::pin(async move {
             let expired = self.guards.spans.iter().filter(|(_, until)| **until < to);
-            let expired: Vec<_> = expired.map(|(span, until)| (span.clone(), *until)).collect();
-            for guards in expired.chunks(CONCURRENT_SPANS) {
-                let header = self.header(&guards[0].0.start, Seq::default(), Wait::Error)?;
-                let router = &self.router;
-                try_join_all(guards.iter().map(|(span, until)| {
-                    // A guard may end above the uncertainty limit, and peers reject a header that reads above its limit.
-                    let header = TxnHeader { read: *until, limit: header.limit.max(*until), ..header.clone() };
-                    async move { refresh(router, &header, span.clone(), to, deadline).await }
-                }))
-                .await?;
-                self.guards.spans.extend(guards.iter().map(|(span, _)| (span.clone(), to)));
-            }
+            let expired: Vec<_> = expired.map(|(span, until)| RefreshSpan::new(span.clone(), *until)).collect();
+            let Some(first) = expired.first() else { return Ok(()) };
+            let header = self.header(&first.span.start, Seq::default(), Wait::Error)?;
+            refresh(&self.router, &header, expired, to, deadline).await?;
+            self.guards.spans.values_mut().for_each(|until| *until = to.max(*until));
             Ok(())
         })
     }

@@ -22,7 +22,7 @@ const SPANS_MAX: usize = 64;
 
 impl Heartbeat {
     pub(super) fn start(self: &Arc<Self>, router: &Router, meta: TxnMeta) {
-        self.set_anchor(&meta.anchor);
+        self.set_meta(&meta);
         let (shared, router_of_task) = (Arc::clone(self), router.clone());
         router.shared.tasks.spawn(async move { shared.run(&router_of_task, &meta).await }.boxed());
     }

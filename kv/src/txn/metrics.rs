@@ -60,6 +60,12 @@ pub(super) fn count_refresh(passed: bool) {
     }
 }
 
+/// Counts a comparison of the rows that a transaction has read from one index through one projection.
+pub(super) fn count_comparison(passed: bool) {
+    let outcome = if passed { "ok" } else { "failed" };
+    counter!("flotilla_txn_read_comparisons_total", "outcome" => outcome).increment(1);
+}
+
 /// Counts a transaction that acquired its unreplicated locks again, because it may have lost them.
 pub(super) fn count_lock_replication(passed: bool) {
     let outcome = if passed { "ok" } else { "failed" };

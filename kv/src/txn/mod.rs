@@ -5,18 +5,23 @@
 //! | `operations` | sends single operations and scans of a [`Txn`], range by range |
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
+//! | `statement` | limits the restarts of a READ COMMITTED statement, and finds what has changed since its snapshot |
 //! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
+//! | `reads` | keeps the spans that were read, in bounded memory |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
-//! | `locks` | tracks the confirmed locks, and acquires again those that a split or a leader change may have dropped |
+//! | `compare` | finds out whether a newer version has changed the part of a value that was read |
+//! | `locks` | tracks the locks, detects their loss, and releases them after a rollback to a savepoint |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
 //! | `commit_state` | checks the transitions from the first operation to the outcome |
 //! | `commit` | commits or rolls back |
-//! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
+//! | `cleanup`, `limiter` | make the commit explicit and resolve the locks, in the background |
+//! | `collect` | replaces the records of committed transactions with dedup records, in batches |
 //! | `parallel` | writes intents with one request per range, and stages the record along with them |
 //! | `one_shot` | runs and retries transactions that are submitted as a whole |
 //! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
+//! | `reported_waits` | tells the deadlock detector about waits that no range sees |
 //! | `metrics` | counts transactions and their outcomes |
 //!
 //! Beginning a transaction writes nothing, and a transaction that only reads needs no record. The coordinator lives
@@ -24,8 +29,10 @@
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
 mod cleanup;
+mod collect;
 mod commit;
 mod commit_state;
+mod compare;
 mod deadlock;
 mod fences;
 mod get_many;
@@ -38,31 +45,36 @@ mod one_shot;
 mod operations;
 mod parallel;
 mod push;
+mod reads;
 mod refresh;
+mod reported_waits;
 mod skip_locked;
+mod statement;
 mod writes;
 
 use std::collections::BTreeSet;
-use std::iter::zip;
 use std::sync::Arc;
 use std::time::Duration;
 
 use commit_state::CommitState;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Fence, Isolation, Key, KeySpan, Priority, Purpose, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait,
+    Fence, Isolation, Key, Priority, Purpose, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait, WorkClass,
 };
 use guards::Guards;
 use locks::HeldLocks;
+use reads::Reads;
 
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::heartbeat::Heartbeat;
 use crate::state::txn::memory::LockMemory;
-use crate::{KvError, RetryReason, Router, TxnHandle};
+use crate::{KvError, RetryReason, Router, ScanMeter, TxnHandle};
 
 pub use commit::Committed;
 pub use get_many::GetManyRequest;
 pub use one_shot::TxnResult;
+pub use reads::{Projected, Projection};
+pub use reported_waits::WaitHandle;
 pub use writes::KeyWrite;
 
 /// Options for one transaction.
@@ -79,15 +91,14 @@ pub struct TxnOptions {
     pub causality_token: Option<Timestamp>,
     /// Makes this a read-only historical transaction.
     pub as_of: Option<AsOf>,
-    /// Whether the locks of locking reads are replicated, so that they survive a leader change, at the cost of one
-    /// consensus round each. SERIALIZABLE transactions need this only to avoid a restart. The weaker isolation levels
-    /// depend on their locks and always replicate them.
+    /// Whether the locks of locking reads are replicated, so that they survive a crash, at the cost of one
+    /// consensus round each. Without it, the failure of a leader may cause a restart.
     pub durable_locks: bool,
     /// Whether every write locks its key before its step returns, at the cost of one consensus round per step.
     ///
     /// By default the coordinator buffers writes and sends them with the commit, which may therefore wait for locks.
-    /// Later steps see the buffered writes. A write is never buffered if its step must not wait for locks, or if the
-    /// isolation level is not SERIALIZABLE, unless the transaction already holds an exclusive lock on the key.
+    /// Later steps see the buffered writes. Below SERIALIZABLE, a buffered write still locks its key in its step, in
+    /// the leader's memory. At SERIALIZABLE, a write of an unlocked key is not buffered if it must not wait for locks.
     pub unbuffered: bool,
 }
 
@@ -118,8 +129,8 @@ pub struct Savepoint {
 ///
 /// # Cancellation
 /// Dropping the future of a read that takes no locks leaves the transaction usable. Dropping that of a write or a
-/// locking read while it waits does not: later steps, rollbacks to savepoints and the commit then fail with `RetryTxn`
-/// ([`RetryReason::Interrupted`]), and only a complete rollback remains.
+/// locking read while it waits does not: later steps and the commit then fail with `RetryTxn`
+/// ([`RetryReason::Interrupted`]), until a rollback to a savepoint has undone the step.
 pub struct Txn {
     router: Router,
     options: TxnOptions,
@@ -144,12 +155,18 @@ pub struct Txn {
     /// The layers of the buffer that were flushed after a later savepoint, oldest first.
     flushed: Vec<FlushedLayer>,
     reads: Reads,
+    /// The part of each value that the current read uses. Set only while a [`Projected`] exists.
+    projection: Option<Projection>,
     guards: Guards,
     fences: BTreeSet<Fence>,
     /// Whether the caller marks the start of each statement. Otherwise every step is a statement.
     has_explicit_statements: bool,
     /// The resume key of the last scan, if that scan is incomplete.
     scan_resume: Option<Key>,
+    /// The work class of the handle that began the transaction.
+    work_class: WorkClass,
+    /// Counts what the current statement has scanned.
+    scanned: ScanMeter,
     /// The total size of the locked keys and written values, which `TxnConfig::bytes_max` limits.
     bytes: usize,
     /// The key of the transaction record, if it was chosen before `meta` was set. Unless it is set earlier, the first
@@ -194,87 +211,6 @@ impl Timestamps {
         self.read = self.read.max(to);
         self.write = self.write.max(self.read);
         self.limit = self.limit.max(self.read);
-    }
-}
-
-/// The spans that the transaction has read. They must be refreshed if it commits above its read timestamp.
-#[derive(Debug, Clone, Default)]
-struct Reads {
-    spans: Vec<KeySpan>,
-    /// The total size of the start and end keys of `spans`.
-    bytes: usize,
-}
-
-/// Size of the read spans, in bytes, above which they are condensed.
-const READS_BYTES: usize = 256 << 10;
-/// Size, in bytes, to which read spans are reduced if they have to be widened. A refresh sends a request for each span.
-const WIDENED_READS_BYTES: usize = READS_BYTES / 16;
-
-/// Number of most recent read spans that an unbuffered write searches for its key, to recognise a read-modify-write.
-/// The range rejects such a write at once if the key has changed since the read. Missing an older read is safe: it only
-/// delays the detection of the conflict.
-const RECENT_READS: usize = 64;
-
-impl Reads {
-    fn insert(&mut self, span: KeySpan) {
-        if self.spans.last() == Some(&span) {
-            return;
-        }
-        self.bytes += span.start.as_bytes().len() + span.end.as_bytes().len();
-        self.spans.push(span);
-        if self.bytes > READS_BYTES {
-            self.condense();
-        }
-    }
-
-    /// Returns whether `key` is in one of the most recently read spans.
-    fn recently_read(&self, key: &Key) -> bool {
-        self.spans.iter().rev().take(RECENT_READS).any(|span| span.contains(key))
-    }
-
-    /// Merges overlapping spans. If the result is still too large, also closes the narrowest gaps between spans.
-    ///
-    /// A gap counts as narrower if its bounds have a longer common prefix, so the gaps between indexes are closed last.
-    /// A span across two indexes would conflict with every insert into the first.
-    fn condense(&mut self) {
-        self.spans.sort();
-        self.join(|end, start| start <= end);
-        if self.bytes <= READS_BYTES / 2 {
-            return;
-        }
-        let common_prefix = |a: &Key, b: &Key| zip(a.as_bytes(), b.as_bytes()).take_while(|(a, b)| a == b).count();
-        let gap = |a: &Key, b: &Key| (common_prefix(a, b), a.as_bytes().len() + b.as_bytes().len());
-        let mut gaps: Vec<_> = self.spans.windows(2).map(|pair| gap(&pair[0].end, &pair[1].start)).collect();
-        gaps.sort_unstable();
-        let (mut bytes, mut prefix_min) = (self.bytes, usize::MAX);
-        while bytes > WIDENED_READS_BYTES
-            && let Some((prefix, saved)) = gaps.pop()
-        {
-            (bytes, prefix_min) = (bytes - saved, prefix);
-        }
-        self.join(|end, start| common_prefix(end, start) >= prefix_min);
-    }
-
-    /// Merges adjacent spans, which must be sorted, if `joins` accepts the end of one and the start of the next.
-    fn join(&mut self, joins: impl Fn(&Key, &Key) -> bool) {
-        let mut joined: Vec<KeySpan> = Vec::new();
-        for span in std::mem::take(&mut self.spans) {
-            match joined.last_mut() {
-                Some(last) if joins(&last.end, &span.start) => last.end = span.end.max(last.end.clone()),
-                _ => joined.push(span),
-            }
-        }
-        self.bytes = joined.iter().map(|span| span.start.as_bytes().len() + span.end.as_bytes().len()).sum();
-        self.spans = joined;
-    }
-
-    /// Replaces the spans with a single one that covers them. That can only make a refresh fail more often.
-    fn merge_all(&mut self) {
-        let cover = |a: KeySpan, b: KeySpan| KeySpan { start: a.start.min(b.start), end: a.end.max(b.end) };
-        if let Some(span) = std::mem::take(&mut self.spans).into_iter().reduce(cover) {
-            self.bytes = span.start.as_bytes().len() + span.end.as_bytes().len();
-            self.spans.push(span);
-        }
     }
 }
 
@@ -337,10 +273,13 @@ impl Router {
             lock_memory: None,
             flushed: Vec::new(),
             reads: Reads::default(),
+            projection: None,
             guards: Guards::default(),
             fences: BTreeSet::new(),
             has_explicit_statements: false,
             scan_resume: None,
+            work_class: self.origin.class,
+            scanned: ScanMeter::default(),
             bytes: 0,
             anchor: None,
             heartbeat: Arc::default(),
@@ -371,15 +310,6 @@ impl Txn {
         assert!(self.buffer.is_empty(), "transaction {} is charged to a user after its first write", self.id);
         let (buffer, lock_memory) = self.router.shared.txn_memory.for_consumer(consumer);
         (self.buffer, self.lock_memory) = (buffer, Some(lock_memory));
-    }
-
-    /// Records that `span` was read. Merges all reads into one span if the user's share of memory does not cover them.
-    fn record_read(&mut self, span: KeySpan) {
-        self.reads.insert(span);
-        let (count, bytes) = (self.reads.spans.len(), self.reads.bytes);
-        if self.lock_memory.as_mut().is_some_and(|memory| memory.cover_reads(count, bytes).is_err()) {
-            self.reads.merge_all();
-        }
     }
 
     /// Returns the handle for querying the transaction's outcome, or `None` if it has not written or locked a key.
@@ -431,12 +361,12 @@ impl Txn {
     }
 
     /// Undoes all writes since `savepoint`. The savepoint and all locks are kept. A failed transaction becomes usable
-    /// again.
+    /// again. [`Self::rollback_and_unlock`] also releases the locks.
     ///
     /// # Errors
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
-    /// Returns `RetryTxn` if a write or a locking read was cancelled or had an unknown outcome, and `TxnAborted` if the
-    /// transaction was aborted.
+    /// Returns `RetryTxn` if a write of a key that already had an intent was cancelled or had an unknown outcome, and
+    /// `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has_savepoint(savepoint) {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
@@ -444,7 +374,9 @@ impl Txn {
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        self.state.check_not_interrupted()?;
+        if let Some((meta, key)) = self.state.undo_interruption()? {
+            self.track_possible_lock(&meta, &key);
+        }
         if self.state.has_ambiguous_op() {
             // The ambiguous operation may have raised the timestamp of an existing lock above the commit timestamp.
             // Lock resolution assumes that such a lock was left by a delayed duplicate request and discards it, which
@@ -532,7 +464,7 @@ impl Txn {
     /// Returns the error for a transaction whose record is aborted: `TxnTooOld` if that applies, else `TxnAborted`.
     fn aborted(&self) -> KvError {
         let message = "another transaction needed its locks, or its heartbeats expired".to_owned();
-        self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { message, other: None })
+        self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { message, other: None, cause: None })
     }
 
     /// Sets the key of the transaction record, which otherwise defaults to the first key locked.
@@ -563,6 +495,8 @@ struct Call {
     deadline: Duration,
     /// Whether the operation may acquire locks.
     locks: bool,
+    /// Whether the operation may write a key on which the transaction has an intent.
+    rewrites_intent: bool,
     /// Whether READ COMMITTED keeps its current snapshot instead of taking a new one. Set for the per-range requests of
     /// a scan, which together form one statement.
     keeps_snapshot: bool,
@@ -570,7 +504,7 @@ struct Call {
 
 impl Call {
     const fn new(wait: Wait, deadline: Duration) -> Self {
-        Self { wait, deadline, locks: false, keeps_snapshot: false }
+        Self { wait, deadline, locks: false, rewrites_intent: false, keeps_snapshot: false }
     }
 }
 

@@ -20,6 +20,7 @@ use flotilla_types::{
 };
 use futures::future::BoxFuture;
 
+use super::get_many::Batch;
 use super::parallel::Writes;
 use super::{Committed, Txn, TxnOptions};
 use crate::backoff::Backoff;
@@ -395,7 +396,7 @@ impl Txn {
     /// Reads keys concurrently and returns the rows that exist.
     async fn read_all(&mut self, keys: BTreeSet<Key>, deadline: Duration) -> Result<BTreeMap<Key, Row>, KvError> {
         let max = ConditionalTxn::READ_BYTES_MAX as u64;
-        let found = self.read_keys(keys, None, max, Wait::Block, deadline).await?;
+        let found = self.read_keys(keys, Batch::new(None, max, Wait::Block, deadline)).await?;
         if found.values().map(Row::size_bytes).sum::<u64>() > max {
             return Err(KvError::ResultTooLarge { max });
         }

@@ -7,13 +7,14 @@
 //! Reads return the transaction's buffered writes in place of the stored rows. A range deletion has to lock what it
 //! finds, so it flushes the buffer first if that has a write in its span.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Isolation, Key, KeySpan, RangeDescriptor, RangeReply, Reply, Row, ScanResult, Seq, SeqRange, Strength,
-    Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
+    Command, Isolation, Key, KeySpan, LockOptions, RangeDescriptor, RangeReply, Reply, Row, ScanResult, Seq, SeqRange,
+    Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait, WorkClass,
 };
 use futures::future::{BoxFuture, Either, select};
 
@@ -21,7 +22,7 @@ use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
 use crate::router::send::{Action, Failed, Target};
-use crate::{KvError, RetryReason};
+use crate::{KvError, RetryReason, ScanMeter};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
 const FIRST_LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -37,8 +38,8 @@ impl Txn {
         self.get_with(key, None, Call::new(wait, deadline)).await
     }
 
-    /// Reads a key and locks it until the transaction ends. `Shared` blocks writers and exclusive locks; `Exclusive`
-    /// blocks all writers and lockers. With `Wait::Skip`, a key with a conflicting lock is reported as absent.
+    /// Reads a key and locks it until the transaction ends. [`Strength`] says what the lock blocks. With `Wait::Skip`,
+    /// a key with a conflicting lock is reported as absent.
     ///
     /// # Errors
     /// Returns `Locked` if the wait policy or the deadline ends the wait for a conflicting lock. See [`KvError`] for
@@ -77,14 +78,15 @@ impl Txn {
 
     /// Returns whether a read of `key` needs no request, because the buffer has its value and no lock is missing.
     pub(super) fn buffer_serves(&self, key: &Key, lock: Option<Strength>) -> bool {
-        self.buffer.contains(key) && (lock.is_none() || self.holds_exclusively(key))
+        self.buffer.contains(key) && lock.is_none_or(|strength| self.holds(key, strength))
     }
 
     /// Deletes up to `keys_max` keys (0 for no limit) in `span`. Returns the number of keys deleted, and a resume key
     /// if the limit was reached first.
     ///
     /// # Errors
-    /// Returns `TxnTooLarge` if that exceeds the transaction's lock limit. See [`KvError`] for the rest.
+    /// Returns `TxnTooLarge` if that exceeds the transaction's lock limit, and `RetryTxn` instead of `Locked` if the
+    /// blocked part of the span has writes of this transaction. See [`KvError`] for the rest.
     pub fn delete_range(
         &mut self,
         span: KeySpan,
@@ -107,12 +109,26 @@ impl Txn {
                     return Ok((removed, Some(rest.start)));
                 }
                 let mut requested = rest.clone();
+                let rewrites_intent = self.held.has_intent_in(&rest, &self.ignored);
+                let call = Call { locks: true, rewrites_intent, ..Call::new(wait, deadline) };
                 let piece = self
-                    .step(&rest.start.clone(), Call { locks: true, ..Call::new(wait, deadline) }, |owner| {
+                    .step(&rest.start.clone(), call, |owner| {
                         requested = owner.span.intersection(&rest)?;
                         Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
                     })
                     .await;
+                if let Err(KvError::Locked(by)) = &piece
+                    && self.held.has_intent_in(&requested, &self.ignored)
+                {
+                    // A delayed copy of the request may still succeed, and raise such an intent above the commit
+                    // timestamp. Lock resolution would then discard the earlier write that it holds.
+                    let message = format!("its range deletion, which covers its own writes, found {} locked", by.key);
+                    let (key, other) = (Some(by.key.clone()), Some(by.holder));
+                    let error = KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key, other };
+                    self.state.record_ambiguous_op();
+                    self.fail(&error);
+                    return Err(error);
+                }
                 if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.seq > before {
                     // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
                     self.ignore(SeqRange { from: before.next(), to: self.seq });
@@ -122,7 +138,7 @@ impl Txn {
                 let done =
                     KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
                 removed += keys.len() as u64;
-                self.confirm_locks(&keys, Strength::Intent);
+                keys.iter().for_each(|key| self.confirm_intent(key, Strength::Exclusive, false));
                 let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
                 self.track_locks(keys)?;
                 self.count_bytes(bytes)?;
@@ -157,9 +173,15 @@ impl Txn {
             if !(continues && self.is_certain()) {
                 self.start_statement()?;
             }
+            if !continues && !self.has_explicit_statements {
+                self.scanned = ScanMeter::default();
+            }
+            // Other transactions may be waiting for the locks of this one.
+            self.router.origin.class =
+                if self.meta.is_some() { WorkClass::Foreground } else { self.work_class.max(self.scanned.class()) };
             loop {
                 // If nothing has been read yet, the scan is free to switch to a later snapshot.
-                let no_earlier_reads = self.reads.spans.is_empty();
+                let no_earlier_reads = self.reads.is_empty();
                 match self.scan_once(request, wait, deadline).await {
                     Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {
                     }
@@ -170,6 +192,7 @@ impl Txn {
                         self.router.wait_for(limit, deadline).await?;
                     }
                     Ok(chunk) => {
+                        self.scanned.add(chunk.rows.len() as u64, chunk.rows.iter().map(Row::size_bytes).sum());
                         self.scan_resume = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
                         return Ok(chunk);
                     }
@@ -241,7 +264,8 @@ impl Txn {
                 TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
                 _ => 0,
             };
-            let call = Call { locks: op.locks(), ..call };
+            let rewrites_intent = !matches!(op, TxnOp::Get { .. }) && self.held.has_intent(&span.start);
+            let call = Call { locks: op.locks(), rewrites_intent, ..call };
             let done = self.step(&span.start, call, |_| Some(op.clone())).await;
             let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
             let observed = match &done {
@@ -254,14 +278,11 @@ impl Txn {
                 self.record_read(span.clone());
             }
             let (result, locked) = done?;
-            if locked.is_some() {
-                let strength = match (&op, &result) {
-                    (TxnOp::Get { lock, .. }, _) => *lock,
-                    (_, TxnOpResult::Compared { swapped: false, .. }) => None,
-                    _ => Some(Strength::Intent),
-                };
-                if let Some(strength) = strength {
-                    self.confirm_locks([&span.start], strength);
+            if let Some(granted_at) = locked {
+                match (op.strength_on(&span.start), &op, &result) {
+                    (None, ..) | (.., TxnOpResult::Compared { swapped: false, .. }) => {}
+                    (Some(strength), TxnOp::Get { .. }, _) => self.confirm_lock(&span.start, strength, granted_at),
+                    (Some(strength), ..) => self.confirm_intent(&span.start, strength, false),
                 }
                 let bytes = span.start.as_bytes().len() + size;
                 self.track_locks([span.start])?;
@@ -275,7 +296,9 @@ impl Txn {
     pub(super) fn track_locks(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<(), KvError> {
         let memory = &mut self.lock_memory;
         let observe = |key: &Key| memory.iter_mut().for_each(|memory| memory.observe_key(key.as_bytes().len()));
-        self.heartbeat.locks().extend(keys.into_iter().inspect(observe));
+        let (held, seq) = (&mut self.held, self.savepoints.first().map(|_| self.seq));
+        let record = |key: &Key| seq.into_iter().for_each(|seq| held.record_request(key, seq));
+        self.heartbeat.locks().extend(keys.into_iter().inspect(observe).inspect(record));
         self.check_lock_count()?;
         self.reserve_lock_memory()
     }
@@ -371,7 +394,7 @@ impl Txn {
         let done = match self.check_usable(call.locks) {
             Ok(()) => {
                 if call.locks {
-                    self.state.start_write();
+                    self.state.start_write(call.rewrites_intent);
                 }
                 let done = self.try_step(target, first, call, &mut build).await;
                 self.state.finish_write();
@@ -455,7 +478,8 @@ impl Txn {
                     Err(failed) => {
                         // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
                         if is_ambiguous(&failed) {
-                            self.track_ambiguous_lock(&header.meta, first);
+                            self.state.record_ambiguous_op();
+                            self.track_possible_lock(&header.meta, first);
                         }
                         return Err(step_error(failed, first));
                     }
@@ -497,6 +521,7 @@ impl Txn {
     pub fn begin_statement(&mut self) -> Result<(), KvError> {
         self.check_usable(false)?;
         self.has_explicit_statements = true;
+        self.scanned = ScanMeter::default();
         if self.has_snapshot_per_statement() { self.take_snapshot() } else { Ok(()) }
     }
 
@@ -541,7 +566,7 @@ impl Txn {
                 commit_id: self.commit_id,
             },
         };
-        let can_forward = self.reads.spans.is_empty() && !matches!(self.options.as_of, Some(AsOf::At(_)));
+        let can_forward = self.reads.is_empty() && !matches!(self.options.as_of, Some(AsOf::At(_)));
         let keep_from = self.savepoints.first().map_or(seq, |first| first.next());
         Ok(TxnHeader {
             meta,
@@ -554,8 +579,12 @@ impl Txn {
             can_forward,
             historical: self.options.as_of.is_some(),
             wait,
-            durable: self.options.durable_locks,
+            durable: !self.locks_in_memory(),
+            locking: LockOptions::default(),
+            held: BTreeMap::new(),
+            staging: None,
             has_unreplicated_locks: false,
+            has_unlocked_reads: self.is_serializable() && self.has_unlocked_reads(),
         })
     }
 
@@ -577,9 +606,9 @@ impl Txn {
     }
 
     /// Records that a request with an unknown outcome may have locked `key`.
-    fn track_ambiguous_lock(&mut self, meta: &TxnMeta, key: &Key) {
-        self.state.record_ambiguous_op();
+    pub(super) fn track_possible_lock(&mut self, meta: &TxnMeta, key: &Key) {
         self.start_heartbeat(meta.clone());
+        self.held.record_request(key, self.seq);
         self.heartbeat.locks().insert(key.clone());
     }
 
@@ -609,12 +638,13 @@ impl Txn {
     }
 }
 
-/// Returns the part of `requested` that `result` covers.
+/// Returns the part of `requested` that `result` covers. Resume keys are copied, because the read set would otherwise
+/// keep their responses in memory.
 fn covered(requested: &KeySpan, result: &ScanResult, reverse: bool) -> KeySpan {
     match &result.resume {
         None => requested.clone(),
-        Some(next) if reverse => KeySpan { start: next.clone(), end: requested.end.clone() },
-        Some(next) => KeySpan { start: requested.start.clone(), end: next.clone() },
+        Some(next) if reverse => KeySpan { start: next.detached(), end: requested.end.detached() },
+        Some(next) => KeySpan { start: requested.start.detached(), end: next.detached() },
     }
 }
 

@@ -4,15 +4,19 @@
 //! a write buffer, a batch that is not buffered, and the last writes of any transaction. For a parallel commit, the
 //! record is staged together with those. The transaction is then implicitly committed once the record is staged and
 //! every write that it lists is present at or below the staged timestamp.
+//!
+//! One of the requests to the anchor's range carries the staging, so that both take one Raft command. The staging is a
+//! request of its own only if nothing is written there.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, EndKind, EndTxn, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, RecordOp,
-    Reply, Seq, Staged, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
+    Command, EndKind, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, Reply, Seq,
+    Staging, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 
@@ -50,6 +54,16 @@ pub(super) struct WriteOutcome {
 
 /// The writes of one range request, and its result.
 type Sent = (Vec<Mutation>, Result<RangeReply, Failed>);
+
+/// The write request that also stages the record.
+struct Carrier {
+    /// The request's first key, which was in the anchor's range at lookup time.
+    key: Key,
+    staging: Staging,
+    /// Whether the request has succeeded with the staging. If a split has separated `key` from the anchor, it is sent
+    /// without, and the transaction commits explicitly.
+    has_succeeded: AtomicBool,
+}
 
 impl Writes {
     fn keys(&self) -> impl Iterator<Item = &Key> {
@@ -94,9 +108,7 @@ impl Router {
                 }
             }
             if !is_same_range {
-                // A failed lookup is left to the requests, which retry it and then split their groups.
-                let owner = self.find(&Target::Key((*key).clone()), deadline).await;
-                end = owner.map_or(Key::MAX, |owner| owner.span.end.clone());
+                end = self.range_end(key, deadline).await;
             }
         }
         groups
@@ -117,23 +129,31 @@ impl Txn {
             let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
             self.seq = self.seq.next();
             let mut header = self.header(&first, self.seq, wait)?;
+            self.rely_on_locks(&mut header, writes.keys());
             // Increments are reads, so they must not move the read timestamp independently of each other.
             header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
             self.start_heartbeat(header.meta.clone());
             // Track the keys as locked before sending, because a write may be applied even if its response is lost.
             self.track_locks(writes.keys().cloned())?;
             let (router, heartbeat, at) = (self.router.clone(), Arc::clone(&self.heartbeat), header.write);
-            let record = stage.then(|| router.send_to_record(self.staging_request(&header, &writes), deadline));
+            let mut staging = stage.then(|| self.start_staging(&header, &writes));
             let groups = self.group_writes(&header, writes.blind, deadline).await;
-            let add =
-                |add: &Increment| send_op(&router, &header, add.key.clone(), TxnOp::Increment(add.clone()), deadline);
+            let key =
+                if stage { carrier_key(&router, &header, &groups, &writes.increments, deadline).await } else { None };
+            let carrier =
+                key.and_then(|key| Some(Carrier { key, staging: staging.take()?, has_succeeded: false.into() }));
+            let carrier = carrier.as_ref();
+            let record = staging.map(|staging| router.send_to_record(staging.record_op(&header), deadline));
+            let add = |add: &Increment| send_increment(&router, &header, carrier, add.clone(), deadline);
             let adds: Vec<_> = writes.increments.iter().map(add).collect();
-            let all =
-                join3(write_groups(&router, &header, groups, deadline), join_all(adds), OptionFuture::from(record));
+            let batches = write_groups(&router, &header, carrier, groups, deadline);
+            let all = join3(batches, join_all(adds), OptionFuture::from(record));
             let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
 
             let rejected = self.record_intents(sent);
-            let mut staged = self.check_staged(record)?;
+            // If the range could not stage the record, its response has raised the write timestamp above `at`.
+            let was_carried = carrier.is_some_and(|carrier| carrier.has_succeeded.load(Ordering::Relaxed));
+            let mut staged = self.check_staged(record)? || was_carried;
             if let Some(rejected) = rejected? {
                 staged = false;
                 self.retry_writes(rejected, &header, deadline).await?;
@@ -161,22 +181,21 @@ impl Txn {
         })
     }
 
-    /// Returns the request that stages the record: the transaction commits at the header's write timestamp if all
+    /// Returns the staging that must be sent next: the transaction commits at the header's write timestamp if all
     /// `writes` are present.
-    fn staging_request(&mut self, header: &TxnHeader, writes: &Writes) -> RecordOp {
+    fn start_staging(&mut self, header: &TxnHeader, writes: &Writes) -> Staging {
         self.assert_may_commit_at(header.write);
         self.state.send_staging();
         let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
-        let (kind, lock_spans) =
-            (EndKind::Stage(Staged { at: header.write, in_flight }), spans(&self.heartbeat.locks()));
-        RecordOp::End(EndTxn { ignored: self.ignored.clone(), ..EndTxn::new(header.meta.clone(), kind, lock_spans) })
+        Staging { in_flight, lock_spans: spans(&self.heartbeat.locks()) }
     }
 
     /// Divides writes into the groups that are sent concurrently.
     ///
     /// The keys that already have an intent get groups of their own, which no lock can block. If a blocked request
     /// included such a key, a delayed copy of it could later raise that intent above the commit timestamp. Lock
-    /// resolution would then discard the intent together with the earlier write that it holds.
+    /// resolution would then discard the intent together with the earlier write that it holds. The writes of a commit
+    /// need no such groups, because the transaction aborts if one of them fails.
     async fn group_writes(
         &self,
         header: &TxnHeader,
@@ -184,7 +203,9 @@ impl Txn {
         deadline: Duration,
     ) -> Vec<Vec<Mutation>> {
         writes.sort_by(|a, b| a.0.cmp(&b.0));
-        let (rewritten, new): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(key, _)| self.held.has_intent(key));
+        let is_commit = self.state.has_sent_commit();
+        let (rewritten, new): (Vec<_>, Vec<_>) =
+            writes.into_iter().partition(|(key, _)| !is_commit && self.held.has_intent(key));
         let mut all = Vec::new();
         for writes in [new, rewritten] {
             let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
@@ -203,7 +224,9 @@ impl Txn {
             match result.map_err(|failed| self.newer_version(failed, first)) {
                 Ok(reply) => {
                     self.handle_reply(reply)?;
-                    self.confirm_locks(writes.iter().map(|(key, _)| key), Strength::Intent);
+                    for (key, value) in &writes {
+                        self.confirm_intent(key, Strength::of_write(value.as_ref()), true);
+                    }
                 }
                 Err(Ok(newer)) => {
                     newest = newest.max(newer);
@@ -232,9 +255,10 @@ impl Txn {
         let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
         for _ in 1..OP_ATTEMPTS_MAX {
             self.refresh_to(newer.max(router.shared.clock.now()?), deadline).await?;
-            let header = self.header(&writes[0].0, first_attempt.seq, first_attempt.wait)?;
+            let mut header = self.header(&writes[0].0, first_attempt.seq, first_attempt.wait)?;
+            self.rely_on_locks(&mut header, writes.iter().map(|(key, _)| key));
             let groups = self.group_writes(&header, writes, deadline).await;
-            let sent = heartbeat.unless_aborted(write_groups(&router, &header, groups, deadline)).await;
+            let sent = heartbeat.unless_aborted(write_groups(&router, &header, None, groups, deadline)).await;
             let Some(sent) = sent else { return Err(self.aborted()) };
             let Some(rejected) = self.record_intents(sent)? else { return Ok(()) };
             (writes, newer) = rejected;
@@ -242,7 +266,7 @@ impl Txn {
         Err(repeated_conflict(&writes[0].0))
     }
 
-    /// Interprets the response to a staging request, if one was sent. Returns whether the record is now staged.
+    /// Interprets the response to a separate staging request, if any. Returns whether the record is now staged.
     fn check_staged(&mut self, record: Option<Result<Reply, Failed>>) -> Result<bool, KvError> {
         match record {
             None => Ok(false),
@@ -276,8 +300,7 @@ impl Txn {
     ) -> Result<(), KvError> {
         for _ in 0..OP_ATTEMPTS_MAX {
             let header = self.header(&increment.key, seq, Wait::Block)?;
-            let op = TxnOp::Increment(increment.clone());
-            match send_op(&self.router, &header, increment.key.clone(), op, deadline).await {
+            match send_increment(&self.router, &header, None, increment.clone(), deadline).await {
                 Ok(reply) => return self.record_increment(increment.key, reply, outcome),
                 Err(failed) => {
                     let now = self.router.shared.clock.now()?;
@@ -293,7 +316,7 @@ impl Txn {
         self.mark_committed();
         super::metrics::count_commit("parallel");
         if let Some(meta) = &self.meta {
-            let locks = self.heartbeat.locks().iter().cloned().collect();
+            let locks = self.heartbeat.locks().clone();
             self.router.finish_staged(meta.clone(), at, self.ignored.clone(), locks, self.may_be_local());
         }
     }
@@ -330,40 +353,83 @@ impl Txn {
 /// Minimum time allowed for aborting the record after a failed commit, even past the caller's deadline.
 const GRACE: Duration = Duration::from_secs(2);
 
-async fn send_op(
+/// Returns the first key of a request that goes to the anchor's range, if there is one.
+async fn carrier_key(
     router: &Router,
     header: &TxnHeader,
-    key: Key,
-    op: TxnOp,
+    groups: &[Vec<Mutation>],
+    increments: &[Increment],
+    deadline: Duration,
+) -> Option<Key> {
+    let owner = router.find(&Target::Key(header.meta.anchor.clone()), deadline).await.ok()?;
+    let mut firsts = groups.iter().map(|group| &group[0].0).chain(increments.iter().map(|increment| &increment.key));
+    firsts.find(|key| owner.span.contains(key)).cloned()
+}
+
+/// Sends the write that `op` builds for the range of `key`, which is its first key. Adds the staging if this is the
+/// `carrier`.
+async fn send_write(
+    router: &Router,
+    header: &TxnHeader,
+    carrier: Option<&Carrier>,
+    key: &Key,
+    deadline: Duration,
+    mut op: impl FnMut(&RangeDescriptor) -> TxnOp + Send,
+) -> Result<RangeReply, Failed> {
+    let (carrier, anchor) = (carrier.filter(|carrier| carrier.key == *key), &header.meta.anchor);
+    let build = |owner: &RangeDescriptor| {
+        let staging = carrier.filter(|_| owner.span.contains(anchor)).map(|carrier| Box::new(carrier.staging.clone()));
+        Action::Send(Command::Txn { header: Box::new(TxnHeader { staging, ..header.clone() }), op: op(owner) })
+    };
+    let (reply, owner) = router.send(&Target::Key(key.clone()), deadline, build).await?;
+    if let Some(carrier) = carrier {
+        carrier.has_succeeded.store(owner.span.contains(anchor), Ordering::Relaxed);
+    }
+    Ok(reply)
+}
+
+async fn send_increment(
+    router: &Router,
+    header: &TxnHeader,
+    carrier: Option<&Carrier>,
+    increment: Increment,
     deadline: Duration,
 ) -> Result<RangeReply, Failed> {
-    let build = |_: &RangeDescriptor| Action::Send(Command::Txn { header: Box::new(header.clone()), op: op.clone() });
-    Ok(router.send(&Target::Key(key), deadline, build).await?.0)
+    let op = |_: &RangeDescriptor| TxnOp::Increment(increment.clone());
+    send_write(router, header, carrier, &increment.key, deadline, op).await
 }
 
 /// Writes all groups of intents concurrently, and returns the result of every request.
 async fn write_groups(
     router: &Router,
     header: &TxnHeader,
+    carrier: Option<&Carrier>,
     groups: Vec<Vec<Mutation>>,
     deadline: Duration,
 ) -> Vec<Sent> {
-    let requests: Vec<_> = groups.into_iter().map(|group| write_group(router, header, group, deadline)).collect();
+    let requests: Vec<_> =
+        groups.into_iter().map(|group| write_group(router, header, carrier, group, deadline)).collect();
     join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Writes a group of intents that lay in one range at lookup time. Uses several requests if the range has split since,
 /// and stops at the first one that fails.
-async fn write_group(router: &Router, header: &TxnHeader, mut rest: Vec<Mutation>, deadline: Duration) -> Vec<Sent> {
-    let mut sent = Vec::new();
+async fn write_group(
+    router: &Router,
+    header: &TxnHeader,
+    carrier: Option<&Carrier>,
+    mut rest: Vec<Mutation>,
+    deadline: Duration,
+) -> Vec<Sent> {
+    let held = rest.iter().filter_map(|(key, _)| Some((key.clone(), *header.held.get(key)?))).collect();
+    let (header, mut sent) = (&TxnHeader { held, ..header.clone() }, Vec::new());
     while let Some((first, _)) = rest.first() {
         let mut done = 1;
-        let build = |owner: &RangeDescriptor| {
+        let op = |owner: &RangeDescriptor| {
             done = rest.iter().take_while(|(key, _)| owner.span.contains(key)).count().max(1);
-            let op = TxnOp::Batch { writes: rest[..done].to_vec() };
-            Action::Send(Command::Txn { header: Box::new(header.clone()), op })
+            TxnOp::Batch { writes: rest[..done].to_vec() }
         };
-        let result = router.send(&Target::Key(first.clone()), deadline, build).await.map(|(reply, _)| reply);
+        let result = send_write(router, header, carrier, first, deadline, op).await;
         let done = if result.is_ok() { done } else { rest.len() };
         sent.push((rest.drain(..done).collect(), result));
     }

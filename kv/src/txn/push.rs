@@ -154,7 +154,7 @@ impl Router {
                 }
             }
             if matches!(outcome, Outcome::Committed { .. }) {
-                drop(router.send_to_record(RecordOp::Collect { meta }, until).await);
+                router.collect(meta);
             }
             drop(running);
         };

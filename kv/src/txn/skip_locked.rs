@@ -1,6 +1,6 @@
 //! Reads that find the candidate rows for SQL's `SKIP LOCKED` (docs/design/transactions.md, "Skipping locked keys").
 //!
-//! They omit each key whose intent would make a reader wait, and no refresh validates them. The workers of a queue all
+//! They omit each key whose writer is committing, and no refresh validates them. The workers of a queue all
 //! read its first rows, so validating those reads would make each worker conflict with all others. The results are
 //! therefore only hints: before the caller relies on a row, it must lock the row and compare the value.
 

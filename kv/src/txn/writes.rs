@@ -1,12 +1,14 @@
 //! The write steps of a transaction, and the flush of its write buffer (docs/design/transactions.md, "Buffered
 //! writes"). A *step* is one operation that the client sends in the transaction, such as a put.
 //!
-//! A write is buffered if delaying its lock changes no guarantee, which is so in two cases:
+//! A write is buffered if delaying its intent changes no guarantee, which is so in three cases:
 //!
-//! - The transaction already holds an exclusive lock on the key.
+//! - The transaction holds a lock on the key that is strong enough. Below SERIALIZABLE, the step first takes that lock
+//!   in the leader's memory.
 //! - The transaction is SERIALIZABLE and the step's wait policy is `Block`. The refresh before the commit then
 //!   validates all reads. The weaker isolation levels have no refresh and rely on their locks, and the other wait
 //!   policies must report a conflicting lock immediately.
+//! - The caller says that another lock covers the key.
 //!
 //! Any other write is sent at once. The buffer is flushed first if it holds a write of the same key, so the writes of
 //! one key always reach its range in order.
@@ -16,9 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::counter::{self, CounterError};
-use flotilla_types::{Increment, Key, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
+use flotilla_types::{Increment, Key, LockIf, LockOptions, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
 use futures::future::BoxFuture;
 
+use super::get_many::Batch;
 use super::parallel::Writes;
 use super::{Call, Txn, metrics};
 use crate::KvError;
@@ -59,7 +62,7 @@ impl Txn {
     /// Sets or deletes several keys, in order. If the step fails, it writes none of them.
     ///
     /// The keys that must be absent are read and locked exclusively first, so a violation is reported by this step and
-    /// never by the commit. Their locks are kept even if the step fails.
+    /// never by the commit. The locks on the absent ones are kept even if the step fails.
     ///
     /// # Errors
     /// Returns `KeyExists` with a key that must be absent but has a value, possibly one that the transaction or this
@@ -69,7 +72,23 @@ impl Txn {
         self.end_step(written).await
     }
 
-    /// Sends the buffered writes now, so that they lock their keys and block readers.
+    /// Sets or deletes keys that no other transaction can write or lock, such as the index entries of a row that this
+    /// one has locked. They are buffered without a lock at every isolation level. The last write of a key counts.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn write_covered(
+        &mut self,
+        writes: Vec<(Key, Option<Bytes>)>,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        let mut last = BTreeMap::new();
+        last.extend(writes);
+        let written = self.write_keys_with(last.into_iter().collect(), true, Wait::Block, deadline).await;
+        self.end_step(written).await
+    }
+
+    /// Sends the buffered writes now, so that they lock their keys.
     ///
     /// # Errors
     /// See [`KvError`].
@@ -97,9 +116,9 @@ impl Txn {
                     _ => {}
                 }
             }
-            let mut existing = self
-                .read_keys(absent, Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline)
-                .await?;
+            let batch = Batch::new(Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline);
+            let locking = LockOptions { omit_values: true, ..self.lock_if(LockIf::Absent) };
+            let mut existing = self.read_keys(absent, Batch { locking, ..batch }).await?;
             if let Some((key, _)) = existing.pop_first() {
                 return Err(KvError::KeyExists { key });
             }
@@ -121,6 +140,8 @@ impl Txn {
         deadline: Duration,
     ) -> Result<(bool, Option<Bytes>), KvError> {
         if !self.modifies_at_gateway(&key) {
+            let locked = self.upgrade_intents(&[(key.clone(), new.clone())], wait, deadline).await;
+            self.end_step(locked).await?;
             return match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
                 (TxnOpResult::Compared { swapped, actual }, _) => Ok((swapped, actual)),
                 _ => Err(self.unexpected_reply()),
@@ -154,28 +175,66 @@ impl Txn {
     /// the range. Returns false if its locking read would need a new replicated lock, which costs a round of consensus
     /// like the write itself, or if buffering is disabled.
     fn modifies_at_gateway(&self, key: &Key) -> bool {
-        self.buffers_writes() && (self.locks_in_memory() || self.buffer.contains(key) || self.holds_exclusively(key))
+        let is_written_or_locked = self.buffer.contains(key) || self.holds(key, Strength::NoKeyExclusive);
+        self.buffers_writes() && (self.locks_in_memory() || is_written_or_locked)
     }
 
     /// Returns the value of `key`, and locks the key unless the transaction has a buffered write of it.
     async fn value_to_modify(&mut self, key: &Key, wait: Wait, deadline: Duration) -> Result<Option<Bytes>, KvError> {
-        let lock = (!self.buffer.contains(key)).then_some(Strength::Exclusive);
+        let lock = (!self.buffer.contains(key)).then_some(Strength::NoKeyExclusive);
         let row = self.get_with(key.clone(), lock, Call::new(without_skip(wait), deadline)).await?;
         Ok(row.map(|row| row.value))
     }
 
-    fn buffers_writes(&self) -> bool {
+    pub(super) fn buffers_writes(&self) -> bool {
         !self.options.unbuffered && self.router.shared.config.txn.buffer_bytes_max > 0
     }
 
-    fn may_buffer(&self, key: &Key, wait: Wait) -> bool {
-        self.buffers_writes() && ((self.is_serializable() && wait == Wait::Block) || self.holds_exclusively(key))
+    fn is_locked_for(&self, (key, value): &Mutation) -> bool {
+        self.holds(key, Strength::of_write(value.as_ref()))
+    }
+
+    /// Acquires the locks that `writes` need and the transaction does not hold yet.
+    async fn lock_for(&mut self, writes: &[Mutation], wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        for strength in [Strength::Exclusive, Strength::NoKeyExclusive] {
+            let mut keys = BTreeSet::new();
+            for write @ (key, value) in writes {
+                if Strength::of_write(value.as_ref()) == strength && !self.is_locked_for(write) {
+                    keys.insert(key.clone());
+                }
+            }
+            if !keys.is_empty() {
+                let batch = Batch::new(Some(strength), u64::MAX, without_skip(wait), deadline);
+                let locking = LockOptions { omit_values: true, ..batch.locking };
+                self.read_keys(keys, Batch { locking, ..batch }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Locks the keys with an intent that `writes` delete. Another transaction's key-share lock could block such a
+    /// deletion, and a delayed copy of it could then raise the intent above the commit timestamp.
+    async fn upgrade_intents(&mut self, writes: &[Mutation], wait: Wait, deadline: Duration) -> Result<(), KvError> {
+        let deleted: Vec<Mutation> =
+            writes.iter().filter(|(key, value)| value.is_none() && self.held.has_intent(key)).cloned().collect();
+        self.lock_for(&deleted, wait, deadline).await
     }
 
     /// Buffers or sends writes of distinct keys, which are in key order. Either all of them take effect, or none.
     pub(super) fn write_keys(
         &mut self,
         writes: Vec<Mutation>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<(), KvError>> {
+        self.write_keys_with(writes, false, wait, deadline)
+    }
+
+    /// Implements [`Self::write_keys`]. `is_covered` is set if the keys need no locks of their own.
+    fn write_keys_with(
+        &mut self,
+        writes: Vec<Mutation>,
+        is_covered: bool,
         wait: Wait,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<(), KvError>> {
@@ -186,8 +245,15 @@ impl Txn {
             if writes.iter().any(|(_, value)| value.is_some()) {
                 self.purpose_of_values = Some(self.router.origin.purpose);
             }
-            let bytes = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
-            if writes.iter().all(|(key, _)| self.may_buffer(key, wait)) {
+            let bytes: usize = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
+            let needs_locks = !(is_covered || (self.is_serializable() && wait == Wait::Block));
+            let may_fit = bytes <= self.router.shared.config.txn.buffer_bytes_max;
+            if needs_locks && may_fit && !self.is_serializable() && self.locks_in_memory() {
+                self.lock_for(&writes, wait, deadline).await?;
+            } else {
+                self.upgrade_intents(&writes, wait, deadline).await?;
+            }
+            if self.buffers_writes() && (!needs_locks || writes.iter().all(|write| self.is_locked_for(write))) {
                 // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
                 self.require_record(first)?;
                 let mut inserted = self.insert_into_buffer(&writes);
@@ -203,7 +269,10 @@ impl Txn {
             } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
                 self.flush("overlap", wait, deadline).await?;
             }
-            if let [(key, value)] = &writes[..] {
+            // Only `write_intents` validates a lock along with the write.
+            if let [(key, value)] = &writes[..]
+                && (self.is_serializable() || !self.holds(key, Strength::NoKeyExclusive))
+            {
                 // `was_read` makes the range reject the write if the key has changed since the read. A key that this
                 // transaction has locked needs no such check.
                 let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
@@ -237,7 +306,7 @@ impl Txn {
     /// Writes intents with one new sequence number, which is rolled back if any of them fails.
     async fn write_intents(&mut self, writes: Vec<Mutation>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
         let (seq, stage) = (self.seq.next(), false);
-        self.state.start_write();
+        self.state.start_write(writes.iter().any(|(key, _)| self.held.has_intent(key)));
         let written =
             self.write_parallel(Writes { blind: writes, increments: Vec::new() }, stage, wait, deadline).await;
         self.state.finish_write();

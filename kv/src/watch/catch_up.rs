@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp,
+    Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp, WorkClass,
 };
 use futures::future::BoxFuture;
 
@@ -28,13 +28,15 @@ pub struct ChangeScan {
     rest: KeySpan,
     /// See `ChangesRequest::start_up_to`.
     start_up_to: Timestamp,
+    /// Becomes `Background` once a range has needed more than one page.
+    class: WorkClass,
 }
 
 impl ChangeScan {
     /// Starts a scan of `span`.
     #[must_use]
     pub const fn new(span: KeySpan) -> Self {
-        Self { rest: span, start_up_to: Timestamp::MAX }
+        Self { rest: span, start_up_to: Timestamp::MAX, class: WorkClass::Foreground }
     }
 
     /// Returns the first key whose changes have not all been read. The scan ends when that lies beyond its span.
@@ -67,10 +69,14 @@ impl ChangeScan {
                 Action::Send(Command::Feed(Box::new(FeedRequest::Changes(request))))
             };
             let deadline = router.clock().mono() + REQUEST_TIMEOUT;
+            let router = router.in_class(router.origin.class.max(self.class));
             let (reply, owner) = router.send(&Target::Key(rest.start.clone()), deadline, build).await?;
             if let Reply::Feed(reply) = reply.reply
                 && let FeedReply::Changes(page) = *reply
             {
+                if page.resume.is_some() {
+                    self.class = WorkClass::Background;
+                }
                 (self.rest.start, self.start_up_to) =
                     page.resume.unwrap_or_else(|| (owner.span.end.clone(), Timestamp::MAX));
                 return Ok((page.changes, owner));

@@ -491,6 +491,7 @@ impl State {
                 }
             }
             Write::Increment(_) | Write::ConditionalTxn(_) => panic!("these tests have no transactions"),
+            Write::Sequence { .. } => panic!("these tests have no sequences"),
             Write::DeleteRange { span, keys_max } => return self.delete_range(id, span, *keys_max, now),
             Write::PutMeta { key, descriptor } => {
                 let known = self.newest(key).and_then(|version| version.value.clone());

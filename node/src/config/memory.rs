@@ -9,6 +9,7 @@
 //! - the temporary memory of SQL function calls, which is limited to the size of the SQL share;
 //! - compactions, and the few snapshots in transit;
 //! - the state of connections and streams, and the locks of open transactions;
+//! - the unreplicated locks of the store's ranges, which are limited to 1/64 of the budget and to 64 MiB;
 //! - range requests and their results, which `store::RangeMemory` limits.
 //!
 //! If the process nears its budget nevertheless, the watchdog in `run` cancels the largest consumers.

@@ -127,7 +127,8 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_READ_THREADS", value_name = "N")]
     #[arg(value_parser = thread_count(), help_heading = "Process")]
     pub read_threads: Option<NonZeroUsize>,
-    /// Number of threads that run scans, at a lower CPU priority. Default: half of the CPUs, and at least 2.
+    /// Number of threads that run short scans. As many again run large scans and those of jobs, at a lower CPU
+    /// priority. Default: half of the CPUs, and at least 2.
     #[arg(long, env = "FLOTILLA_SCAN_THREADS", value_name = "N")]
     #[arg(value_parser = thread_count(), help_heading = "Process")]
     pub scan_threads: Option<NonZeroUsize>,

@@ -63,6 +63,7 @@ impl Endpoints {
         let metrics = self.metrics.as_ref()?;
         (self.update_gauges)();
         metrics::gauge!("flotilla_ready").set(u8::from((self.health_check)().is_none()));
+        metrics::counter!("flotilla_allocations_total").absolute(process::allocations());
         Some(metrics.render() + &process::render())
     }
 }

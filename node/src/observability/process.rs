@@ -1,6 +1,6 @@
 //! The resource usage of the process, under the names that the official Prometheus clients use.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use procfs::process::Process;
@@ -12,6 +12,19 @@ use super::reference::Metric;
 /// The time since the Unix epoch at which the process started. The kernel's value is not used, because it is relative
 /// to the boot time, which changes when the wall clock is stepped. That would look like a restart.
 pub(super) static STARTED_AT: LazyLock<Duration> = LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap_or_default());
+
+static ALLOCATIONS: OnceLock<fn() -> u64> = OnceLock::new();
+
+/// Installs the source of the metric `flotilla_allocations_total`. `read` returns the number of allocations of all
+/// threads so far. The binary must supply it, because the binary chooses the allocator.
+pub fn count_allocations_with(read: fn() -> u64) {
+    ALLOCATIONS.get_or_init(|| read);
+}
+
+/// Returns the number of allocations so far, or zero if [`count_allocations_with`] has not been called.
+pub(super) fn allocations() -> u64 {
+    ALLOCATIONS.get().map_or(0, |read| read())
+}
 
 /// Renders the metrics in the Prometheus text format, and omits those that cannot be read. They bypass the recorder,
 /// whose counters cannot hold fractions of a second.

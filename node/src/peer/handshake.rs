@@ -298,9 +298,9 @@ mod tests {
         assert_eq!(admit((1, 2), (1, 2), 1, true), Ok(2));
         assert_eq!(admit((1, 1), (2, 2), 1, true), Err(None));
 
-        // Development builds advertised no versions, or some from 1 to 7.
+        // Development builds advertised no versions, or some from 1 to 8.
         let binary = (VersionRange::BINARY.min.0, VersionRange::BINARY.max.0);
-        for development in [(0, 0), (1, 2), (1, 6), (7, 7)] {
+        for development in [(0, 0), (1, 2), (1, 6), (8, 8)] {
             assert_eq!(admit(binary, development, binary.0, false), Err(Some(Fence::WrongDirectory)));
             assert_eq!(admit(development, binary, 1, false), Err(None));
         }

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::pin::pin;
+use std::task::Poll;
 
 use bytes::Bytes;
 use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
@@ -18,7 +19,7 @@ use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
 use pgwire::messages::startup::ParameterStatus;
 use tokio::io::ReadHalf;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::TryRecvError};
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
@@ -79,6 +80,7 @@ pub(super) async fn run(
     let result = {
         let timer = PollTimer::default();
         let serve = pin!(connection.serve(closing, &timer));
+        // `Transport::next` relies on this order.
         tokio::select! {
             biased;
             result = read_and_terminate => result,
@@ -116,7 +118,15 @@ impl Transport {
             if let Some(frame) = self.frames.pop_front() {
                 return Ok(frame);
             }
-            self.frames = self.batches.recv().await.ok_or_else(|| connection_lost("end of file"))?.into();
+            // The sender runs in this task and is polled first, so no waker is needed. A task that wakes itself is
+            // polled once more, and makes tokio wake another thread for it.
+            let receive = std::future::poll_fn(|_| match self.batches.try_recv() {
+                Ok(batch) => Poll::Ready(Ok(batch)),
+                Err(TryRecvError::Empty) => Poll::Pending,
+                Err(TryRecvError::Disconnected) => Poll::Ready(Err(connection_lost("end of file"))),
+            });
+            let batch = receive.await?;
+            self.frames = batch.into();
         }
     }
 }

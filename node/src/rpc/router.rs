@@ -8,6 +8,7 @@ use std::time::Duration;
 use flotilla_proto::v1::kv_server::{KvServer, SERVICE_NAME};
 use flotilla_system::auth::ROOT;
 use flotilla_types::budget::Consumer;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::body::Body;
@@ -76,13 +77,14 @@ impl GrpcRouter {
     }
 
     /// Authenticates a request and dispatches it to its service. Skips `poll_ready`, because these services are always
-    /// ready.
+    /// ready. The future has several kilobytes, which each wrapper on the way to its task would copy if it were not
+    /// boxed.
     pub(crate) fn dispatch(
         &self,
         request: Request<Incoming>,
-    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let (services, checked) = (Arc::clone(&self.0), self.0.authenticator.check(request));
-        async move {
+        Box::pin(async move {
             let Accepted { request, action } = match checked.await {
                 Ok(accepted) => accepted,
                 Err(denial) => return Ok(denial_status(&denial).into_http()),
@@ -106,7 +108,7 @@ impl GrpcRouter {
                 audit_result(action, &response);
             }
             Ok(response)
-        }
+        })
     }
 }
 

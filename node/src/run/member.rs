@@ -15,7 +15,6 @@ use flotilla_system::jobs::{JobRunner, RunnerConfig};
 use flotilla_system::nodes;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Contact, Key, StoreId};
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -89,7 +88,6 @@ impl Member {
             network: Arc::new(PeerNetwork(Arc::clone(peers))),
             range_tasks: Arc::clone(&range_worker) as _,
             clock: Arc::clone(clock),
-            runtime: Handle::current(),
         };
         peers.require_version(dir.version());
         let (store_config, markers) = (store_config(config, peers), config.fault_markers());
@@ -147,7 +145,11 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
     let memory = &config.memory;
     StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
-        group: GroupConfig { store_cache_bytes_max: memory.entry_cache, ..GroupConfig::default() },
+        group: GroupConfig {
+            store_cache_bytes_max: memory.entry_cache,
+            store_lock_bytes_max: (memory.total / 64).min(64 << 20),
+            ..GroupConfig::default()
+        },
         mailbox_bytes: memory.mailbox,
         range_memory: peers.range_memory().clone(),
         read_pool: config.read_pool,

@@ -1,8 +1,17 @@
-//! Tests that a node's background work does not end silently, and is not delayed by blocked threads.
+//! Tests that a node's background work does not end silently, and that blocked threads delay no other kind of work.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
+use flotilla_kv::{ScanRequest, TxnOptions};
+use flotilla_proto::v1::{self, kv_client::KvClient};
+use flotilla_range::event::{ReadClass, ReadTask};
+use flotilla_storage::engine::Reader;
+use flotilla_types::{BatchOp, KeySpan, Wait, Write, keys};
+use tokio_postgres::error::SqlState;
+
 use super::*;
+use crate::rpc::NodeContext as _;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -66,6 +75,95 @@ async fn node_is_not_ready_while_its_sql_threads_are_blocked() {
     wait_until_stalled_is(true).await;
     drop(unblock);
     wait_until_stalled_is(false).await;
+    node.stop().await.unwrap();
+}
+
+/// Blocks the threads of the read pool's classes `Bulk` and `Background` until the returned senders are dropped.
+async fn block_background_threads(node: &Node, bulk_threads: usize) -> Vec<crossbeam::channel::Sender<()>> {
+    let mut senders = Vec::new();
+    for class in std::iter::repeat_n(ReadClass::Bulk, bulk_threads).chain([ReadClass::Background]) {
+        let ((unblock, unblocked), (start, started)) = (crossbeam::channel::bounded::<()>(0), oneshot::channel());
+        let block = move |_: &dyn Reader| {
+            start.send(()).unwrap();
+            unblocked.iter().count()
+        };
+        let (task, _handle) = ReadTask::new(RangeId(1), class, block, |_| 0);
+        node.context.store().unwrap().submit_read(task);
+        started.await.unwrap();
+        senders.push(unblock);
+    }
+    senders
+}
+
+async fn sql_client(node: &Node) -> Result<tokio_postgres::Client, tokio_postgres::Error> {
+    let url = format!("postgresql://root@{}/flotilla", node.sql_address().unwrap());
+    let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+#[tokio::test]
+async fn only_large_scans_wait_while_the_background_threads_are_blocked() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig::local(dir.path().to_owned());
+    config.sql_listen = Some("127.0.0.1:0".to_owned());
+    // A slow machine must cause neither timeouts nor rejections.
+    (config.admission.timeout, config.admission.adaptive_limit) = (4 * TIMEOUT, false);
+    config.liveness.support_duration = Duration::from_secs(10);
+    let bulk_threads = config.read_pool.scan_threads.get();
+    let node = Node::start(config, None).await.unwrap();
+    node.init().await.unwrap();
+    let started = std::time::Instant::now();
+    let sql = loop {
+        match sql_client(&node).await {
+            Ok(client) => break client,
+            Err(error) => assert!(started.elapsed() < 4 * TIMEOUT, "{error:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    let router = node.context.router().unwrap();
+    let deadline = || router.clock().mono() + 4 * TIMEOUT;
+    let key = |number: u32| keys::user(format!("{number:04}").as_bytes());
+    let span = |start, end| KeySpan { start: key(start), end: key(end) };
+    let unblock = block_background_threads(&node, bulk_threads).await;
+
+    // The table and the keys each begin with 1,500 deleted rows. After the flush, none of them is cached.
+    sql.batch_execute("CREATE TABLE t (k int PRIMARY KEY)").await.unwrap();
+    sql.batch_execute("INSERT INTO t SELECT generate_series(1, 5700)").await.unwrap();
+    sql.batch_execute("DELETE FROM t WHERE k <= 1500").await.unwrap();
+    let ops = (0..7500).map(|number| BatchOp::Put { key: key(number), value: Bytes::from_static(b"v") }).collect();
+    router.write(router.request_id().unwrap(), Write::Batch { ops }, deadline()).await.unwrap();
+    router.delete_range_atomically(router.request_id().unwrap(), span(0, 1500), 0, &[], deadline()).await.unwrap();
+    node.context.store().unwrap().with_engines(|engine, _| engine.flush()).unwrap().unwrap();
+
+    assert!(router.owner(&key(0), deadline()).await.unwrap().span.contains(&key(0)));
+    let sql = sql_client(&node).await.unwrap();
+    assert_eq!(sql.query("SELECT k FROM t ORDER BY k LIMIT 100", &[]).await.unwrap().len(), 100);
+    let mut txn = router.begin(TxnOptions::default()).unwrap();
+    let short = ScanRequest { span: span(0, 7500), reverse: false, rows_max: 100, bytes_max: 1 << 20, at: None };
+    assert_eq!(txn.scan(short, Wait::Block, deadline()).await.unwrap().rows.len(), 100);
+    txn.write(key(9000), None, Wait::Block, deadline()).await.unwrap();
+    txn.forward_to(router.clock().now().unwrap(), deadline()).await.unwrap();
+    txn.commit(deadline()).await.unwrap();
+
+    // The second scan of this statement is in the background, because the first has returned 4,200 rows.
+    let large = "SELECT count(*) FROM (SELECT k FROM t UNION ALL SELECT k FROM t) twice";
+    let error = sql.batch_execute(&format!("SET LOCAL statement_timeout = '2s'; {large}")).await.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::QUERY_CANCELED));
+    let mut kv = KvClient::connect(format!("http://{}", node.client_address())).await.unwrap();
+    let request = v1::ScanRequest { chunk_bytes: 8 << 10, ..v1::ScanRequest::default() };
+    let (mut chunks, mut rows) = (kv.scan(request).await.unwrap().into_inner(), 0);
+    while rows < 4096 {
+        rows += chunks.message().await.unwrap().unwrap().rows.len();
+    }
+    assert!(tokio::time::timeout(Duration::from_millis(200), chunks.message()).await.is_err());
+
+    drop(unblock);
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        rows += chunk.rows.len();
+    }
+    assert_eq!((rows, sql.query_one(large, &[]).await.unwrap().get::<_, i64>(0)), (6000, 8400));
+    drop((sql, kv, chunks));
     node.stop().await.unwrap();
 }
 

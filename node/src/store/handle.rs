@@ -25,6 +25,7 @@ use super::liveness::LivenessMailbox;
 use super::log::WriteTimer;
 use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::{Mailbox, Query, QueuedRequest};
+use super::raftstore::responses::Responder;
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
@@ -164,8 +165,8 @@ impl StoreHandle {
     /// read was in flight.
     pub async fn request_from(&self, gateway: StoreId, request: RangeRequest) -> Result<RangeReply, RangeError> {
         let is_read = matches!(request.command, Command::Read { .. } | Command::Feed(_));
-        let (sender, outcome) = oneshot::channel();
-        self.shared.mailbox.request(QueuedRequest { request, gateway, sender, queued_at: Instant::now() })?;
+        let (responder, outcome) = Responder::channel();
+        self.shared.mailbox.request(QueuedRequest { request, gateway, responder, queued_at: Instant::now() })?;
         outcome.await.unwrap_or_else(|_| {
             if is_read {
                 return Err(self.shared.mailbox.stopped());
@@ -234,6 +235,12 @@ impl StoreHandle {
     pub(crate) fn with_engines<T>(&self, work: impl FnOnce(&dyn Engine, &dyn LogStore) -> T) -> Option<T> {
         let (engine, log) = &self.shared.engines;
         Some(work(engine.upgrade()?.as_ref(), log.upgrade()?.as_ref()))
+    }
+
+    /// Runs `task` in the read pool, with which a test can block one of its threads.
+    #[cfg(test)]
+    pub(crate) fn submit_read(&self, task: flotilla_range::event::ReadTask) {
+        self.shared.mailbox.query(Query::Read(task));
     }
 
     /// Returns the store's progress without waiting for any of its threads.

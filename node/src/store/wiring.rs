@@ -192,7 +192,7 @@ impl Wiring {
             leaderless: Arc::clone(&self.leaderless),
             metrics: metrics::RaftStoreMetrics::new(),
             memory: self.config.range_memory.clone(),
-            responses: ResponseDispatcher::start(&self.ports.runtime),
+            responses: ResponseDispatcher::default(),
         }
     }
 

@@ -52,12 +52,13 @@ fn with_checksum(mut handle: Vec<u8>) -> TxnHandle {
 #[tokio::test]
 async fn conflict_names_no_key_outside_the_grants() {
     let cluster = SecureNode::start(|_| {}).await;
-    let grants = [(Access::ReadWrite, Span::prefix("a/")), (Access::ReadWrite, Span::prefix("z/"))];
+    let prefixes = ["a/", "y/", "z/"];
+    let grants = prefixes.map(|prefix| (Access::ReadWrite, Span::prefix(prefix)));
     let alice = cluster.user("alice", &grants).await;
     let txn = alice.begin(TxnOptions::default()).await.unwrap();
-    // So many long keys that the transaction remembers them as one span.
+    // So many long keys that the transaction remembers them as one span. It has the memory for two.
     for n in 0..12 {
-        txn.get(format!("{}/{n}{}", ["a", "z"][n % 2], "-".repeat(16_000))).await.unwrap();
+        txn.get(format!("{}{n}{}", prefixes[n % 3], "-".repeat(16_000))).await.unwrap();
     }
     cluster.root.put("m/secret", "").await.unwrap();
     cluster.root.put("z/key", "").await.unwrap();

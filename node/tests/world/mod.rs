@@ -89,8 +89,7 @@ pub fn store_dir(dir: &Path, cluster: ClusterId, stores: &[u64], here: u64) -> S
 }
 
 pub async fn try_start(dir: StoreDir, config: StoreConfig) -> Result<(Store, StoreHandle), StartError> {
-    let runtime = tokio::runtime::Handle::current();
-    let ports = Ports { network: Arc::new(Isolated), range_tasks: Arc::new(Isolated), clock: clock(), runtime };
+    let ports = Ports { network: Arc::new(Isolated), range_tasks: Arc::new(Isolated), clock: clock() };
     tokio::task::spawn_blocking(move || Store::start(dir, config, ports)).await.unwrap()
 }
 
@@ -309,8 +308,8 @@ impl Cluster {
     pub async fn restart(&mut self, id: StoreId) {
         let Ok(Opened::Store(dir)) = open_dir(&self.dirs[&id].1) else { panic!("the directory should hold a store") };
         let runtime = tokio::runtime::Handle::current();
-        let network = Arc::new(Endpoint { me: id, switch: Arc::clone(&self.switch), runtime: runtime.clone() });
-        let ports = Ports { network, range_tasks: Arc::new(Isolated), clock: clock(), runtime };
+        let network = Arc::new(Endpoint { me: id, switch: Arc::clone(&self.switch), runtime });
+        let ports = Ports { network, range_tasks: Arc::new(Isolated), clock: clock() };
         let started = tokio::task::spawn_blocking(move || Store::start(dir, config(), ports)).await.unwrap();
         let (store, handle) = started.unwrap();
         self.stores.insert(id, store);

@@ -148,10 +148,11 @@ fn op_result_out(result: TxnOpResult) -> txn_reply::Result {
             keys: keys.into_iter().map(Key::into_bytes).collect(),
             resume: resume.map(Key::into_bytes),
         }),
-        TxnOpResult::Refreshed { resume } => {
-            OpResult::Refreshed(wire::Refreshed { resume: resume.map(Key::into_bytes) })
+        TxnOpResult::Refreshed { done, resume } => {
+            OpResult::Refreshed(wire::Refreshed { done: done as u32, resume: resume.map(Key::into_bytes) })
         }
         TxnOpResult::IntentFound(found) => OpResult::IntentFound(found),
+        TxnOpResult::Waiting(is_waiting) => OpResult::Waiting(is_waiting),
     }
 }
 
@@ -167,8 +168,11 @@ fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
             keys: deleted.keys.into_iter().map(retained_key).collect(),
             resume: deleted.resume.map(retained_key),
         },
-        OpResult::Refreshed(refreshed) => TxnOpResult::Refreshed { resume: refreshed.resume.map(Key::new) },
+        OpResult::Refreshed(refreshed) => {
+            TxnOpResult::Refreshed { done: refreshed.done as usize, resume: refreshed.resume.map(Key::new) }
+        }
         OpResult::IntentFound(found) => TxnOpResult::IntentFound(found),
+        OpResult::Waiting(is_waiting) => TxnOpResult::Waiting(is_waiting),
     })
 }
 

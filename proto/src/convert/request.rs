@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Account, Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, Origin, Purpose, RangeId, RangeRequest,
-    Read, ReadAt, RequestId, StoreId, Write, nanoseconds,
+    Read, ReadAt, RequestId, SequenceOp, StoreId, WorkClass, Write, nanoseconds,
 };
 
 use super::{WireError, key_out, required, restore, txn};
@@ -32,6 +32,7 @@ impl From<&RangeRequest> for wire::RangeRequest {
             timeout_ns: nanoseconds(request.timeout),
             account: request.origin.account.0,
             purpose: purpose.into(),
+            is_background: request.origin.class == WorkClass::Background,
             command: Some(command),
         }
     }
@@ -77,6 +78,14 @@ fn write_out(id: RequestId, write: &Write) -> wire::Write {
             write::Write::DeleteRange(wire::DeleteRange { span: Some(span.into()), keys_max: *keys_max })
         }
         Write::Increment(increment) => write::Write::Increment(increment.into()),
+        Write::Sequence { key, op } => match *op {
+            SequenceOp::Advance { by, ahead } => {
+                write::Write::AdvanceSequence(wire::AdvanceSequence { key: key_out(key), by, ahead })
+            }
+            SequenceOp::Swap { expected, new } => {
+                write::Write::SwapSequence(wire::SwapSequence { key: key_out(key), expected, new })
+            }
+        },
         Write::ConditionalTxn(conditional_txn) => write::Write::ConditionalTxn(txn::conditional_out(conditional_txn)),
         Write::PutMeta { key, descriptor } => {
             write::Write::PutMeta(wire::PutMeta { key: key_out(key), descriptor: Some(descriptor.into()) })
@@ -120,7 +129,8 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
             range_request::Purpose::FreeSpace => Purpose::FreeSpace,
             range_request::Purpose::Liveness => Purpose::Liveness,
         };
-        let origin = Origin { account: Account(request.account), purpose };
+        let class = if request.is_background { WorkClass::Background } else { WorkClass::Foreground };
+        let origin = Origin { account: Account(request.account), purpose, class };
         let command = match required(request.command, "a request's command")? {
             C::Feed(feed) => Command::Feed(Box::new(feed.try_into()?)),
             C::Get(get) => Command::Read { at: at_in(get.at)?, read: Read::Get { key: key_in(get.key)? } },
@@ -201,6 +211,12 @@ fn write_in(write: wire::Write) -> Result<Command, WireError> {
             keys_max: delete.keys_max,
         },
         W::Increment(increment) => Write::Increment(increment.try_into()?),
+        W::AdvanceSequence(wire::AdvanceSequence { key, by, ahead }) => {
+            Write::Sequence { key: key_in(key)?, op: SequenceOp::Advance { by, ahead } }
+        }
+        W::SwapSequence(wire::SwapSequence { key, expected, new }) => {
+            Write::Sequence { key: key_in(key)?, op: SequenceOp::Swap { expected, new } }
+        }
         W::ConditionalTxn(conditional_txn) => Write::ConditionalTxn(Box::new(txn::conditional_in(conditional_txn)?)),
         W::PutMeta(put) => Write::PutMeta {
             key: key_in(put.key)?,

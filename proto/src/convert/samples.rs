@@ -7,7 +7,7 @@ use flotilla_types::{
     Admin, BatchOp, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage, FeedReply,
     FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
     ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, RestoreOp, RestorePhase, Row, ScanResult, SegmentId,
-    StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
+    SequenceOp, StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
 };
 
 use super::txn_samples;
@@ -57,6 +57,8 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
         write(Write::Delete { key: key(1) }),
         write(Write::CompareAndSwap { key: key(1), expected: None, new: Some(value.clone()) }),
         write(Write::CompareAndSwap { key: key(1), expected: Some(Bytes::new()), new: None }),
+        write(Write::Sequence { key: key(1), op: SequenceOp::Advance { by: -1, ahead: -32 } }),
+        write(Write::Sequence { key: key(1), op: SequenceOp::Swap { expected: 7, new: 3 } }),
         write(Write::Batch { ops }),
         write(Write::DeleteRange { span, keys_max: 7 }),
         write(Write::PutMeta { key: key(1), descriptor: descriptor() }),

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use flotilla_types::{
     AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
-    Isolation, Key, KeySpan, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind, PushTxn, QueryTxn, RecordOp,
-    RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp,
-    TxnRejection, Wait, WaitsFor,
+    Isolation, Key, KeySpan, LockIf, LockOp, LockOptions, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind,
+    PushTxn, QueryTxn, RecordOp, RefreshSpan, RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Staging,
+    Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRejection, Wait, WaitsFor,
 };
 
 use super::request::key_in;
 use super::{WireError, key_out, required};
-use crate::internal::{self as wire, range_error::Kind, range_request, txn_record_step, txn_step};
+use crate::internal::{self as wire, range_error::Kind, range_request, txn_locks, txn_record_step, txn_step};
 use crate::v1;
 
 pub(super) fn id_out(id: TxnId) -> Bytes {
@@ -153,8 +153,14 @@ impl From<&TxnHeader> for wire::TxnHeader {
             can_forward: header.can_forward,
             historical: header.historical,
             wait: v1::WaitPolicy::from(header.wait).into(),
+            lock_if: condition_out(header.locking.condition).into(),
+            newest: header.locking.newest,
+            omit_values: header.locking.omit_values,
+            held: header.held.iter().map(|(key, granted_at)| held_out(key, *granted_at)).collect(),
+            staging: header.staging.as_deref().map(staging_out),
             durable: header.durable,
             has_unreplicated_locks: header.has_unreplicated_locks,
+            has_unlocked_reads: header.has_unlocked_reads,
         }
     }
 }
@@ -163,7 +169,7 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
     type Error = WireError;
 
     fn try_from(header: wire::TxnHeader) -> Result<Self, WireError> {
-        let wait = header.wait().into();
+        let (wait, condition) = (header.wait().into(), condition_in(header.lock_if()));
         let read = timestamp_in(header.read, "a transaction's read timestamp")?;
         let limit = timestamp_in(header.limit, "a transaction's uncertainty limit")?;
         if limit < read {
@@ -180,8 +186,12 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
             can_forward: header.can_forward,
             historical: header.historical,
             wait,
+            locking: LockOptions { condition, newest: header.newest, omit_values: header.omit_values },
+            held: header.held.into_iter().map(held_in).collect::<Result<_, _>>()?,
+            staging: header.staging.map(staging_in).transpose()?.map(Box::new),
             durable: header.durable,
             has_unreplicated_locks: header.has_unreplicated_locks,
+            has_unlocked_reads: header.has_unlocked_reads,
         })
     }
 }
@@ -196,6 +206,9 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             lock: lock_out(*lock).into(),
             bytes_max: *bytes_max,
         }),
+        TxnOp::Locks { keys, op } => {
+            Op::Locks(wire::TxnLocks { keys: keys.iter().map(key_out).collect(), op: Some(lock_op_out(*op)) })
+        }
         TxnOp::Commit(commit) => Op::Commit(wire::OnePhaseCommit {
             writes: writes_out(&commit.writes),
             locks: commit.locks.iter().map(key_out).collect(),
@@ -223,9 +236,8 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
         TxnOp::DeleteRange { span, keys_max } => {
             Op::DeleteRange(wire::DeleteRange { span: Some(span.into()), keys_max: *keys_max })
         }
-        TxnOp::Refresh { span, from, to } => {
-            let (from, to) = (Some((*from).into()), Some((*to).into()));
-            Op::Refresh(wire::Refresh { span: Some(span.into()), from, to })
+        TxnOp::Refresh { spans, to } => {
+            Op::Refresh(wire::Refresh { spans: spans.iter().map(refresh_span_out).collect(), to: Some((*to).into()) })
         }
     };
     range_request::Command::Txn(wire::TxnStep { header: Some(header.into()), op: Some(op), was_read })
@@ -233,13 +245,18 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
 
 pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
     use txn_step::Op;
-    let header = Box::new(required(step.header, "a transaction's header")?.try_into()?);
+    let header: Box<TxnHeader> = Box::new(required(step.header, "a transaction's header")?.try_into()?);
     let op = match required(step.op, "a transaction's operation")? {
-        Op::Get(get) => TxnOp::Get { lock: get.lock().strength(), key: key_in(get.key)? },
+        Op::Get(get) => TxnOp::Get { lock: lock_in(get.lock()), key: key_in(get.key)? },
         Op::GetMany(get) => {
-            let (lock, keys) = (get.lock().strength(), keys_in(get.keys)?);
+            let (lock, keys) = (lock_in(get.lock()), keys_in(get.keys)?);
             check_ascending(keys.iter())?;
             TxnOp::GetMany { keys, lock, bytes_max: get.bytes_max }
+        }
+        Op::Locks(locks) => {
+            let keys = keys_in(locks.keys)?;
+            check_ascending(keys.iter())?;
+            TxnOp::Locks { keys, op: lock_op_in(required(locks.op, "an operation on locks")?)? }
         }
         Op::Commit(commit) => {
             let (writes, locks) = (writes_in(commit.writes)?, keys_in(commit.locks)?);
@@ -279,12 +296,15 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
             span: required(delete.span, "a range delete's span")?.try_into()?,
             keys_max: delete.keys_max,
         },
+        Op::Refresh(refresh) if refresh.spans.is_empty() => return Err(WireError::new("a refresh has no spans")),
         Op::Refresh(refresh) => TxnOp::Refresh {
-            span: required(refresh.span, "a refresh's span")?.try_into()?,
-            from: timestamp_in(refresh.from, "a refresh's start timestamp")?,
+            spans: refresh.spans.into_iter().map(refresh_span_in).collect::<Result<_, _>>()?,
             to: timestamp_in(refresh.to, "a refresh's end timestamp")?,
         },
     };
+    if header.staging.is_some() && !matches!(op, TxnOp::Batch { .. } | TxnOp::Increment(_)) {
+        return Err(WireError::new("only a batch or an increment can stage a transaction record"));
+    }
     Ok(Command::Txn { header, op })
 }
 
@@ -300,12 +320,76 @@ impl v1::LockStrength {
     }
 }
 
-const fn lock_out(lock: Option<Strength>) -> v1::LockStrength {
+const fn lock_out(lock: Option<Strength>) -> wire::Strength {
     match lock {
-        None => v1::LockStrength::Unspecified,
-        Some(Strength::Shared) => v1::LockStrength::Share,
-        Some(Strength::Exclusive | Strength::Intent) => v1::LockStrength::Update,
+        None => wire::Strength::Unspecified,
+        Some(Strength::KeyShared) => wire::Strength::KeyShared,
+        Some(Strength::Shared) => wire::Strength::Shared,
+        Some(Strength::NoKeyExclusive) => wire::Strength::NoKeyExclusive,
+        Some(Strength::Exclusive) => wire::Strength::Exclusive,
+        Some(Strength::Removal) => wire::Strength::Removal,
     }
+}
+
+fn lock_in(lock: wire::Strength) -> Option<Strength> {
+    Strength::ALL.into_iter().find(|strength| lock_out(Some(*strength)) == lock)
+}
+
+const fn condition_out(condition: LockIf) -> wire::LockIf {
+    match condition {
+        LockIf::Always => wire::LockIf::Unspecified,
+        LockIf::Present => wire::LockIf::Present,
+        LockIf::Absent => wire::LockIf::Absent,
+    }
+}
+
+const fn condition_in(condition: wire::LockIf) -> LockIf {
+    match condition {
+        wire::LockIf::Unspecified => LockIf::Always,
+        wire::LockIf::Present => LockIf::Present,
+        wire::LockIf::Absent => LockIf::Absent,
+    }
+}
+
+fn refresh_span_out(refresh: &RefreshSpan) -> wire::RefreshSpan {
+    let RefreshSpan { span, from, has_unreplicated_locks } = refresh;
+    wire::RefreshSpan {
+        span: Some(span.into()),
+        from: Some((*from).into()),
+        has_unreplicated_locks: *has_unreplicated_locks,
+    }
+}
+
+fn refresh_span_in(refresh: wire::RefreshSpan) -> Result<RefreshSpan, WireError> {
+    Ok(RefreshSpan {
+        span: required(refresh.span, "a refresh's span")?.try_into()?,
+        from: timestamp_in(refresh.from, "a refresh's start timestamp")?,
+        has_unreplicated_locks: refresh.has_unreplicated_locks,
+    })
+}
+
+fn held_out(key: &Key, granted_at: Timestamp) -> wire::HeldLock {
+    wire::HeldLock { key: key_out(key), granted_at: Some(granted_at.into()) }
+}
+
+fn held_in(held: wire::HeldLock) -> Result<(Key, Timestamp), WireError> {
+    Ok((key_in(held.key)?, timestamp_in(held.granted_at, "a lock's timestamp")?))
+}
+
+fn lock_op_out(op: LockOp) -> txn_locks::Op {
+    match op {
+        LockOp::Validate { at } => txn_locks::Op::Validate(at.into()),
+        LockOp::Release => txn_locks::Op::Release(true),
+        LockOp::QueryWait { holder } => txn_locks::Op::QueryWait(id_out(holder)),
+    }
+}
+
+fn lock_op_in(op: txn_locks::Op) -> Result<LockOp, WireError> {
+    Ok(match op {
+        txn_locks::Op::Validate(at) => LockOp::Validate { at: at.into() },
+        txn_locks::Op::Release(_) => LockOp::Release,
+        txn_locks::Op::QueryWait(holder) => LockOp::QueryWait { holder: id_in(&holder)? },
+    })
 }
 
 fn keys_in(keys: Vec<Bytes>) -> Result<Vec<Key>, WireError> {
@@ -369,7 +453,7 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
             at: Some((*at).into()),
             all_intents_found: *all_intents_found,
         }),
-        RecordOp::Collect { meta } => Op::Collect(meta.into()),
+        RecordOp::Collect { metas } => Op::Collect(wire::Collect { metas: metas.iter().map(Into::into).collect() }),
     };
     range_request::Command::Record(wire::TxnRecordStep { op: Some(op) })
 }
@@ -404,9 +488,22 @@ pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError>
             at: timestamp_in(recover.at, "a provisional commit timestamp")?,
             all_intents_found: recover.all_intents_found,
         },
-        Op::Collect(meta) => RecordOp::Collect { meta: meta.try_into()? },
+        Op::Collect(collect) if collect.metas.is_empty() => return Err(WireError::new("a collect names no record")),
+        Op::Collect(collect) => {
+            RecordOp::Collect { metas: collect.metas.into_iter().map(TxnMeta::try_from).collect::<Result<_, _>>()? }
+        }
     };
     Ok(Command::Record(Box::new(op)))
+}
+
+fn staging_out(staging: &Staging) -> wire::Staging {
+    let in_flight = staging.in_flight.iter().map(in_flight_out).collect();
+    wire::Staging { in_flight, lock_spans: spans_out(&staging.lock_spans) }
+}
+
+fn staging_in(staging: wire::Staging) -> Result<Staging, WireError> {
+    let in_flight = staging.in_flight.into_iter().map(in_flight_in).collect::<Result<_, _>>()?;
+    Ok(Staging { in_flight, lock_spans: spans_in(staging.lock_spans)? })
 }
 
 fn in_flight_out(write: &InFlightWrite) -> wire::InFlightWrite {

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use flotilla_types::{
     AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
-    Isolation, Key, KeySpan, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, PushTxn, QueryTxn,
-    RangeError, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Row, ScanResult, Seq, SeqRange, Staged, Strength,
-    Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Wait, WaitsFor, Write,
-    WriteResult, keys,
+    Isolation, Key, KeySpan, LockIf, LockOp, LockOptions, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind,
+    PushResult, PushTxn, QueryTxn, RangeError, RecordOp, RefreshSpan, Reply, RequestId, Resolve, ResolveTarget, Row,
+    ScanResult, Seq, SeqRange, Staged, Staging, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult,
+    TxnRejection, TxnState, Wait, WaitsFor, Write, WriteResult, keys,
 };
 
 fn key(n: u8) -> Key {
@@ -39,7 +39,15 @@ fn header(wait: Wait) -> TxnHeader {
         historical: true,
         wait,
         durable: wait == Wait::Skip,
+        locking: match wait {
+            Wait::Block => LockOptions::default(),
+            Wait::Error => LockOptions { condition: LockIf::Present, newest: true, omit_values: false },
+            Wait::Skip => LockOptions { condition: LockIf::Absent, newest: false, omit_values: true },
+        },
+        held: [(key(1), at(4))].into(),
+        staging: None,
         has_unreplicated_locks: wait == Wait::Error,
+        has_unlocked_reads: wait == Wait::Block,
     }
 }
 
@@ -106,17 +114,25 @@ pub(super) fn commands() -> Vec<Command> {
         })))
     };
     let own = || meta(Isolation::Serializable, Priority::Normal);
+    let staging = Some(Box::new(Staging { in_flight: staged().in_flight, lock_spans: vec![span()] }));
+    let locked_read = RefreshSpan { span: KeySpan::point(key(2)), from: at(2), has_unreplicated_locks: true };
     vec![
         op(TxnOp::Get { key: key(1), lock: None }),
         op(TxnOp::Get { key: key(1), lock: Some(Strength::Shared) }),
         op(TxnOp::Get { key: key(1), lock: Some(Strength::Exclusive) }),
+        op(TxnOp::Get { key: key(1), lock: Some(Strength::KeyShared) }),
+        op(TxnOp::Get { key: key(1), lock: Some(Strength::NoKeyExclusive) }),
+        op(TxnOp::Get { key: key(1), lock: Some(Strength::Removal) }),
+        op(TxnOp::Locks { keys: vec![key(1), key(2)], op: LockOp::Validate { at: at(4) } }),
+        op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::Release }),
+        op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::QueryWait { holder: TxnId([3; 16]) } }),
         op(TxnOp::Scan { span: span(), reverse: true, rows_max: 3, bytes_max: 4 }),
         op(TxnOp::Write { key: key(1), value: Some(value.clone()), was_read: true }),
         op(TxnOp::Write { key: key(1), value: None, was_read: false }),
         op(TxnOp::CompareAndSet { key: key(1), expected: Some(value), new: None }),
         op(TxnOp::Increment(Increment { key: key(1), by: -7 })),
         op(TxnOp::DeleteRange { span: span(), keys_max: 7 }),
-        op(TxnOp::Refresh { span: span(), from: at(3), to: at(4) }),
+        op(TxnOp::Refresh { spans: vec![RefreshSpan::new(span(), at(3)), locked_read], to: at(4) }),
         op(TxnOp::Batch { writes: vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))] }),
         op(TxnOp::GetMany { keys: vec![key(1), key(2)], lock: Some(Strength::Shared), bytes_max: 9 }),
         commit(None),
@@ -124,6 +140,10 @@ pub(super) fn commands() -> Vec<Command> {
         commit(Some(vec![span()])),
         op(TxnOp::QueryIntent { key: key(1), seq: Seq(3), at: at(4) }),
         end(EndKind::Stage(staged()), Vec::new()),
+        Command::Txn {
+            header: Box::new(TxnHeader { staging, ..header(Wait::Block) }),
+            op: TxnOp::Batch { writes: vec![(key(2), None)] },
+        },
         record(RecordOp::Recover { meta: own(), at: at(4), all_intents_found: true }),
         Command::Write { id: RequestId([7; 16]), write: Write::ConditionalTxn(Box::new(conditional_txn())) },
         Command::Txn { header: Box::new(header(Wait::Error)), op: TxnOp::Get { key: key(1), lock: None } },
@@ -136,7 +156,7 @@ pub(super) fn commands() -> Vec<Command> {
         push(PushKind::End, None),
         record(RecordOp::Query(QueryTxn { meta: own(), abort_if_open: true, waits_for: None })),
         record(RecordOp::Query(QueryTxn { meta: own(), abort_if_open: false, waits_for: Some(waits_for()) })),
-        record(RecordOp::Collect { meta: own() }),
+        record(RecordOp::Collect { metas: vec![own(), meta(Isolation::Snapshot, Priority::Low)] }),
         resolve(Outcome::Committed { at: at(9) }, ResolveTarget::Keys(vec![key(1), key(3)])),
         resolve(Outcome::Aborted, ResolveTarget::Span(span())),
         Command::Write { id: RequestId([7; 16]), write: Write::Increment(Increment { key: key(1), by: i64::MIN }) },
@@ -163,8 +183,8 @@ pub(super) fn replies() -> Vec<Reply> {
         txn(TxnOpResult::Compared { swapped: false, actual: Some(Bytes::new()) }),
         txn(TxnOpResult::Number(-1)),
         txn(TxnOpResult::Deleted { keys: vec![key(1)], resume: Some(key(2)) }),
-        txn(TxnOpResult::Refreshed { resume: None }),
-        txn(TxnOpResult::Refreshed { resume: Some(key(2)) }),
+        txn(TxnOpResult::Refreshed { done: 2, resume: None }),
+        txn(TxnOpResult::Refreshed { done: 0, resume: Some(key(2)) }),
         Reply::Ended(Outcome::Committed { at: at(3) }),
         Reply::Ended(Outcome::Aborted),
         Reply::Alive,
@@ -189,6 +209,7 @@ pub(super) fn replies() -> Vec<Reply> {
         Reply::Pushed(PushResult::Indeterminate(staged())),
         Reply::Pushed(PushResult::PusherAborted),
         txn(TxnOpResult::IntentFound(true)),
+        txn(TxnOpResult::Waiting(true)),
         Reply::Write(WriteResult::ConditionalTxn { succeeded: None, rows: None }),
         Reply::Collected,
         Reply::Resolved { resume: Some(key(1)) },

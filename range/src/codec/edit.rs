@@ -83,14 +83,14 @@ impl Edit {
     /// Returns the edit that writes `lock` on `key`.
     #[must_use]
     pub fn put_lock(key: &Key, lock: &LockRecord) -> Self {
-        let shared = lock.strength == Strength::Shared;
+        let shared = lock.strength().is_shared();
         Self::PutLock { key: key.clone(), txn: lock.txn.id, shared, lock: lock.encode() }
     }
 
     /// Returns the edit that removes `lock` from `key`.
     #[must_use]
     pub fn release(key: &Key, lock: &LockRecord) -> Self {
-        Self::Release { key: key.clone(), txn: lock.txn.id, shared: lock.strength == Strength::Shared }
+        Self::Release { key: key.clone(), txn: lock.txn.id, shared: lock.strength().is_shared() }
     }
 
     /// Returns the logical key that the edit changes: the data key or the anchor.

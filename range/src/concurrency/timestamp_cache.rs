@@ -3,7 +3,8 @@
 //!
 //! Every read, including one that fails, is recorded before its response is sent. Eviction is conservative: the
 //! low-water mark rises to the highest evicted timestamp, which may push a write to a later timestamp but never lets it
-//! go below a read. The mark begins at the lease start, which is above all reads served by earlier leaseholders.
+//! go below a read. The mark begins at the lease start, which is above all reads served by earlier leaseholders. Each
+//! SQL index has a further mark for its own evicted reads, so that many reads of one table push no writes to another.
 //!
 //! Point reads are keyed by a fingerprint of the key and kept in two generations. Span reads are split at each other's
 //! bounds into segments, stored as a map from start key to timestamp. A segment extends to the next start key. Reads
@@ -47,10 +48,36 @@ struct Points {
     reads: ByFingerprint<ReadStamp>,
     /// The highest timestamp in `reads`.
     newest: Timestamp,
+    /// The same for each SQL index, and for the other keys together.
+    newest_by_index: Marks,
+}
+
+/// Timestamps by the fingerprint of an index prefix.
+type Marks = ByFingerprint<Timestamp>;
+
+/// Returns the key of the mark that applies to `key`. The keys outside the SQL indexes share one.
+fn mark_of(key: &Key) -> u32 {
+    key.index_prefix().map_or(0, fingerprint)
+}
+
+/// Returns the key of the mark that applies to all keys from `start` to `end`, if they are in one SQL index.
+fn common_mark(start: &Key, end: &Key) -> Option<u32> {
+    let prefix = start.index_prefix()?;
+    let is_within = end.as_bytes().starts_with(prefix) || *end == Key::new(prefix.to_vec()).prefix_end();
+    is_within.then(|| fingerprint(prefix))
+}
+
+fn raise_mark(marks: &mut Marks, index: u32, to: Timestamp) {
+    let mark = marks.entry(index).or_default();
+    *mark = to.max(*mark);
 }
 
 impl Points {
-    const NONE: Self = Self { reads: ByFingerprint::with_hasher(FxBuildHasher), newest: Timestamp::ZERO };
+    const NONE: Self = Self {
+        reads: ByFingerprint::with_hasher(FxBuildHasher),
+        newest: Timestamp::ZERO,
+        newest_by_index: ByFingerprint::with_hasher(FxBuildHasher),
+    };
 
     /// Returns the lowest timestamp at which `writer` may write the key with this fingerprint. For a span (`None`),
     /// returns a timestamp above every read in this generation.
@@ -67,6 +94,8 @@ impl Points {
 pub struct TimestampCache {
     /// All keys count as read at this timestamp.
     low_water: Timestamp,
+    /// The highest evicted read of each index, if it is above `low_water`.
+    evicted: Marks,
     /// The generation that records new point reads.
     young: Points,
     /// The previous generation, which the next rotation evicts.
@@ -85,11 +114,14 @@ pub struct TimestampCache {
 const SEGMENTS_MAX: usize = 4096;
 /// Maximum size of the segments' keys, in bytes.
 const KEY_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of indexes that have a mark for their evicted reads.
+const MARKS_MAX: usize = 1024;
 
 impl Default for TimestampCache {
     fn default() -> Self {
         Self {
             low_water: Timestamp::ZERO,
+            evicted: Marks::default(),
             young: Points::NONE,
             old: Points::NONE,
             segments: BTreeMap::new(),
@@ -113,12 +145,15 @@ impl TimestampCache {
         if at <= self.low_water {
             return;
         }
-        if self.young.reads.len() >= self.segments_max || at.since(self.rotated_at) >= CLOSED_TIMESTAMP_LAG {
+        if self.young.reads.len().max(self.young.newest_by_index.len()) >= self.segments_max
+            || at.since(self.rotated_at) >= CLOSED_TIMESTAMP_LAG
+        {
             self.rotate(at);
         }
         if span.is_point() {
             self.young.reads.entry(fingerprint(span.start.as_bytes())).or_default().raise(at, owner);
             self.young.newest = self.young.newest.max(at);
+            raise_mark(&mut self.young.newest_by_index, mark_of(&span.start), at);
             return;
         }
         self.split_at(&span.start);
@@ -151,12 +186,15 @@ impl TimestampCache {
         let floors = first.into_iter().chain(inside).map(|(_, read)| read.floor(writer));
         let point = span.is_point().then(|| fingerprint(span.start.as_bytes()));
         let points = self.young.floor(point, writer).max(self.old.floor(point, writer));
-        floors.fold(self.low_water.next().max(points), Timestamp::max)
+        let index = if span.is_point() { Some(mark_of(&span.start)) } else { common_mark(&span.start, &span.end) };
+        let evicted = index.map_or_else(|| self.evicted.values().max(), |index| self.evicted.get(&index));
+        let low_water = evicted.map_or(self.low_water, |mark| self.low_water.max(*mark));
+        floors.fold(low_water.next().max(points), Timestamp::max)
     }
 
     /// Frees all entries and raises the low-water mark to the newest read.
     pub fn shrink(&mut self) {
-        let segments = self.segments.values().map(|read| read.at);
+        let segments = self.segments.values().map(|read| read.at).chain(self.evicted.values().copied());
         let newest = segments.fold(self.young.newest.max(self.old.newest), Timestamp::max);
         *self = Self::new(self.low_water.max(newest), self.segments_max);
     }
@@ -175,8 +213,11 @@ impl TimestampCache {
     /// older than `now`.
     fn rotate(&mut self, now: Timestamp) {
         self.rotated_at = now;
-        self.low_water = self.low_water.max(self.old.newest);
-        self.old = std::mem::take(&mut self.young);
+        let oldest = std::mem::replace(&mut self.old, std::mem::take(&mut self.young));
+        for (index, newest) in oldest.newest_by_index {
+            raise_mark(&mut self.evicted, index, newest);
+        }
+        self.raise_low_water(now.minus(CLOSED_TIMESTAMP_LAG));
         self.evict(now.minus(CLOSED_TIMESTAMP_LAG));
     }
 
@@ -192,9 +233,21 @@ impl TimestampCache {
 
     /// Evicts span reads at or below `through`, and merges adjacent segments that become equal.
     fn evict(&mut self, through: Timestamp) {
-        self.low_water = self.low_water.max(through);
+        for ((start, read), end) in self.segments.iter().zip(self.segments.keys().skip(1)) {
+            if self.low_water < read.at && read.at <= through {
+                match common_mark(start, end) {
+                    Some(index) => raise_mark(&mut self.evicted, index, read.at),
+                    None => self.low_water = read.at,
+                }
+            }
+        }
+        if self.evicted.len() > MARKS_MAX {
+            self.low_water = self.evicted.values().copied().fold(self.low_water, Timestamp::max);
+        }
+        let low_water = self.low_water;
+        self.evicted.retain(|_, mark| *mark > low_water);
         let mut before = ReadStamp::default();
-        let mark = self.low_water;
+        let mark = low_water.max(through);
         self.segments.retain(|_, read| {
             *read = if read.at <= mark { ReadStamp::default() } else { *read };
             let keep = *read != before;
@@ -271,6 +324,27 @@ mod tests {
             cache.read(&span, at(n.into()), None);
             assert_eq!(cache.floor(&span, None), at(n.into()).next());
             assert!(cache.segments.keys().map(|key| key.as_bytes().len()).sum::<usize>() <= KEY_BYTES_MAX);
+        }
+    }
+
+    #[test]
+    fn evicted_reads_of_one_index_push_no_writes_to_another() {
+        let row = |table: u8, n: u8| Key::new(vec![0x08, 0x29, table, 0x29, 1, n]);
+        let reads: [fn(Key) -> KeySpan; 2] = [KeySpan::point, KeySpan::prefix];
+        for read in reads {
+            let mut cache = TimestampCache::new(at(10), 8);
+            for n in 0..100 {
+                cache.read(&read(row(1, 2 * n)), at(20 + u64::from(n)), None);
+            }
+            for n in 0..100 {
+                let (key, next) = (row(1, 2 * n), row(1, 2 * n + 1));
+                for end in [key.next(), next, row(2, 0)] {
+                    assert!(cache.floor(&KeySpan { start: key.clone(), end }, None) > at(20 + u64::from(n)));
+                }
+            }
+            assert_eq!(cache.floor(&KeySpan::point(row(2, 0)), None), at(10).next());
+            cache.shrink();
+            assert_eq!(cache.floor(&KeySpan::point(row(1, 198)), None), at(119).next());
         }
     }
 

@@ -1,8 +1,8 @@
 //! Request evaluation: computes the response to a read, and the command and response for a write.
 //!
-//! Evaluation is pure and changes no state. Writes are evaluated on the leaseholder, under latches, against a reader
-//! that reflects all earlier writes of their keys. This module handles non-transactional requests and `txn` handles
-//! transactions. Both use the result types in `outcome` and the helpers in `dedup` and `counter`.
+//! Evaluation changes no state, except in `sequence`. Writes are evaluated on the leaseholder, under latches, against a
+//! reader that reflects all earlier writes of their keys. This module handles non-transactional requests and `txn`
+//! handles transactions. Both use the result types in `outcome` and the helpers in `dedup` and `counter`.
 //!
 //! A write takes effect at most once. A retry finds the result of the earlier attempt by its request id and returns the
 //! same response (docs/design/durability.md, "Requests take effect once").
@@ -14,7 +14,10 @@ pub(crate) mod reads;
 pub(crate) mod recent_writes;
 pub(crate) mod request_index;
 pub(crate) mod restore;
+pub(crate) mod sequence;
 pub(crate) mod txn;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::engine::Reader;
@@ -32,6 +35,7 @@ use crate::eval::dedup::{Lookup, lookup, request_id_reused};
 pub(crate) use crate::eval::outcome::{Blocker, EvalError, Evaluated};
 use crate::eval::recent_writes::WriteHint;
 use crate::eval::request_index::RequestIndex;
+use crate::eval::sequence::{SequenceCounters, SequenceRequest};
 use crate::eval::txn::conditional::{self, Executed};
 use crate::eval::txn::ops::DELETE_CHUNK_BYTES;
 
@@ -82,6 +86,11 @@ pub(crate) fn write(
             Ok(compare_and_swap(lookup(key)?, floor, key, expected.as_ref(), new.as_ref()))
         }
         Write::Increment(Increment { key, by }) => increment(lookup(key)?, floor, key, *by),
+        // Only a prefetch gets here. The leaseholder evaluates the request with its own counters.
+        Write::Sequence { key, op } => {
+            let request = SequenceRequest { reader, requests, id, key, floor, hint };
+            SequenceCounters::default().evaluate(&request, *op, Duration::ZERO)
+        }
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),
         Write::ConditionalTxn(txn) => {
             let Executed { timestamp, changes, dedup_record, result } =

@@ -2,7 +2,7 @@
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Key, LockRecord, PushKind, RangeError, RangeReply, RecordError, Timestamp, TxnMeta};
+use flotilla_types::{Key, LockRecord, PushKind, RangeError, RangeReply, RecordError, Strength, Timestamp, TxnMeta};
 
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
@@ -47,6 +47,8 @@ pub(crate) struct Blocker {
     pub(crate) key: Key,
     /// The transaction that holds the lock.
     pub(crate) txn: TxnMeta,
+    /// The strength of the lock.
+    pub(crate) strength: Strength,
     /// When the lock was acquired. Its holder was alive at that time.
     pub(crate) acquired_at: Timestamp,
     /// The kind of push that would unblock the request.

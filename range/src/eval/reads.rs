@@ -12,9 +12,10 @@ use super::outcome::{EvalError, Evaluated};
 use super::txn::conflicts::{self, PushedTxns};
 use super::txn::lock_view::LockView;
 
-/// Maximum number of lookups and cursor moves of a read on the raftstore thread. They take about as long as handing the
-/// read to another thread, and are enough for a lookup of addressing records or a scan of a few rows.
-const SHORT_READ_OPERATIONS: u32 = 64;
+/// Maximum number of lookups and cursor moves of a read on the raftstore thread. They are enough for a scan of 100 rows
+/// with two versions each. Handing such a scan to the pool would cost more than finishing it, because the pool starts
+/// again from the first row.
+const SHORT_READ_OPERATIONS: u32 = 256;
 
 /// Returns a reader that fails with `WouldBlock` once a read has turned out not to be short.
 pub(crate) fn if_short(reader: &dyn Reader) -> impl Reader {

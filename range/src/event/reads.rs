@@ -39,8 +39,10 @@ pub struct Readers<'a> {
 pub enum ReadClass {
     /// A request that reads individual keys, and mostly waits for the disk.
     Point,
-    /// A request that reads a span of keys.
+    /// A request that reads a span of keys, and that a client or another request may be waiting for.
     Scan,
+    /// A scan of the background work class, or a step of a restore. Only this class has a lower CPU priority.
+    Bulk,
     /// One page of a scan for garbage or abandoned locks.
     Background,
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -546,6 +547,16 @@ impl Group {
     /// Returns the size of the largest message that followers accept, in bytes.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.config.message_bytes_max
+    }
+
+    /// Returns the store's counter of the bytes of unreplicated locks, and its limit.
+    pub(crate) fn lock_memory(&self) -> (Arc<AtomicUsize>, usize) {
+        (Arc::clone(&self.config.store_lock_bytes), self.config.store_lock_bytes_max)
+    }
+
+    /// Returns whether a split or a transfer replicates the unreplicated locks.
+    pub(crate) fn hands_over_locks(&self) -> bool {
+        self.config.hands_over_locks
     }
 
     /// Returns the size of the entry cache in bytes.

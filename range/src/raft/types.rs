@@ -1,6 +1,7 @@
 //! The inputs, outputs and errors of a Raft group.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,6 +45,13 @@ pub struct GroupConfig {
     pub seed: u64,
     /// Whether entry checksums are verified before an append. Only the group's unit tests turn this off.
     pub verify_entries: bool,
+    /// Whether a split or a transfer replicates the unreplicated locks. Only the simulator turns this off, so that
+    /// locks are lost as in a crash, but far more often.
+    pub hands_over_locks: bool,
+    /// Maximum bytes of the unreplicated locks of all ranges of a store. Further locks are replicated.
+    pub store_lock_bytes_max: usize,
+    /// The bytes that those locks occupy. Clones of this configuration share the counter.
+    pub store_lock_bytes: Arc<AtomicUsize>,
     /// Size in bytes of the largest message that is accepted. Must exceed any append that a leader sends.
     pub message_bytes_max: usize,
     /// Maximum bytes of entries in one append, unless it has a single entry.
@@ -69,6 +77,9 @@ impl Default for GroupConfig {
             rank_delay: Duration::from_millis(300),
             seed: 0,
             verify_entries: true,
+            hands_over_locks: true,
+            store_lock_bytes_max: 64 << 20,
+            store_lock_bytes: Arc::default(),
             // Fits the largest command (a 16 MiB request) in one entry, with a margin for its batch and envelope.
             message_bytes_max: 48 << 20,
             append_bytes_max: 512 << 10,

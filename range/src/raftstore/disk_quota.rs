@@ -25,7 +25,7 @@ const QUOTAS_PER_HEADROOM: u64 = 8;
 /// An account has a quota for each [`Purpose`], so that a large `DELETE` neither blocks its user's `DROP` nor ends that
 /// user's sessions. There are thus at most three entries per user.
 #[derive(Debug, Default)]
-pub(super) struct DiskQuotas(BTreeMap<Origin, Usage>);
+pub(super) struct DiskQuotas(BTreeMap<(Account, Purpose), Usage>);
 
 #[derive(Debug, Default)]
 struct Usage {
@@ -48,7 +48,7 @@ impl DiskQuotas {
             self.0.clear();
             return Ok(());
         }
-        let (footprint, Origin { account, purpose }) = (Footprint::of(&request.command), request.origin);
+        let (footprint, Origin { account, purpose, .. }) = (Footprint::of(&request.command), request.origin);
         let is_free = footprint.bytes == 0 || (footprint.is_system_only && account == Account::CLUSTER);
         // A follower lets the request pass, so that the caller is redirected to the leader.
         if is_free || !replicas.is_leader(request.range) {
@@ -65,7 +65,7 @@ impl DiskQuotas {
             Purpose::Data if footprint.is_system_only => Purpose::FreeSpace,
             purpose => purpose,
         };
-        let usage = self.0.entry(Origin { account, purpose }).or_default();
+        let usage = self.0.entry((account, purpose)).or_default();
         if usage.try_add(footprint.bytes, headroom / QUOTAS_PER_HEADROOM, gc_ttl, ctx.mono) {
             Ok(())
         } else {

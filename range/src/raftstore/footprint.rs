@@ -1,7 +1,7 @@
 //! Estimates what a command adds to the disk, without evaluating it.
 
 use bytes::Bytes;
-use flotilla_types::{BatchOp, Command, ConditionalOp, Increment, Key, RestoreOp, TxnOp, Write, keys};
+use flotilla_types::{BatchOp, Command, ConditionalOp, Increment, Key, RestoreOp, SequenceOp, TxnOp, Write, keys};
 
 /// Approximate size of a version or a lock in addition to its key and value.
 const OVERHEAD_BYTES: usize = 64;
@@ -40,6 +40,8 @@ impl Footprint {
             Write::Delete { key } => self.add(key, None, 1),
             Write::CompareAndSwap { key, new, .. } => self.add(key, length(new), 1),
             Write::Increment(Increment { key, .. }) => self.add(key, Some(size_of::<i64>()), 1),
+            Write::Sequence { op: SequenceOp::Advance { by: 0, .. }, .. } => {}
+            Write::Sequence { key, .. } => self.add(key, Some(size_of::<i64>()), 1),
             Write::Batch { ops } => ops.iter().for_each(|op| match op {
                 BatchOp::Put { key, value } => self.add(key, Some(value.len()), 1),
                 BatchOp::Delete { key } => self.add(key, None, 1),
@@ -66,7 +68,7 @@ impl Footprint {
             TxnOp::DeleteRange { span, keys_max } => self.add(&span.start, None, DELETED_KEYS_MAX.min(*keys_max)),
             TxnOp::Get { key, .. } => self.add(key, None, 1),
             TxnOp::GetMany { keys, .. } => keys.iter().for_each(|key| self.add(key, None, 1)),
-            TxnOp::Scan { .. } | TxnOp::Refresh { .. } | TxnOp::QueryIntent { .. } => {}
+            TxnOp::Scan { .. } | TxnOp::Refresh { .. } | TxnOp::QueryIntent { .. } | TxnOp::Locks { .. } => {}
         }
     }
 

@@ -73,7 +73,7 @@ impl RaftStore {
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
         // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
-        let attempt = engine_matches.then(|| replica.try_follower_read(ctx, engine, &request.command));
+        let attempt = engine_matches.then(|| replica.try_follower_read(ctx, engine, &request));
         let deadline = ctx.mono + request.timeout;
         let dispatched = Dispatched { caller, gateway, request, replica: replica.id(), deadline };
         match attempt {

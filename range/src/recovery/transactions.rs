@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::{keys, locks};
-use flotilla_types::{Key, KeySpan, LockRecord, RecordError, Strength, TxnId, TxnRecord, TxnStatus};
+use flotilla_types::{Key, KeySpan, LockRecord, RecordError, TxnId, TxnRecord, TxnStatus};
 
 use super::RecoveryError;
 use super::tail::scan;
@@ -87,7 +87,7 @@ impl OpenTxns {
     }
 
     fn add_lock(&mut self, key: Key, lock: LockRecord) {
-        if lock.strength == Strength::Intent {
+        if lock.is_intent() {
             self.intents.insert((lock.txn.id, key), lock.txn.anchor);
         }
     }

@@ -12,7 +12,7 @@ use flotilla_storage::mvcc;
 use flotilla_storage::state::{Applied, LeaseState, Replacements, Thresholds, encode_replica_id, encode_successors};
 use flotilla_types::{
     CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term, Timestamp,
-    TxnId,
+    TxnId, TxnRecord,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
@@ -91,6 +91,7 @@ impl TxnChanges {
             Edit::PutLock { .. } => self.wrote_lock = true,
             Edit::Release { key, txn, .. } => self.released.push((key.clone(), *txn)),
             Edit::Finish { id, .. } => self.finished.push((*id).into()),
+            Edit::Record { txn, record, .. } if TxnRecord::is_committed(record) => self.finished.push(*txn),
             Edit::Record { .. } => self.wrote_record = true,
             Edit::DropRecord { txn, .. } => self.finished.push(*txn),
             Edit::Version { .. } => {}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::{ReadWindow, SCAN_BUDGET_BYTES};
-use flotilla_types::{Command as RangeCommand, KeySpan, RangeReply, Strength, Timestamp};
+use flotilla_types::{Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Timestamp};
 
 use super::core::ReplicaCore;
 use super::request::read_class;
@@ -39,13 +39,14 @@ pub(crate) enum FollowerRead {
     NeedsLeaseholder,
 }
 
-/// Evaluates `command` if it is a historical read whose result can no longer change. `engine` must not block.
+/// Evaluates `request` if it is a historical read whose result can no longer change. `engine` must not block.
 pub(super) fn serve(
     core: &mut ReplicaCore,
     ctx: &Ctx<'_>,
     engine: &dyn Reader,
-    command: &RangeCommand,
+    request: &RangeRequest,
 ) -> FollowerRead {
+    let command = &request.command;
     let Some(oldest) = command.historical_timestamp() else { return FollowerRead::NeedsLeaseholder };
     let Ok(span) = core.validate(command) else { return FollowerRead::NeedsLeaseholder };
     if core.group.quarantine_reason().is_some() || core.health.is_inconsistent() || core.state.offline_job().is_some() {
@@ -72,7 +73,7 @@ pub(super) fn serve(
     if !matches!(result, Err(EvalError::WouldBlock)) {
         return FollowerRead::Evaluated(result);
     }
-    let (class, command) = (read_class(command), command.clone());
+    let (class, command) = (read_class(request), command.clone());
     let size = |result: &FollowerResult| result.iter().flatten().map(reads::reply_bytes).sum();
     let (task, handle) = ReadTask::new(core.range(), class, move |snapshot| read.evaluate(snapshot, &command), size);
     FollowerRead::NeedsPool(task, handle)
@@ -122,7 +123,7 @@ impl ClosedRead {
         if self.may_have_locks {
             let reverse = false;
             let unscanned = locks::walk(reader, &self.span, reverse, SCAN_BUDGET_BYTES, |_, lock| {
-                if lock.strength == Strength::Intent && lock.ts <= resolved {
+                if lock.is_intent() && lock.ts <= resolved {
                     resolved = lock.ts.minus(Duration::from_nanos(1));
                 }
                 resolved >= self.oldest

@@ -49,7 +49,7 @@ use self::apply::{AppliedEntry, RangeState, SplitChild};
 use self::checksums::ApplyChecksums;
 use self::core::ReplicaCore;
 use self::leader::Leader;
-use self::request::PendingRequest;
+use self::request::{PendingRequest, read_class};
 use self::truncation::LogRetention;
 use crate::concurrency::latches::LatchId;
 use crate::eval::EvalError;
@@ -217,15 +217,16 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        command: &RangeCommand,
+        request: &RangeRequest,
     ) -> FollowerRead {
+        let command = &request.command;
         if let Some(changes) = command.as_changes() {
             return match self.core.validate(command) {
-                Ok(_) => stored_changes::serve(&mut self.core, ctx, engine, changes),
+                Ok(_) => stored_changes::serve(&mut self.core, ctx, engine, changes, read_class(request)),
                 Err(error) => FollowerRead::Evaluated(Err(error.into())),
             };
         }
-        let attempt = follower_read::serve(&mut self.core, ctx, engine, command);
+        let attempt = follower_read::serve(&mut self.core, ctx, engine, request);
         if let (FollowerRead::NotClosed(timestamp), Some((leader, core))) = (&attempt, self.leading()) {
             leader.request_closed_timestamp(core, ctx, *timestamp);
         }
@@ -323,6 +324,7 @@ impl Replica {
         self.core.poll_commit_waits(ctx, effects);
         if let Some((leader, core)) = self.leading() {
             leader.poll_requests(core, ctx, effects);
+            leader.poll_sequences(core, ctx, effects);
         }
     }
 
@@ -423,6 +425,11 @@ impl Replica {
         Some(self.core.group.lead_support_until(ctx))
     }
 
+    /// Returns the time until which to expect writes to `span` by transactions whose refresh can fail, or zero.
+    pub(crate) fn refreshing_writers_until(&self, span: &KeySpan) -> Timestamp {
+        self.leader.as_ref().map_or(Timestamp::ZERO, |leader| leader.refreshing_writers_until(span))
+    }
+
     /// Keeps all writes to `span` that are evaluated from now on above `timestamp`, as a read at that timestamp would.
     pub(crate) fn record_read(&mut self, span: &KeySpan, timestamp: Timestamp) {
         self.core.record_served(timestamp);
@@ -439,7 +446,7 @@ impl Replica {
             leader.step_down(&self.core, effects);
         }
         if role.role == Role::Leader {
-            self.leader = Some(Box::new(Leader::new(role.term, ctx.mono)));
+            self.leader = Some(Box::new(Leader::new(&self.core, role.term, ctx.mono)));
             // The new leader cannot serve until its lease is applied.
             self.core.leader_wait.open(ctx.mono);
         }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, Write};
+use flotilla_types::{
+    Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, WorkClass, Write,
+};
 
 use crate::eval::txn::conflicts::PushedTxns;
 use crate::event::{CallerId, Effect, ReadClass};
@@ -21,17 +23,24 @@ pub(super) fn overloaded(queue: &'static str) -> RangeError {
     RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
 }
 
-/// Returns the class of the read pool that reads for `command`.
+/// Returns the class of the read pool that reads for `request`.
+///
+/// Only requests that block nobody are in the bulk class: scans, which release their latches before they enter the
+/// pool, and the steps of a restore, whose range is offline.
 ///
 /// A one-phase commit is a point read even if it refreshes spans. Those were just read, so it misses the caches on its
 /// record or its written keys. It holds latches on those keys, and behind scans it would delay every request for them.
-pub(super) fn read_class(command: &Command) -> ReadClass {
+pub(super) fn read_class(request: &RangeRequest) -> ReadClass {
+    let (command, is_background) = (&request.command, request.origin.class == WorkClass::Background);
     let reads_span = match command {
+        Command::Feed(_) if command.as_changes().is_some_and(|changes| changes.span.is_point()) => false,
         Command::Read { read: Read::Scan { .. }, .. }
-        | Command::Restore { .. }
-        | Command::Write { write: Write::DeleteRange { .. }, .. }
-        | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::DeleteRange { .. }, .. } => true,
-        Command::Txn { op: TxnOp::Refresh { span, .. }, .. } => !span.is_point(),
+        | Command::Txn { op: TxnOp::Scan { .. }, .. }
+        | Command::Feed(_) => return if is_background { ReadClass::Bulk } else { ReadClass::Scan },
+        Command::Restore { .. } => return ReadClass::Bulk,
+        Command::Write { write: Write::DeleteRange { .. }, .. }
+        | Command::Txn { op: TxnOp::DeleteRange { .. }, .. } => true,
+        Command::Txn { op: TxnOp::Refresh { spans, .. }, .. } => spans.iter().any(|read| !read.span.is_point()),
         Command::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Span(_)),
         _ => false,
     };

@@ -48,6 +48,7 @@ pub(super) fn serve(
     ctx: &Ctx<'_>,
     engine: &dyn Reader,
     request: &ChangesRequest,
+    class: ReadClass,
 ) -> FollowerRead {
     if !core.group.usable() || !core.can_serve_current_reads(ctx) {
         return FollowerRead::NeedsLeaseholder;
@@ -63,7 +64,7 @@ pub(super) fn serve(
     if request.after >= request.up_to.min(core.newest_version.get()) {
         return FollowerRead::Evaluated(Ok(reply(ChangesPage::default())));
     }
-    let (class, request) = (if request.span.is_point() { ReadClass::Point } else { ReadClass::Scan }, request.clone());
+    let request = request.clone();
     let read = move |reader: &dyn Reader| -> FollowerResult { Ok(reply(mvcc::changes(reader, &request)?)) };
     let result = read(&reads::if_short(engine));
     if !matches!(result, Err(EvalError::WouldBlock)) {

@@ -122,7 +122,7 @@ fn descriptor() -> RangeDescriptor {
 fn data(key: &[u8]) -> Vec<(Vec<u8>, Bytes)> {
     let (key, txn) = (user(key), TxnId([3; 16]));
     let keys =
-        [keys::txn_record(&key, txn), keys::lock(&key, Strength::Intent, txn), keys::version(&key, Timestamp::ZERO)];
+        [keys::txn_record(&key, txn), keys::lock(&key, Strength::Shared, txn), keys::version(&key, Timestamp::ZERO)];
     keys.map(|key| (key, Bytes::from_static(b"value"))).into()
 }
 

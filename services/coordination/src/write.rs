@@ -116,7 +116,7 @@ fn as_conditional(write: Write) -> Result<ConditionalTxn> {
                 failure: vec![ConditionalOp::Get(key)],
             });
         }
-        Write::DeleteRange { .. } | Write::ConditionalTxn(_) | Write::PutMeta { .. } => {
+        Write::DeleteRange { .. } | Write::Sequence { .. } | Write::ConditionalTxn(_) | Write::PutMeta { .. } => {
             return Err(CoordinationError::Invalid("this kind of write cannot have conditions".to_owned()));
         }
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::functions::{CallKind, resolve};
 use crate::plan::{Call, Expr, ExprKind, Node, Plan, SubqueryKind, Var, Vars};
 use crate::schema::Oid;
-use crate::value::{Datum, Type};
+use crate::value::{BaseType, Datum, Type};
 
 /// A variable under the name by which SQL refers to it.
 #[derive(Clone)]
@@ -169,7 +169,10 @@ pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeS
 pub(super) fn is_same(left: &Expr, right: &Expr) -> bool {
     let numerals = |expr| {
         Node::Expr(expr).descendants().filter_map(|node| match node {
-            Node::Expr(Expr { kind: ExprKind::Constant(Datum::Numeric(value)), .. }) => Some(value.to_string()),
+            Node::Expr(expr) if expr.ty.base == BaseType::Numeric => match expr.constant_value()? {
+                Datum::Numeric(value) => Some(value.to_string()),
+                _ => None,
+            },
             _ => None,
         })
     };

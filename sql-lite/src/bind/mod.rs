@@ -11,6 +11,7 @@ mod ast;
 mod columns;
 mod expr;
 mod limits;
+mod literals;
 mod modify;
 mod parameters;
 mod query;
@@ -26,6 +27,7 @@ use pg_query::protobuf::Node as TreeNode;
 
 use self::columns::Variables;
 use self::limits::Limits;
+pub(crate) use self::literals::Literals;
 use self::parameters::Parameters;
 use self::query::{Ctes, Relations};
 use self::scope::Scope;
@@ -52,6 +54,8 @@ struct Binder<'a> {
     view_literals: Option<ViewLiterals>,
     /// The lists for which the syntax tree has placeholders.
     lists: Option<&'a LongLists>,
+    /// The literals, if the plan may be shared.
+    literals: Option<&'a Literals<'a>>,
 }
 
 impl<'a> Binder<'a> {
@@ -67,6 +71,7 @@ impl<'a> Binder<'a> {
             writes: false,
             view_literals: None,
             lists: None,
+            literals: None,
         }
     }
 
@@ -108,13 +113,14 @@ impl<'a> Binder<'a> {
 /// Binds a `SELECT`, `INSERT`, `UPDATE` or `DELETE`. `parameters` has the declared types, which may be too few or
 /// unknown, and is `None` if the statement may not have parameters.
 pub(crate) fn bind_statement(ast: &NodeEnum, parameters: Option<&[Type]>, env: &Environment) -> Result<Statement> {
-    bind_with_lists(ast, &LongLists::default(), parameters, env)
+    bind_with_lists(ast, &LongLists::default(), None, parameters, env)
 }
 
-/// Like [`bind_statement`], for a tree that has placeholders for `lists`.
+/// Like [`bind_statement`], for a tree that has placeholders for `lists`. The plan leaves `literals` open.
 pub(crate) fn bind_with_lists(
     ast: &NodeEnum,
     lists: &LongLists,
+    literals: Option<&Literals<'_>>,
     parameters: Option<&[Type]>,
     env: &Environment,
 ) -> Result<Statement> {
@@ -124,8 +130,8 @@ pub(crate) fn bind_with_lists(
         NodeEnum::DeleteStmt(_) => Command::Delete,
         _ => Command::Select,
     };
-    let mut binder = Binder { lists: Some(lists), ..Binder::new(parameters, env) };
-    let query = binder.statement(ast)?;
+    let mut binder = Binder { lists: Some(lists), literals, ..Binder::new(parameters, env) };
+    let query = binder.statement(ast).map_err(|error| error.with(|it| it.relations = binder.relations.ids()))?;
     let (mut plan, columns) = binder.finish(query)?;
     let has_output = command == Command::Select || !columns.is_empty();
     let output = columns.into_iter().map(|column| OutputColumn {

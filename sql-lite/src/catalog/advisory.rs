@@ -2,15 +2,19 @@
 //!
 //! Each lock is a replicated KV lock, held by a transaction that does nothing else. Unlocking ends that
 //! transaction. If the node fails, the transaction's heartbeats stop and the next request for the lock aborts it.
+//!
+//! While one of a session's transactions waits, the others cannot end. They are declared as its dependents, so a
+//! deadlock is detected even if it involves both advisory locks and row locks. Its victim is the youngest transaction,
+//! which is one that waits: a lock's holder is older than the transactions that queue behind it.
 
 use std::collections::BTreeMap;
 
-use flotilla_kv::{Router, TxnOptions};
-use flotilla_types::{Strength, Wait};
+use flotilla_kv::{Router, TxnOptions, WaitHandle};
+use flotilla_types::{Key, Strength, Wait};
 use futures::FutureExt;
 
 use super::keys;
-use crate::context::{MemoryBudget, Reservation, TimeLimits, Transaction};
+use crate::context::{MemoryBudget, Reservation, Transaction};
 use crate::error::{Result, SqlState, error};
 use crate::schema::Oid;
 
@@ -31,40 +35,68 @@ pub(crate) struct AdvisoryLocks {
     router: Router,
     database: Oid,
     held: BTreeMap<AdvisoryKey, Held>,
+    /// The number of times that a transaction-level lock was acquired.
+    acquisitions: u64,
     memory: MemoryBudget,
 }
 
-/// A lock keeps its highest strength until the session has released it in all modes.
+/// The transaction-level locks of a session at one point.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AdvisorySavepoint(u64);
+
 struct Held {
     txn: Transaction,
+    /// Whether the KV lock is exclusive.
     is_exclusive: bool,
-    /// How often the session has acquired the lock in each mode, without releasing it.
-    shared_count: u64,
-    exclusive_count: u64,
-    /// Whether the lock is held until the end of the session's transaction.
-    is_transactional: bool,
+    shared: Holds,
+    exclusive: Holds,
     _memory: Reservation,
 }
 
+/// How a session holds a lock in one mode.
+#[derive(Default)]
+struct Holds {
+    /// How often it has acquired the session-level lock, without releasing it.
+    count: u64,
+    /// The value of `acquisitions` before it first acquired the transaction-level lock, if it has that.
+    since: Option<u64>,
+}
+
+impl Holds {
+    const fn is_held(&self) -> bool {
+        self.count > 0 || self.since.is_some()
+    }
+}
+
 impl Held {
-    const fn count(&mut self, shared: bool) -> &mut u64 {
-        if shared { &mut self.shared_count } else { &mut self.exclusive_count }
+    const fn holds(&mut self, shared: bool) -> &mut Holds {
+        if shared { &mut self.shared } else { &mut self.exclusive }
     }
 }
 
 impl AdvisoryLocks {
     pub(crate) const fn new(router: Router, database: Oid, memory: MemoryBudget) -> Self {
-        Self { router, database, held: BTreeMap::new(), memory }
+        Self { router, database, held: BTreeMap::new(), acquisitions: 0, memory }
     }
 
-    /// Returns whether the lock was acquired, which it always is if `wait` is set.
+    /// Returns the transactions that hold the locks.
+    pub(crate) fn holders(&self) -> Vec<WaitHandle> {
+        self.held.values().map(|held| held.txn.wait_handle()).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Acquires a lock for a statement of the transaction `caller`, within its time limits. Returns whether the lock
+    /// was acquired, which it always is if `wait` is set.
     pub(crate) async fn lock(
         &mut self,
         key: AdvisoryKey,
         shared: bool,
         transactional: bool,
         wait: bool,
-        limits: TimeLimits,
+        caller: &Transaction,
     ) -> Result<bool> {
         let _memory = self.memory.reserve_bytes(if self.held.contains_key(&key) { 0 } else { LOCK_BYTES })?;
         let txn = match self.held.get(&key) {
@@ -75,56 +107,91 @@ impl AdvisoryLocks {
             None => Transaction::begin(&self.router, TxnOptions { durable_locks: true, ..TxnOptions::default() })?,
         };
         if !self.held.get(&key).is_some_and(|held| held.is_exclusive || shared) {
-            let bytes = match key {
-                AdvisoryKey::One(key) => [&[1][..], &key.to_be_bytes()].concat(),
-                AdvisoryKey::Two(first, second) => [&[2][..], &first.to_be_bytes(), &second.to_be_bytes()].concat(),
-            };
             let strength = if shared { Strength::Shared } else { Strength::Exclusive };
             let policy = if wait { Wait::Block } else { Wait::Error };
-            txn.set_limits(limits);
-            match txn.get_many(vec![keys::advisory_lock(self.database, &bytes)], Some(strength), policy).await {
+            txn.set_limits(caller.limits());
+            txn.set_dependents([self.holders(), vec![caller.wait_handle()]].concat());
+            caller.set_delegate(Some(txn.wait_handle()));
+            let result = txn.get_many(vec![self.stored_key(key)], Some(strength), policy).await;
+            caller.set_delegate(None);
+            txn.set_dependents(Vec::new());
+            match result {
                 Err(error) if !wait && error.state == SqlState::LOCK_NOT_AVAILABLE => return Ok(false),
                 result => result?,
             };
         }
-        let new =
-            Held { txn, is_exclusive: false, shared_count: 0, exclusive_count: 0, is_transactional: false, _memory };
+        let new = Held { txn, is_exclusive: false, shared: Holds::default(), exclusive: Holds::default(), _memory };
         let held = self.held.entry(key).or_insert(new);
         held.is_exclusive |= !shared;
-        held.is_transactional |= transactional;
-        *held.count(shared) += u64::from(!transactional);
+        let holds = held.holds(shared);
+        if transactional {
+            holds.since = holds.since.or(Some(self.acquisitions));
+            self.acquisitions += 1;
+        } else {
+            holds.count += 1;
+        }
+        caller.set_dependents(self.holders());
         Ok(true)
+    }
+
+    fn stored_key(&self, key: AdvisoryKey) -> Key {
+        let bytes = match key {
+            AdvisoryKey::One(key) => [&[1][..], &key.to_be_bytes()].concat(),
+            AdvisoryKey::Two(first, second) => [&[2][..], &first.to_be_bytes(), &second.to_be_bytes()].concat(),
+        };
+        keys::advisory_lock(self.database, &bytes)
     }
 
     /// Returns whether the session held the lock.
     pub(crate) async fn unlock(&mut self, key: AdvisoryKey, shared: bool) -> bool {
-        let Some(count) = self.held.get_mut(&key).map(|held| held.count(shared)).filter(|count| **count > 0) else {
+        let Some(holds) = self.held.get_mut(&key).map(|held| held.holds(shared)).filter(|holds| holds.count > 0) else {
             return false;
         };
-        *count -= 1;
+        holds.count -= 1;
         self.release_unused().await;
         true
     }
 
     pub(crate) async fn unlock_all(&mut self) {
-        self.held.values_mut().for_each(|held| (held.shared_count, held.exclusive_count) = (0, 0));
+        self.held.values_mut().for_each(|held| (held.shared.count, held.exclusive.count) = (0, 0));
+        self.release_unused().await;
+    }
+
+    pub(crate) const fn savepoint(&self) -> AdvisorySavepoint {
+        AdvisorySavepoint(self.acquisitions)
+    }
+
+    /// Releases the transaction-level locks that were acquired since `savepoint`.
+    pub(crate) async fn rollback_to(&mut self, savepoint: AdvisorySavepoint) {
+        for held in self.held.values_mut() {
+            held.shared.since.take_if(|since| *since >= savepoint.0);
+            held.exclusive.since.take_if(|since| *since >= savepoint.0);
+        }
         self.release_unused().await;
     }
 
     /// Releases the transaction-level locks.
     pub(crate) async fn end_transaction(&mut self) {
-        self.held.values_mut().for_each(|held| held.is_transactional = false);
-        self.release_unused().await;
+        self.rollback_to(AdvisorySavepoint(0)).await;
     }
 
     /// Unlike a rollback, a commit waits for the release, so the next `pg_try_advisory_lock` of any session succeeds.
     async fn release_unused(&mut self) {
-        let is_used = |held: &Held| held.is_transactional || held.shared_count + held.exclusive_count > 0;
+        let is_used = |held: &Held| held.shared.is_held() || held.exclusive.is_held();
         let (used, unused): (_, BTreeMap<_, _>) =
             std::mem::take(&mut self.held).into_iter().partition(|(_, held)| is_used(held));
         self.held = used;
         // A failed commit rolls back, which releases the lock too.
         futures::future::join_all(unused.values().map(|held| held.txn.commit())).await;
+        let is_too_strong = |held: &Held| held.is_exclusive && !held.exclusive.is_held();
+        let keys: Vec<_> = self.held.iter().filter(|(_, held)| is_too_strong(held)).map(|(key, _)| *key).collect();
+        for key in keys {
+            let stored = self.stored_key(key);
+            let Some(held) = self.held.get_mut(&key) else { continue };
+            held.is_exclusive = false;
+            // After a failure the lock stays exclusive, or else `check` finds that it is lost.
+            let _ = Box::pin(held.txn.weaken_lock(stored, Strength::Shared)).await;
+        }
     }
 
     /// Fails if a lock was lost, for example during a long partition. The session must then end.

@@ -16,6 +16,7 @@ use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::keys;
+use super::locks::NodeLocks;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
 use crate::context::{NodeMemory, Scheduler};
@@ -40,6 +41,7 @@ struct Shared {
     /// Held while descriptors are read, so that concurrent statements share one scan.
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
+    locks: NodeLocks,
     ids: IdAllocator,
     row_ids: IdAllocator,
     /// Whether `skip_lost_ids` has succeeded. Every process restarts after a recovery, so once is enough.
@@ -57,8 +59,10 @@ pub(super) struct Version {
     pub(super) snapshot: Snapshot,
     pub(super) valid_from: Timestamp,
     pub(super) valid_until: Timestamp,
-    /// Whether the schema change window was open or announced.
-    pub(super) may_change: bool,
+    /// The timestamp at which the state record was read.
+    pub(super) read_at: Timestamp,
+    /// The start of the schema change window, if that was open or announced.
+    pub(super) window: Option<Timestamp>,
 }
 
 impl Catalog {
@@ -70,6 +74,7 @@ impl Catalog {
             cached: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
+            locks: NodeLocks::default(),
             has_checked_counters: AtomicBool::new(false),
             applied_plan: OnceLock::new(),
             repaired_at: OnceLock::new(),
@@ -86,6 +91,10 @@ impl Catalog {
         &self.0.memory
     }
 
+    pub(super) fn locks(&self) -> &NodeLocks {
+        &self.0.locks
+    }
+
     pub(crate) fn scheduler(&self) -> &Scheduler {
         &self.0.scheduler
     }
@@ -93,6 +102,11 @@ impl Catalog {
     /// Returns the descriptors with all changes that were acknowledged before this call.
     pub(crate) async fn current(&self, deadline: Duration) -> Result<Snapshot> {
         Ok(self.current_version(deadline).await?.snapshot)
+    }
+
+    /// Like [`Self::current`], and also returns the number of that version.
+    pub(crate) async fn current_numbered(&self, deadline: Duration) -> Result<(u64, Snapshot)> {
+        self.current_version(deadline).await.map(|version| (version.number, version.snapshot))
     }
 
     pub(super) async fn current_version(&self, deadline: Duration) -> Result<Version> {
@@ -108,7 +122,8 @@ impl Catalog {
     pub(super) fn cached(&self) -> Option<Version> {
         let (cached, router) = (self.0.cached.lock().clone()?, self.router());
         let remaining = cached.valid_until.since(router.clock().now().ok()?);
-        let is_due = !cached.may_change && remaining < (window::lead_time(router) + router.clock().max_offset()) / 2;
+        let is_due =
+            cached.window.is_none() && remaining < (window::lead_time(router) + router.clock().max_offset()) / 2;
         if is_due && !self.0.is_renewing.swap(true, Ordering::AcqRel) {
             let (catalog, deadline) = (self.clone(), router.clock().mono() + RENEWAL_TIMEOUT);
             router.tasks().spawn(Box::pin(async move {
@@ -118,6 +133,13 @@ impl Catalog {
             }));
         }
         Some(cached)
+    }
+
+    /// Returns whether no window can start before this node would have noticed its announcement.
+    pub(super) fn is_quiet(&self) -> bool {
+        let Ok(now) = self.router().clock().now() else { return false };
+        let needed = now.plus(window::lead_time(self.router()) / 4);
+        self.0.cached.lock().as_ref().is_some_and(|cached| cached.window.is_none() && cached.valid_until >= needed)
     }
 
     /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.
@@ -137,7 +159,8 @@ impl Catalog {
         })
     }
 
-    async fn read(&self, deadline: Duration) -> Result<Version> {
+    /// Reads the current version, and caches it.
+    pub(super) async fn read(&self, deadline: Duration) -> Result<Version> {
         ::metrics::counter!("flotilla_sql_catalog_reads_total").increment(1);
         let read = self.router().get(keys::state(), deadline).await?;
         let find = |number| self.0.cached.lock().clone().filter(|cached| cached.number == number);
@@ -164,7 +187,8 @@ impl Catalog {
             snapshot: self.snapshot(state.version, read.timestamp, deadline).await?,
             valid_from: read.row.as_ref().map(|row| row.timestamp).unwrap_or_default(),
             valid_until: state.valid_until(read.timestamp, window::lead_time(self.router())),
-            may_change: read.timestamp <= state.end(),
+            read_at: read.timestamp,
+            window: (read.timestamp <= state.end()).then(|| state.start()),
         })
     }
 

@@ -1,25 +1,27 @@
 //! Finds the conflicts between a schema change that adds a dependency and a concurrent one that removes its target.
 //!
 //! A view or a stored expression can name a relation on which its creator has no privilege. Creating one therefore does
-//! not write that relation's descriptor. Such a write would abort all transactions that use the relation, so an
-//! unprivileged user could repeat it to keep the owner from committing a `REVOKE`.
+//! not write that relation's descriptor. Such a write would conflict with the owner's changes, so an unprivileged
+//! user could repeat it to keep the owner from committing a `REVOKE`. It only takes the lock of a reader.
 //!
 //! The two schema changes thus write different descriptors, and comparing descriptor versions does not reveal their
-//! conflict. The commit calls [`check`] in both directions instead: for its own descriptors against the concurrent
+//! conflict. [`check`] is called in both directions instead: for a transaction's descriptors against the concurrent
 //! changes, and for the concurrently changed descriptors against its own changes.
+
+use std::collections::BTreeSet;
 
 use crate::error::Result;
 use crate::schema::{ColumnDefault, ColumnId, Descriptor, Index, Oid, Snapshot, StoredExpr, Table};
 
-/// Fails with a serialization failure if one of `dependents` refers to a relation or column that was dropped or changed
-/// incompatibly. `base` is the catalog before both schema changes, and `changed` is the catalog after the one that did
-/// not write `dependents`.
+/// Fails with a serialization failure if one of `dependents` has gained a reference to a relation or column that was
+/// dropped or changed incompatibly. `base` is the catalog before both schema changes, and `changed` is the catalog
+/// after the one that did not write `dependents`.
 pub(super) fn check<'a>(
     dependents: impl Iterator<Item = &'a Descriptor>,
     base: &Snapshot,
     changed: &Snapshot,
 ) -> Result<()> {
-    for (relation, column) in dependents.flat_map(dependencies) {
+    for (relation, column) in dependents.flat_map(|new| added(base.get(new.header().id), new)) {
         if let Some(old) = base.get(relation)
             && is_broken(old, changed.get(relation), column)
         {
@@ -29,10 +31,15 @@ pub(super) fn check<'a>(
     Ok(())
 }
 
+/// Returns the [`dependencies`] that `new` has and `old` has not.
+pub(super) fn added(old: Option<&Descriptor>, new: &Descriptor) -> BTreeSet<(Oid, Option<ColumnId>)> {
+    &dependencies(new) - &old.map(dependencies).unwrap_or_default()
+}
+
 /// Returns the relations and columns that a view's query or a table's expressions refer to. A column of `None` stands
 /// for a dependency on the relation itself.
-fn dependencies(descriptor: &Descriptor) -> Vec<(Oid, Option<ColumnId>)> {
-    let mut found = Vec::new();
+fn dependencies(descriptor: &Descriptor) -> BTreeSet<(Oid, Option<ColumnId>)> {
+    let mut found = BTreeSet::new();
     match descriptor {
         Descriptor::Table(table) => {
             let defaults = table.columns.iter().filter_map(|column| match &column.default {
@@ -45,7 +52,7 @@ fn dependencies(descriptor: &Descriptor) -> Vec<(Oid, Option<ColumnId>)> {
         }
         Descriptor::View(view) => {
             for source in &view.sources {
-                found.push((source.relation, None));
+                found.insert((source.relation, None));
                 found.extend(source.used.iter().map(|column| (source.relation, Some(*column))));
             }
         }

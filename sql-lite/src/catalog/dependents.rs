@@ -12,6 +12,7 @@ const LISTED_MAX: usize = 10;
 /// Describes the first few objects, in any database, that `role` owns or has privileges on.
 ///
 /// The descriptors are read in `txn`, which orders the removal of the role before or after each schema change.
+/// `txn` also deletes the key that a schema change guards if it names the role.
 ///
 /// # Errors
 /// Fails if the read fails or a descriptor is corrupt.
@@ -20,6 +21,7 @@ pub fn role_dependents<'a>(
     role: &'a str,
 ) -> BoxFuture<'a, Result<Vec<String>, SystemError>> {
     Box::pin(async move {
+        txn.delete(&keys::role_removal(role)).await?;
         let descriptors = txn.scan::<Descriptor>(keys::descriptors()).await?;
         let mut snapshot = Snapshot::default();
         descriptors.into_iter().for_each(|descriptor| snapshot.insert(descriptor));

@@ -1,7 +1,7 @@
 //! The keys and values of the catalog. They lie in the SQL keyspace under table id 0, which no table has.
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, RequestId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,14 +27,54 @@ pub(crate) fn descriptors() -> KeySpan {
     KeySpan { end: start.prefix_end(), start }
 }
 
-/// Returns the key on which a schema change holds an intent while it scans a table. It never has a value.
-pub(super) fn table_lock(id: Oid) -> Key {
-    key(b'l', &id.0.to_be_bytes())
+/// Returns the key that a schema change locks while it commits. It never has a value.
+pub(super) fn commit_turn() -> Key {
+    key(b'c', &[])
 }
 
-/// Returns the key that exists while the writers of a table must take its lock.
-pub(super) fn table_lock_request(id: Oid) -> Key {
-    key(b'q', &id.0.to_be_bytes())
+/// Returns the key that is deleted when an epoch of a relation's readers or writers ends. It never has a value.
+pub(super) fn epoch(relation: Oid, writes: bool, epoch: u64) -> Key {
+    let mut suffix = [u8::from(writes); 13];
+    suffix[..4].copy_from_slice(&relation.0.to_be_bytes());
+    suffix[5..].copy_from_slice(&epoch.to_be_bytes());
+    key(b'e', &suffix)
+}
+
+/// Returns the key that is deleted when a role is dropped. It never has a value. It is a system key like that of the
+/// roles, so that their changes stay within the system keyspace, which a full disk does not block.
+pub(super) fn role_removal(name: &str) -> Key {
+    flotilla_types::keys::system(&format!("role-removal/{name}"))
+}
+
+/// Returns the key of a table lock, given its encoded `LockId`. It never has a value.
+pub(super) fn lock(id: &[u8]) -> Key {
+    key(b'l', id)
+}
+
+/// Returns a key that belongs to the schema change window with the start `window`.
+fn in_window(window: Timestamp, kind: u8, id: &[u8]) -> Key {
+    key(b'w', &[&window.wall.to_be_bytes()[..], &[kind], id].concat())
+}
+
+/// Returns the keys of all windows before the one that starts at `window`.
+pub(super) fn earlier_windows(window: Timestamp) -> KeySpan {
+    KeySpan { start: key(b'w', &[]), end: key(b'w', &window.wall.to_be_bytes()) }
+}
+
+pub(super) fn lock_request(window: Timestamp, id: RequestId) -> Key {
+    in_window(window, b'q', &id.0)
+}
+
+pub(super) fn lock_requests(window: Timestamp) -> KeySpan {
+    KeySpan::prefix(in_window(window, b'q', &[]))
+}
+
+pub(super) fn acknowledgement(window: Timestamp, node: RequestId) -> Key {
+    in_window(window, b'n', &node.0)
+}
+
+pub(super) fn acknowledgements(window: Timestamp) -> KeySpan {
+    KeySpan::prefix(in_window(window, b'n', &[]))
 }
 
 pub(super) fn id_counter() -> Key {

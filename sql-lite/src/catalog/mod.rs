@@ -1,38 +1,45 @@
 //! Stores and caches descriptors, and keeps the other state that SQL needs outside tables.
 //!
-//! A transaction behaves as if it had read the descriptors that it uses itself, and a schema change is an ordinary
-//! write. So DDL is transactional, and each timestamp has exactly one schema. The cache only saves those reads.
+//! A schema change is an ordinary write, so DDL is transactional, and each timestamp has exactly one schema. A
+//! transaction reads and commits only at timestamps whose schema is compatible with the descriptors that it has used.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `window` | the interval in which schema changes may commit, which is what makes caching safe |
 //! | `cache` | a node's copy of all descriptors |
-//! | `transaction` | one transaction's view, its uncommitted changes, and their commit |
+//! | `transaction` | one transaction's view of the descriptors |
+//! | `locks` | the table locks that make schema changes and the users of a table wait for each other |
+//! | `guards` | the checks that abort a transaction whose descriptors have become invalid all the same |
+//! | `changes` | uncommitted changes: whom they affect, and how they combine with concurrent ones |
+//! | `commit` | the writes that commit them |
 //! | `dependencies` | the conflicts between a new view or expression and a change to what it refers to |
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
 //! | `history` | the successive versions of descriptors, for table watches |
 //! | `dependents` | the objects that refer to a role |
-//! | `table_lock` | the lock that makes writers wait while a schema change scans their table |
 //! | `sequences` | the values of sequences, which are not transactional |
 //! | `lost_ids` | skips the ids that a recovery from a lost quorum may have lost |
 //! | `advisory` | advisory locks |
 
 mod advisory;
 mod cache;
+mod changes;
+mod commit;
 mod dependencies;
 mod dependents;
+mod guards;
 mod history;
 pub(crate) mod keys;
+mod locks;
 mod lost_ids;
 mod sequences;
 mod size;
-mod table_lock;
 mod transaction;
 mod window;
 
-pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks};
+pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks, AdvisorySavepoint};
 pub(crate) use self::cache::Catalog;
 pub use self::dependents::role_dependents;
 pub(crate) use self::history::DescriptorHistory;
+pub(crate) use self::locks::LockMode;
 pub(crate) use self::sequences::{Sequences, advance_sequence, sequence_state};
-pub(crate) use self::transaction::{CatalogSavepoint, TxnCatalog};
+pub(crate) use self::transaction::{CatalogSavepoint, LockScope, TxnCatalog};

@@ -3,15 +3,16 @@
 //! A sequence's counter holds the distance of its last value from the value before `Sequence::first`. An absent counter
 //! is zero, so creating or restarting a sequence writes only its descriptor, and is transactional.
 //!
-//! Each increment costs a round of consensus. A statement that needs many values therefore takes growing blocks, and
-//! gives back the rest at its end. As in PostgreSQL, values increase across sessions unless `CACHE` is above 1.
+//! The counter's leaseholder hands out all values, so as in PostgreSQL they increase across sessions unless `CACHE` is
+//! above 1. It serves most requests from memory (ADR 0057), but each still costs a round trip. A statement that needs
+//! many values therefore takes growing blocks, and gives back the rest at its end.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
-use flotilla_types::{Increment, Key, Write, WriteResult, counter};
+use flotilla_types::{Key, SequenceOp, Write, WriteResult};
 
 use super::Catalog;
 use super::transaction::conflict;
@@ -22,6 +23,8 @@ use crate::schema::{Descriptor, Oid, Sequence};
 /// The factor by which the blocks of one statement grow, and their maximum number of values.
 const BLOCK_GROWTH: i64 = 16;
 const BLOCK_MAX: i64 = 4096;
+/// The number of values that the leaseholder may reserve ahead, and that a leader change can skip, as in PostgreSQL.
+const RESERVED_VALUES: i64 = 32;
 
 /// A session's use of sequences.
 pub(crate) struct Sequences {
@@ -110,7 +113,8 @@ impl Sequences {
         // A large increment leaves no space in the counter for unused values.
         let fits = |size: &i64| size.checked_mul(sequence.increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
         let size = Some(size).filter(fits).unwrap_or(1);
-        let add = Write::Increment(Increment { key: key.clone(), by: size * increment });
+        let ahead = Some(RESERVED_VALUES).filter(fits).unwrap_or(0) * increment;
+        let add = Write::Sequence { key: key.clone(), op: SequenceOp::Advance { by: size * increment, ahead } };
         let WriteResult::Number(end) = self.write(add, deadline).await? else {
             return Err(SqlError::internal("an increment returned no number"));
         };
@@ -157,8 +161,7 @@ impl Sequences {
     }
 
     async fn swap(&self, key: Key, expected: i64, new: i64, deadline: Duration) -> Result<()> {
-        let swap = Write::CompareAndSwap { key, expected: Some(encode(expected)), new: Some(encode(new)) };
-        self.write(swap, deadline).await.map(drop)
+        self.write(Write::Sequence { key, op: SequenceOp::Swap { expected, new } }, deadline).await.map(drop)
     }
 
     pub(crate) async fn set_value(
@@ -233,17 +236,16 @@ pub(crate) async fn advance_sequence(
     let (key, increment, mut has_advanced) = (counter_key(sequence), i128::from(sequence.increment), false);
     let end = i128::from(if increment > 0 { sequence.max } else { sequence.min });
     loop {
-        let expected = router.get(key.clone(), deadline).await?.row.map(|row| row.value);
-        let counter = counter::decode(&key, expected.as_ref()).map_err(SqlError::internal)?;
-        let next = value_of(sequence, counter) + increment;
+        let expected = read_counter(router, sequence, deadline).await?;
+        let next = value_of(sequence, expected) + increment;
         let distances = values.iter().map(|value| (i128::from(*value) - next) * increment.signum());
         let reach = 0..=((end - next) * increment.signum()).div_euclid(2);
         let Some(distance) = distances.filter(|distance| reach.contains(distance)).max() else {
             return Ok(has_advanced);
         };
         let last = next + distance / increment.abs() * increment;
-        let swap = Write::CompareAndSwap { key: key.clone(), expected, new: Some(encode(counter_of(sequence, last)?)) };
-        match router.write(router.request_id()?, swap, deadline).await {
+        let op = SequenceOp::Swap { expected, new: counter_of(sequence, last)? };
+        match router.write(router.request_id()?, Write::Sequence { key: key.clone(), op }, deadline).await {
             // The next read shows whether the counter has moved far enough.
             Ok(_) | Err(KvError::Ambiguous { .. }) => has_advanced = true,
             Err(error) => return Err(error.into()),
@@ -251,11 +253,20 @@ pub(crate) async fn advance_sequence(
     }
 }
 
+/// Reads the counter from its leaseholder's memory. The stored value may include reserved values.
+async fn read_counter(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+    let read = Write::Sequence { key: counter_key(sequence), op: SequenceOp::Advance { by: 0, ahead: 0 } };
+    match router.write(router.request_id()?, read, deadline).await {
+        Ok((WriteResult::Number(counter), _)) => Ok(counter),
+        Ok(_) => Err(SqlError::internal("the read of a counter returned no number")),
+        Err(KvError::Ambiguous { message }) => Err(error!(SYSTEM_ERROR, "could not read a sequence: {message}")),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Reads the `last_value` and `is_called` of a sequence.
 pub(crate) async fn sequence_state(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<(i64, bool)> {
-    let key = counter_key(sequence);
-    let row = router.get(key.clone(), deadline).await?.row;
-    let counter = counter::decode(&key, row.as_ref().map(|row| &row.value)).map_err(SqlError::internal)?;
+    let counter = read_counter(router, sequence, deadline).await?;
     let (last, min, max) = (value_of(sequence, counter), i128::from(sequence.min), i128::from(sequence.max));
     let is_called = counter != 0 && if sequence.increment > 0 { last >= min } else { last <= max };
     let value = if is_called { last } else { last + i128::from(sequence.increment) };

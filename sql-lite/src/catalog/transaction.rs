@@ -1,33 +1,32 @@
 //! The catalog as one transaction sees it.
 //!
-//! There are no descriptor leases. A transaction takes a catalog version from the node's cache, and puts a *guard* on
-//! the descriptor of each relation that it uses. A guard is a key span with a timestamp up to which the span is known
-//! to be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
-//! span since, and fails with a retryable error otherwise. This is like a read refresh, but applies at every isolation
-//! level. Changes to other relations do not affect the transaction.
+//! There are no descriptor leases. A transaction takes a catalog version from the node's cache. For each relation that
+//! it uses, it takes a table lock, which makes incompatible schema changes wait for it (see [`super::locks`]), and adds
+//! a *guard*, which keeps it correct even if it loses that lock. A guard is a key span with a timestamp up to which the
+//! span is known to be unchanged. To read or commit above that timestamp, the transaction must check that no other has
+//! written to the span since, and fails with a retryable error otherwise. Neither normally costs a request.
 //!
-//! The transaction's own descriptor changes stay in memory until the commit. The commit locks the record that holds the
-//! catalog version ([`State`]), checks for conflicts with concurrent schema changes, and writes the descriptors. It
-//! must happen within the *window*: an interval of timestamps that is announced in advance, so that nodes know how long
-//! their caches are valid (see [`window`]). A schema change that scans a table also blocks that table's writers (see
-//! [`table_lock`]).
+//! The transaction's own descriptor changes stay in memory until the commit (see [`commit`]). That must happen within
+//! the *window*: an interval of timestamps that is announced in advance, so that nodes know how long their caches are
+//! valid (see [`window`]).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{KeyWrite, Router};
-use flotilla_system::auth;
-use flotilla_types::{Isolation, KeySpan, Purpose, Timestamp, Wait};
+use flotilla_kv::Router;
+use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
 use parking_lot::Mutex;
 
 use super::cache::{Catalog, Version};
-use super::window::{self, State};
-use super::{dependencies, keys, size, table_lock};
+use super::changes::Changes;
+use super::guards::Guard;
+use super::locks::{Access, LockId, LockMode, TxnLocks};
+use super::{commit, keys, window};
 use crate::codec::storage_span;
 use crate::context::{LaterCatalog, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Snapshot};
+use crate::schema::{Descriptor, Oid, Snapshot};
 
 /// The catalog with a transaction's uncommitted changes. Clones share the state.
 #[derive(Clone)]
@@ -37,6 +36,7 @@ struct Shared {
     catalog: Catalog,
     txn: Transaction,
     as_of: Option<Timestamp>,
+    locks: TxnLocks,
     view: Mutex<View>,
 }
 
@@ -47,53 +47,36 @@ struct View {
     base: Option<Version>,
     /// `None` while there are no changes.
     changes: Option<Changes>,
-    /// The relations whose descriptors are guarded.
-    used: BTreeMap<Oid, Use>,
+    /// The guards of the relations that the transaction has used.
+    used: BTreeSet<Guard>,
     /// The timestamp up to which the guards were last renewed.
     renewed_until: Timestamp,
+    /// Whether a new attempt at the current statement would get the current descriptors.
+    may_restart: bool,
     /// Whether the background task that opens the window has been started.
     has_announced: bool,
-    /// Whether `keep_window_open` has been started, which the first table lock does.
-    has_table_locks: bool,
     /// The time of creation of each role that a statement has named.
     named_roles: BTreeMap<String, Timestamp>,
     /// See [`TxnCatalog::set_awaits_repair`].
     awaits_repair: bool,
 }
 
-/// The transaction's uncommitted schema changes.
-#[derive(Clone)]
-struct Changes {
-    /// All descriptors, with the changes applied.
-    snapshot: Snapshot,
-    /// The descriptors that were added, replaced, removed or passed to `touch`.
-    ids: BTreeSet<Oid>,
-    /// The tables that `lock_table` has locked for a scan.
-    scanned: BTreeSet<Oid>,
-}
-
-/// The descriptor version with which the transaction accessed a relation, and whether it writes to the relation.
-#[derive(Clone, Copy)]
-struct Use {
-    version: u64,
-    writes: bool,
-}
-
 /// The catalog state that a rollback to a savepoint restores.
 #[derive(Clone)]
 pub(crate) struct CatalogSavepoint {
     changes: Option<Changes>,
-    used: BTreeMap<Oid, Use>,
+    used: BTreeSet<Guard>,
 }
 
-fn version_of(snapshot: &Snapshot, id: Oid) -> Option<u64> {
-    snapshot.get(id).map(|descriptor| descriptor.header().version)
-}
+/// Stands for the table locks that a transaction takes from some point on. The default is its start.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LockScope(u64);
 
 impl Catalog {
     /// Returns the catalog for a new transaction. `as_of` is its `AS OF SYSTEM TIME` timestamp, if any.
     pub(crate) fn attach(&self, txn: Transaction, as_of: Option<Timestamp>) -> TxnCatalog {
-        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, view: Mutex::default() }))
+        let locks = TxnLocks::new(self.clone(), txn.clone());
+        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, locks, view: Mutex::default() }))
     }
 }
 
@@ -104,16 +87,9 @@ impl View {
 
     /// Returns the spans that are guarded because relations were used or scanned.
     fn guarded_spans(&self) -> BTreeSet<KeySpan> {
-        let committed = self.committed();
-        let scanned = self.changes.iter().flat_map(|changes| &changes.scanned).filter_map(|id| committed.table(*id));
-        let rows = scanned.map(|table| storage_span(table.header.id, table.primary_index().storage));
-        rows.chain(self.used.iter().flat_map(|(id, used)| spans_of_use(*id, used.writes))).collect()
+        let rows = self.changes.iter().flat_map(|changes| changes.scanned.values().cloned());
+        rows.chain(self.used.iter().map(|guard| guard.span())).collect()
     }
-}
-
-/// Returns the spans to guard when a relation is used: its descriptor, and for a writer also its table lock key.
-fn spans_of_use(id: Oid, writes: bool) -> impl Iterator<Item = KeySpan> {
-    [keys::descriptor(id)].into_iter().chain(writes.then(|| keys::table_lock(id))).map(KeySpan::point)
 }
 
 impl TxnCatalog {
@@ -129,16 +105,20 @@ impl TxnCatalog {
         self.0.txn.router()
     }
 
+    fn is_read_committed(&self) -> bool {
+        self.0.txn.isolation() == Isolation::ReadCommitted && self.0.as_of.is_none()
+    }
+
     /// Starts a statement. The first statement fixes the transaction's catalog version. Under READ COMMITTED, each
-    /// statement takes the current version instead, until the transaction makes a schema change of its own.
+    /// statement takes the current version instead, with the transaction's own changes.
     pub(crate) async fn begin_statement(&self) -> Result<()> {
-        let Shared { catalog, txn, as_of, view } = &*self.0;
-        let follows_changes = txn.isolation() == Isolation::ReadCommitted && as_of.is_none();
-        let keeps_version = {
-            let view = view.lock();
-            view.base.is_some() && (!follows_changes || view.changes.is_some())
+        let Shared { catalog, txn, as_of, view, .. } = &*self.0;
+        let takes_version = {
+            let mut view = view.lock();
+            view.may_restart = view.base.is_none() || self.is_read_committed();
+            view.may_restart
         };
-        if keeps_version {
+        if !takes_version {
             txn.begin_statement().await?;
             return self.renew_guards().await;
         }
@@ -151,12 +131,18 @@ impl TxnCatalog {
         if txn.read_timestamp().await < Some(version.valid_from) {
             Box::pin(txn.forward_to(version.valid_from)).await?;
         }
-        view.lock().base = Some(version);
+        {
+            let mut view = view.lock();
+            if let Some(changes) = view.changes.as_mut().filter(|changes| changes.base.number != version.number) {
+                *changes = changes.rebased(version.clone())?;
+            }
+            view.base = Some(version);
+        }
         self.renew_guards().await
     }
 
-    /// Advances the guards' timestamps for the relations that the node's cache shows to be unchanged. This saves a long
-    /// transaction the KV requests that would check those guards.
+    /// Advances the timestamps of the guards that the node's cache shows to be valid. This saves a long transaction the
+    /// KV requests that would check those guards.
     async fn renew_guards(&self) -> Result<()> {
         if self.0.view.lock().used.is_empty() {
             return Ok(());
@@ -170,17 +156,10 @@ impl TxnCatalog {
             view.renewed_until = latest.valid_until;
             view.used.clone()
         };
-        for (id, used) in used {
-            if version_of(&latest.snapshot, id) == Some(used.version) {
-                self.guard(id, used.writes, latest.valid_until).await?;
+        for guard in used {
+            if guard.holds_in(&latest.snapshot) {
+                self.0.txn.guard(guard.span(), latest.valid_until).await?;
             }
-        }
-        Ok(())
-    }
-
-    async fn guard(&self, id: Oid, writes: bool, valid_until: Timestamp) -> Result<()> {
-        for span in spans_of_use(id, writes) {
-            self.0.txn.guard(span, valid_until).await?;
         }
         Ok(())
     }
@@ -218,55 +197,171 @@ impl TxnCatalog {
         self.0.view.lock().awaits_repair
     }
 
-    /// Declares that the transaction reads or writes the data of a relation. The transaction then fails with a
-    /// retryable error if the descriptor changes before it commits. Only the first write to a relation can send KV
-    /// requests here: if a window was open or announced, or the catalog version's `valid_until` has passed.
+    /// Returns the committed descriptor on which the transaction works, unless it reads the past and needs no locks.
+    fn lockable(&self, id: Oid) -> Option<Descriptor> {
+        self.0.view.lock().base.as_ref().filter(|_| self.0.as_of.is_none())?.snapshot.get(id).cloned()
+    }
+
+    /// Declares that the transaction reads or writes the data of a relation. See [`Self::use_in_mode`].
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
-        let (used, valid_until, may_change) = {
-            let view = self.0.view.lock();
-            let Some(base) = view.base.as_ref().filter(|_| self.0.as_of.is_none()) else { return Ok(()) };
-            let Some(version) = version_of(&base.snapshot, id) else { return Ok(()) };
-            if writes && view.awaits_repair {
+        self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }).await
+    }
+
+    /// Locks and guards a relation whose rows the transaction reads, locks or writes. `mode` is at most `RowExclusive`.
+    ///
+    /// This sends requests only around the time of a schema change, and waits if that concerns the relation. If the
+    /// change has made the statement's plan outdated, the error is a retryable one.
+    pub(crate) async fn use_in_mode(&self, id: Oid, mode: LockMode) -> Result<()> {
+        let Shared { catalog, txn, locks, view, .. } = &*self.0;
+        let Some(descriptor) = self.lockable(id) else { return Ok(()) };
+        let (header, writes) = (descriptor.header(), mode == LockMode::RowExclusive);
+        let guard = Guard::new(header, writes);
+        let may_restart = {
+            let view = view.lock();
+            if mode != LockMode::AccessShare && view.awaits_repair {
                 return Err(repair_is_unfinished());
             }
-            match view.used.get(&id) {
-                Some(earlier) if earlier.version != version => return Err(conflict(base.snapshot.get(id))),
-                Some(earlier) if earlier.writes || !writes => return Ok(()),
-                _ => (Use { version, writes }, base.valid_until, base.may_change),
+            if mode != LockMode::RowShare && view.used.contains(&guard) {
+                return Ok(());
             }
+            view.may_restart
         };
-        self.guard(id, writes, valid_until).await?;
-        self.0.view.lock().used.insert(id, used);
-        if writes && (may_change || valid_until < window::now(self.router())?) {
-            // Wait for any schema change that holds the table lock. Otherwise the guard on the lock's key would restart
-            // this transaction repeatedly until that schema change ends.
-            Box::pin(table_lock::share_if_requested(&self.0.txn, id)).await?;
+        locks.reserve_memory()?;
+        // A transaction that keeps its descriptors may still write with them later.
+        let epoch = (writes || !self.is_read_committed()).then_some(LockId::Writers(id, header.epochs.writers));
+        let needed = mode.locks(id).chain(epoch.map(|epoch| (epoch, Access::Shared)));
+        let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
+            && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
+        let latest =
+            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.cached() };
+        let latest = latest.filter(|latest| latest.number >= header.version);
+        let is_outdated = latest.as_ref().is_some_and(|latest| {
+            !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
+        });
+        if is_outdated && may_restart {
+            return Err(descriptor.conflict());
         }
-        self.renew_guards().await
+        if has_waited && self.is_read_committed() {
+            // As in PostgreSQL, the statement sees what the former holder of the lock has written.
+            Box::pin(txn.forward_to(window::now(self.router())?)).await?;
+        }
+        let renewed = latest.filter(|latest| guard.holds_in(&latest.snapshot)).map(|latest| latest.valid_until);
+        self.add_guard(guard, renewed.unwrap_or_default()).await
+    }
+
+    /// Guards a relation without locking it. This is for jobs, which repeat their steps instead of delaying users.
+    pub(crate) async fn guard_relation(&self, id: Oid, writes: bool) -> Result<()> {
+        let Some(descriptor) = self.lockable(id) else { return Ok(()) };
+        self.add_guard(Guard::new(descriptor.header(), writes), Timestamp::ZERO).await
+    }
+
+    /// Adds a guard that is valid for as long as the transaction's catalog version, and at least up to `valid_until`.
+    async fn add_guard(&self, guard: Guard, valid_until: Timestamp) -> Result<()> {
+        let of_base = self.0.view.lock().base.as_ref().map(|base| base.valid_until).unwrap_or_default();
+        self.0.txn.guard(guard.span(), valid_until.max(of_base)).await?;
+        self.0.view.lock().used.insert(guard);
+        Ok(())
+    }
+
+    /// Waits for the schema changes that hold or await an exclusive lock on the relations of a statement that has
+    /// failed to bind with `error`. Keeps no lock. Returns a retryable error instead if a relation has changed, because
+    /// the statement may have been written for its new columns.
+    pub(crate) async fn confirm_bind_error(&self, error: SqlError) -> SqlError {
+        self.wait_for_changes(&error.relations).await.err().unwrap_or(error)
+    }
+
+    async fn wait_for_changes(&self, relations: &[u32]) -> Result<()> {
+        let Shared { catalog, txn, locks, .. } = &*self.0;
+        let descriptors: Vec<_> = relations.iter().filter_map(|id| self.lockable(Oid(*id))).collect();
+        if descriptors.is_empty() || !self.may_restart() {
+            return Ok(());
+        }
+        let needed = descriptors.iter().flat_map(|it| LockMode::AccessShare.locks(it.header().id)).collect();
+        // The user may have no privilege on the relations.
+        let scope = locks.begin_scope();
+        let acquired = locks.acquire(needed, txn.limits().lock_timeout).await;
+        locks.release_scope(scope, false);
+        acquired?;
+        let current = catalog.current(txn.deadline()).await?;
+        descriptors.iter().find(|it| has_changed(it, &current)).map_or(Ok(()), |changed| Err(changed.conflict()))
+    }
+
+    fn may_restart(&self) -> bool {
+        self.0.view.lock().may_restart
+    }
+
+    /// Locks a relation until the transaction ends. Fails with SQLSTATE 55P03 after waiting for `timeout`, and with a
+    /// retryable error if the relation has changed since the transaction took its descriptors.
+    pub(crate) async fn lock_relation(&self, id: Oid, mode: LockMode, timeout: Option<Duration>) -> Result<()> {
+        let Shared { catalog, txn, locks, view, .. } = &*self.0;
+        let Some(descriptor) = self.lockable(id) else { return Ok(()) };
+        locks.reserve_memory()?;
+        locks.acquire(mode.locks(id).collect(), timeout).await?;
+        let current = catalog.current(txn.deadline()).await?;
+        let is_redefined = current.get(id).is_none_or(|it| it.header().epochs != descriptor.header().epochs);
+        if is_redefined || (self.may_restart() && has_changed(&descriptor, &current)) {
+            return Err(descriptor.conflict());
+        }
+        // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
+        let has_read = !view.lock().used.is_empty();
+        if self.is_read_committed() || !has_read { txn.forward_to(window::now(self.router())?).await } else { Ok(()) }
+    }
+
+    /// Waits for the transactions that may write to a table with an earlier descriptor than this transaction's. Writers
+    /// with later ones are not affected. The caller can then raise `Epochs::writers_min` without aborting anyone.
+    pub(crate) async fn wait_for_earlier_writers(&self, id: Oid) -> Result<()> {
+        let Some(epochs) = self.lockable(id).map(|descriptor| descriptor.header().epochs) else { return Ok(()) };
+        let needed = (epochs.writers_min..epochs.writers).map(|epoch| (LockId::Writers(id, epoch), Access::Exclusive));
+        self.0.locks.acquire(needed.collect(), self.0.txn.limits().lock_timeout).await.map(drop)
+    }
+
+    /// Waits for the transactions that are giving a role an object or a privilege, and makes later ones wait.
+    pub(crate) async fn lock_role(&self, name: &str) -> Result<()> {
+        let needed = BTreeMap::from([(LockId::Role(name.to_owned()), Access::Exclusive)]);
+        self.0.locks.acquire(needed, self.0.txn.limits().lock_timeout).await.map(drop)
+    }
+
+    /// Takes the locks that the changes since the last call need. Fails with a retryable error if the changes conflict
+    /// with one that has committed meanwhile. Without this, the commit aborts the users that the changes affect.
+    pub(crate) async fn lock_changes(&self) -> Result<()> {
+        let Shared { catalog, txn, locks, view, .. } = &*self.0;
+        let needed = view.lock().changes.as_mut().map(Changes::take_needed_locks).unwrap_or_default();
+        if needed.is_empty() {
+            return Ok(());
+        }
+        locks.acquire(needed, txn.limits().lock_timeout).await?;
+        let current = catalog.current_version(txn.deadline()).await?;
+        let changes = view.lock().changes.as_ref().filter(|it| it.base.number != current.number).cloned();
+        changes.map_or(Ok(()), |changes| changes.rebased(current).map(drop))
     }
 
     /// Adds or replaces a descriptor. The change is kept in memory until the commit.
     pub(crate) fn put(&self, descriptor: Descriptor) {
-        self.change(descriptor.header().id, |snapshot| snapshot.insert(descriptor));
+        self.change(descriptor.header().id, |changes| changes.snapshot.insert(descriptor));
     }
 
     pub(crate) fn remove(&self, id: Oid) {
-        self.change(id, |snapshot| snapshot.remove(id));
+        self.change(id, |changes| changes.snapshot.remove(id));
     }
 
-    /// Gives an unchanged descriptor a new version, so that this transaction conflicts with concurrent changes to it
-    /// and with the transactions that use it.
+    /// Counts the definition of an object as changed, so that this transaction conflicts with other changes to it.
     pub(crate) fn touch(&self, id: Oid) {
-        self.change(id, |_| {});
+        self.change(id, |changes| changes.touched.extend([id]));
     }
 
-    fn change(&self, id: Oid, change: impl FnOnce(&mut Snapshot)) {
+    /// Returns whether the transaction has changed or touched a descriptor.
+    pub(crate) fn has_changed(&self, id: Oid) -> bool {
+        self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.ids.contains(&id))
+    }
+
+    fn change(&self, id: Oid, change: impl FnOnce(&mut Changes)) {
         let mut view = self.0.view.lock();
-        let snapshot = view.committed();
-        let changes = view.changes.get_or_insert(Changes { snapshot, ids: BTreeSet::new(), scanned: BTreeSet::new() });
+        let View { base, changes, has_announced, .. } = &mut *view;
+        let changes = changes.get_or_insert_with(|| Changes::new(base.clone().expect("a statement has begun")));
         changes.ids.insert(id);
-        change(&mut changes.snapshot);
-        if !std::mem::replace(&mut view.has_announced, true) {
+        changes.unlocked.insert(id);
+        change(changes);
+        if !std::mem::replace(has_announced, true) {
             // A new window starts only after a delay, so announce it now to shorten the wait at the commit. Errors can
             // be ignored, because the commit calls `window::open` again.
             let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
@@ -277,31 +372,23 @@ impl TxnCatalog {
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
     /// committed writes. A schema change calls this before it scans the table.
     ///
-    /// Not every writer takes the lock, so the table's rows are also guarded: at every isolation level, the commit
+    /// A writer may have lost its lock, so the table's rows are also guarded: at every isolation level, the commit
     /// fails with a retryable error if another transaction has written a row since this call.
-    pub(crate) async fn lock_table(&self, id: Oid) -> Result<()> {
+    pub(crate) async fn lock_for_scan(&self, id: Oid) -> Result<()> {
         let txn = &self.0.txn;
-        let Some(table) = self.0.view.lock().committed().table(id).cloned() else { return Ok(()) };
-        if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
+        let Some(Descriptor::Table(table)) = self.lockable(id) else { return Ok(()) };
+        if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains_key(&id)) {
             // The lock is already held. Keep the guard's timestamp: advancing it would hide writes that the first scan
             // did not see.
             return txn.forward_to(window::now(self.router())?).await;
         }
-        // Writers check for a lock request once a window is announced. Store the request first, so that writers that
-        // start while we wait for the window take the shared lock, and can commit instead of restarting.
-        table_lock::request(txn, id).await?;
-        window::open(self.router(), txn.deadline()).await?;
-        if !std::mem::replace(&mut self.0.view.lock().has_table_locks, true) {
-            self.router().tasks().spawn(Box::pin(keep_window_open(self.router().clone(), Arc::downgrade(&self.0))));
-        }
-        self.touch(id);
-        table_lock::acquire(txn, id).await?;
+        self.lock_relation(id, LockMode::ShareRowExclusive, txn.limits().lock_timeout).await?;
         let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
-        self.0.view.lock().changes.iter_mut().for_each(|changes| changes.scanned.extend([id]));
+        self.change(id, |changes| changes.scanned.extend([(id, storage_span(id, storage))]));
         // If this transaction has truncated or rewritten the table, it scans new storage, to which no other can write.
         if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
-            table_lock::wait_for_intents(txn, storage_span(id, storage)).await?;
+            wait_for_intents(txn, storage_span(id, storage)).await?;
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
         }
         Ok(())
@@ -310,9 +397,8 @@ impl TxnCatalog {
     /// Returns each changed descriptor as it was before the transaction and as it is now.
     pub(crate) fn changes(&self) -> Vec<(Option<Descriptor>, Option<Descriptor>)> {
         let view = self.0.view.lock();
-        let Some(Changes { snapshot, ids, .. }) = &view.changes else { return Vec::new() };
-        let before = view.committed();
-        let pairs = ids.iter().map(|id| (before.get(*id).cloned(), snapshot.get(*id).cloned()));
+        let Some(Changes { base, snapshot, ids, .. }) = &view.changes else { return Vec::new() };
+        let pairs = ids.iter().map(|id| (base.snapshot.get(*id).cloned(), snapshot.get(*id).cloned()));
         pairs.filter(|(before, after)| before.is_some() || after.is_some()).collect()
     }
 
@@ -338,7 +424,7 @@ impl TxnCatalog {
     pub(crate) fn savepoint_bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 48;
         let view = self.0.view.lock();
-        let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + changes.scanned.len());
+        let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + 2 * changes.scanned.len());
         (view.used.len() + changed) * ENTRY_BYTES
     }
 
@@ -347,7 +433,7 @@ impl TxnCatalog {
         CatalogSavepoint { changes: view.changes.clone(), used: view.used.clone() }
     }
 
-    /// Undoes the changes since `savepoint`.
+    /// Undoes the changes since `savepoint`, and keeps the table locks.
     ///
     /// Under READ COMMITTED, this also removes guards added since the savepoint, because that level never validates the
     /// reads of earlier statements. The other levels keep them: the client may act on rows that it read after the
@@ -357,15 +443,13 @@ impl TxnCatalog {
             let mut view = self.0.view.lock();
             let guarded = view.guarded_spans();
             view.changes.clone_from(&savepoint.changes);
-            if self.0.txn.isolation() != Isolation::ReadCommitted {
+            if !self.is_read_committed() {
                 return Ok(());
             }
-            // With uncommitted schema changes, the transaction stays on its catalog version, so retrying a statement
-            // that used an outdated descriptor cannot succeed. Keep the descriptor guards: `undo_statement` checks
-            // them, and then does not retry the statement.
-            if view.changes.is_none() {
-                view.used.clone_from(&savepoint.used);
+            if let Some(changes) = &savepoint.changes {
+                view.base = Some(changes.base.clone());
             }
+            view.used.clone_from(&savepoint.used);
             &guarded - &view.guarded_spans()
         };
         for span in &unneeded {
@@ -374,152 +458,64 @@ impl TxnCatalog {
         Ok(())
     }
 
-    /// Writes the changes, if any, and commits the KV transaction. Fails with a retryable error if they conflict with a
-    /// concurrent schema change. Every transaction commits through this.
+    pub(crate) fn begin_lock_scope(&self) -> LockScope {
+        LockScope(self.0.locks.begin_scope())
+    }
+
+    /// Releases the table locks of `scope` after [`Self::rollback_to`], except those whose guards that has kept.
+    pub(crate) fn release_lock_scope(&self, scope: LockScope) {
+        self.0.locks.release_scope(scope.0, !self.is_read_committed());
+    }
+
+    /// Writes the changes, if any, commits the KV transaction, and releases the table locks. Fails with a retryable
+    /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
         let changes = {
             let view = self.0.view.lock();
-            view.changes.clone().zip(view.base.clone())
+            view.changes.clone().map(|changes| Box::new((changes, view.named_roles.clone())))
         };
-        if let Some((changes, base)) = changes {
-            Box::pin(self.write_changes(&changes, &base)).await?;
+        if let Some(changes) = changes {
+            Box::pin(self.set_purpose_of_changes()).await?;
+            Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes.0, &changes.1)).await?;
         }
-        self.0.txn.commit().await
+        let result = self.0.txn.commit().await;
+        self.0.locks.release_all();
+        result
     }
 
-    async fn write_changes(&self, changes: &Changes, base: &Version) -> Result<()> {
-        let txn = &self.0.txn;
-        self.set_purpose_of_changes().await?;
-        window::open(self.router(), txn.deadline()).await?;
-        // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
-        txn.begin_statement().await?;
-        let now = window::now(self.router())?;
-        txn.forward_to(now).await?;
-        let state = State::lock(txn).await?;
-        let read = txn.read_timestamp().await.unwrap_or(now);
-        if read < state.start() {
-            // The window that was opened above has ended, and the next one has not started yet.
-            return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
-        }
-        txn.set_commit_deadline(state.end()).await?;
-        let mut latest = base.snapshot.clone();
-        if state.version != base.number {
-            latest = self.0.catalog.snapshot(state.version, read, txn.deadline()).await?;
-            check_conflicts(changes, &base.snapshot, latest.clone())?;
-        }
-        let memory_bytes = self.0.catalog.memory().budget.limit();
-        size::check_growth(&latest, &changes.snapshot, &changes.ids, memory_bytes, txn.is_privileged())?;
-        let named_roles = self.0.view.lock().named_roles.clone();
-        check_roles(txn, changes, &base.snapshot, &named_roles).await?;
-        let mut next = state.extended(now);
-        next.version += 1;
-        let mut ids = changes.ids.clone();
-        if state.version == 0 {
-            // The initial descriptors exist only in memory until the cluster's first schema change stores them.
-            ids.extend(Snapshot::initial().descriptors().map(|descriptor| descriptor.header().id));
-        }
-        let mut writes = vec![next.to_write()?];
-        for id in ids {
-            let mut descriptor = changes.snapshot.get(id).cloned();
-            if let Some(descriptor) = descriptor.as_mut().filter(|_| changes.ids.contains(&id)) {
-                descriptor.header_mut().version = next.version;
-            }
-            let value = descriptor.as_ref().map(keys::encode).transpose()?;
-            writes.push(KeyWrite { key: keys::descriptor(id), value, must_be_absent: false });
-            writes.extend(base.snapshot.table(id).map(|_| table_lock::withdraw_request(id)));
-        }
-        txn.write_many(writes).await.map(drop)
+    /// Rolls back the KV transaction, and releases the table locks.
+    pub(crate) async fn rollback(&self) {
+        self.0.txn.rollback().await;
+        self.0.locks.release_all();
     }
 }
 
-/// Checks that each new owner or grantee in `changes` still exists at the commit. Descriptors refer to roles by name,
-/// so a role created later with a dropped role's name would otherwise inherit its privileges. In the opposite order of
-/// commits, dropping the role fails, because it reads the descriptors (see [`super::role_dependents`]).
-async fn check_roles(
-    txn: &Transaction,
-    changes: &Changes,
-    base: &Snapshot,
-    named_roles: &BTreeMap<String, Timestamp>,
-) -> Result<()> {
-    let roles_of = |snapshot: &Snapshot, id| -> BTreeSet<String> {
-        let header = snapshot.get(id).map(Descriptor::header);
-        header.into_iter().flat_map(|header| header.grants.keys().chain([&header.owner])).cloned().collect()
-    };
-    let added = changes.ids.iter().flat_map(|id| &roles_of(&changes.snapshot, *id) - &roles_of(base, *id));
-    let added: Vec<_> = added.filter(|name| name != PUBLIC_ROLE && !auth::is_builtin(name)).collect();
-    if added.is_empty() {
-        return Ok(());
-    }
-    let record = txn.get_many(vec![auth::catalog_key()], None, Wait::Block).await?.pop().flatten();
-    txn.guard(KeySpan::point(auth::catalog_key()), txn.read_timestamp().await.unwrap_or_default()).await?;
-    let current = auth::decode_catalog(record.as_deref())?;
-    let exists = |name: &String| {
-        current.roles().get(name).is_some_and(|role| named_roles.get(name).is_none_or(|at| *at == role.created))
-    };
-    match added.iter().find(|name| !exists(name)) {
-        Some(name) => Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped")),
-        None => Ok(()),
-    }
+/// Returns whether `old` has been changed or dropped in `current`.
+fn has_changed(old: &Descriptor, current: &Snapshot) -> bool {
+    current.get(old.header().id).is_none_or(|new| new.header().version != old.header().version)
 }
 
-/// Returns whether a change makes a descriptor larger, apart from the digits of the numbers that `TRUNCATE` replaces.
+/// Waits for the transactions that have written to `rows` and no longer have their table lock. Their intents would fail
+/// the guard on the rows.
+async fn wait_for_intents(txn: &Transaction, mut rows: KeySpan) -> Result<()> {
+    while let Some(key) = txn.find_intent(rows.clone()).await? {
+        rows.start = KeySpan::point(key.clone()).end;
+        txn.get_many(vec![key], Some(Strength::Shared), Wait::Block).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether a change makes a descriptor larger, apart from the digits of the numbers that `TRUNCATE` or the end
+/// of an epoch replaces.
 fn grows(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Result<bool> {
     /// The most digits that a storage id and the first value of a sequence can have together.
     const DIGITS_MAX: usize = 32;
     let Some((before, after)) = before.zip(after) else { return Ok(after.is_some()) };
     let old_storage = before.storage();
-    let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count();
+    let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count()
+        + usize::from(before.header().epochs.writers_min != after.header().epochs.writers_min);
     Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + replaced * DIGITS_MAX)
-}
-
-/// Extends the window periodically until the transaction ends, so that writers keep checking for its table locks.
-async fn keep_window_open(router: Router, owner: Weak<Shared>) {
-    loop {
-        router.clock().sleep(window::LENGTH / 5).await;
-        let Some(txn) = owner.upgrade().map(|shared| shared.txn.clone()) else { return };
-        if txn.read_timestamp().await.is_none() {
-            return;
-        }
-        drop(txn);
-        // If the window closes, writers ignore the table locks, and the transaction may have to restart.
-        let _ = window::open(&router, router.clock().mono() + window::LENGTH).await;
-    }
-}
-
-/// Checks that `changes`, which were made to `base`, can also be applied to `latest`: no changed descriptor has a newer
-/// version, no name is taken twice, and no object is left without its parent or a relation that it depends on.
-fn check_conflicts(changes: &Changes, base: &Snapshot, mut latest: Snapshot) -> Result<()> {
-    dependencies::check(changes.ids.iter().filter_map(|id| changes.snapshot.get(*id)), base, &latest)?;
-    let newer = latest.descriptors().filter(|it| version_of(base, it.header().id) != Some(it.header().version));
-    dependencies::check(newer, base, &changes.snapshot)?;
-    for id in &changes.ids {
-        if version_of(base, *id) != version_of(&latest, *id) {
-            return Err(conflict(base.get(*id)));
-        }
-        latest.remove(*id);
-    }
-    for descriptor in changes.ids.iter().filter_map(|id| changes.snapshot.get(*id)) {
-        let header = descriptor.header();
-        let mut names = vec![&header.name];
-        if let Descriptor::Table(table) = descriptor {
-            names.extend(table.visible_indexes().map(|index| &index.name));
-        }
-        if names.iter().any(|name| latest.lookup(header.parent, name).is_some()) {
-            return Err(conflict(Some(descriptor)));
-        }
-        latest.insert(descriptor.clone());
-    }
-    for id in &changes.ids {
-        let is_consistent = match latest.get(*id).map(|descriptor| descriptor.header().parent) {
-            Some(parent) => parent == Oid::NONE || latest.get(parent).is_some(),
-            None => latest.children(*id).next().is_none(),
-        };
-        if !is_consistent {
-            return Err(conflict(changes.snapshot.get(*id).or(base.get(*id))));
-        }
-    }
-    Ok(())
 }
 
 fn repair_is_unfinished() -> SqlError {

@@ -20,13 +20,13 @@
 //! Outside the window, transactions use their node's cached descriptors. Within it, each transaction reads the record
 //! again, and checks before it commits that the descriptors it has used are unchanged.
 //!
-//! A schema change waits for no other node, so a failed node cannot delay it. If no window is open, it waits for the
-//! lead time, which is one second by default. The rules compare only MVCC timestamps, so clock skew cannot break them.
+//! If no window is open, a schema change waits for the lead time, which is one second by default. The rules compare
+//! only MVCC timestamps, so neither clock skew nor a failed node can break them.
 
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions};
-use flotilla_types::{Priority, Purpose, Strength, Timestamp, Wait};
+use flotilla_types::{Purpose, Strength, Timestamp, Wait};
 use serde::{Deserialize, Serialize};
 
 use super::keys;
@@ -101,8 +101,9 @@ impl State {
 }
 
 /// Announces or extends the window if necessary, and waits until this node's clock is within it. At least
-/// [`REMAINING_MIN`] of the window is then left. `deadline` is on the monotonic clock, and limits the KV requests.
-pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
+/// [`REMAINING_MIN`] of the window is then left. Returns its start. `deadline` is on the monotonic clock, and limits
+/// the KV requests.
+pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestamp> {
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
     let mut announcement_timeout = ANNOUNCEMENT_TIMEOUT;
     loop {
@@ -111,7 +112,7 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
         let now = now(router)?;
         if state.end() >= now.plus(REMAINING_MIN) {
             if now >= state.start() {
-                return Ok(());
+                return Ok(state.start());
             }
             router.clock().sleep(state.start().since(now).max(Duration::from_millis(1))).await;
             continue;
@@ -141,9 +142,13 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<()> {
 async fn announce(router: &Router, timeout: Duration, deadline: Duration) -> Result<()> {
     // The window may be for a change that drops something. Its record does not grow.
     let router = &router.for_purpose(Purpose::FreeSpace);
-    let txn = Transaction::begin(router, TxnOptions { priority: Priority::High, ..TxnOptions::default() })?;
+    let txn = Transaction::begin(router, TxnOptions::default())?;
     txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
     let state = State::lock(&txn).await?;
+    if state.end() >= now(router)?.plus(REMAINING_MIN) {
+        // A concurrent schema change has done it.
+        return Ok(());
+    }
     let commit_by = now(router)?.plus(timeout);
     let (new, commit_deadline) = if commit_by <= state.end() {
         (state.extended(commit_by), state.end())
@@ -154,7 +159,12 @@ async fn announce(router: &Router, timeout: Duration, deadline: Duration) -> Res
     };
     txn.set_commit_deadline(commit_deadline).await?;
     txn.write_many(vec![new.to_write()?]).await?;
-    txn.commit().await.map(drop)
+    txn.commit().await?;
+    if new.start != state.start {
+        // These are the records of table locks. After a failure, the next announcement deletes them.
+        let _ = router.delete_range(router.request_id()?, keys::earlier_windows(new.start()), 0, deadline).await;
+    }
+    Ok(())
 }
 
 pub(super) fn now(router: &Router) -> Result<Timestamp> {

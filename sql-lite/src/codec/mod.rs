@@ -15,7 +15,7 @@ mod value;
 pub(crate) use self::key::check_key_type;
 pub use self::row::data_span;
 pub(crate) use self::row::{
-    IndexCodec, RowDecoder, display_key, last_column_id, load_fence, relation_of, relation_span, storage_of,
+    IndexCodec, RowDecoder, display_key, existence, last_column_id, load_fence, relation_of, relation_span, storage_of,
     storage_span,
 };
 use crate::error::{SqlError, error};

@@ -18,6 +18,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use flotilla_kv::Projection;
 use flotilla_types::{Key, KeySpan, keys};
 use smallvec::SmallVec;
 
@@ -283,7 +284,43 @@ struct FieldDecoder {
     outputs: Outputs,
 }
 
+/// Returns the projection of a read that uses only the keys of entries, and the primary keys that they refer to.
+pub(crate) fn existence() -> Projection {
+    Projection { description: Bytes::new(), is_same: has_same_columns }
+}
+
+/// Returns whether the values of two entries have the same primary key, and the same bytes in some columns. `wanted`
+/// has the format of a value's columns. Its fields stand for those that a value lacks.
+fn has_same_columns(wanted: &[u8], old: &[u8], new: &[u8]) -> bool {
+    fn project<'a>(wanted: &'a [u8], value: &'a [u8]) -> Result<Vec<&'a [u8]>> {
+        let (primary_key, mut columns) = split_value(value)?;
+        let (mut wanted, mut fields, mut current) = (ValueReader(wanted), vec![primary_key], None);
+        while !wanted.is_empty() {
+            let (wanted_id, missing) = (wanted.varint()?, wanted.field()?);
+            while current.is_none_or(|(id, _)| id < wanted_id) && !columns.is_empty() {
+                current = Some((columns.varint()?, columns.field()?));
+            }
+            fields.push(match current {
+                Some((id, contents)) if id == wanted_id => contents,
+                _ => missing,
+            });
+        }
+        Ok(fields)
+    }
+    matches!((project(wanted, old), project(wanted, new)), (Ok(old), Ok(new)) if old == new)
+}
+
 impl RowDecoder {
+    /// Returns the part of an entry that [`Self::decode`] depends on.
+    pub(crate) fn projection(&self) -> Result<Projection> {
+        let mut wanted = Vec::new();
+        for field in &self.fields {
+            value::write_varint(field.id, &mut wanted);
+            value::write_field(&field.missing, &mut wanted)?;
+        }
+        Ok(Projection { description: wanted.into(), is_same: has_same_columns })
+    }
+
     /// Calls `set(i, value)` once for each `i`, with the value of the column `positions[i]`.
     pub(crate) fn decode(&self, key: &Key, value: &[u8], mut set: impl FnMut(usize, Datum)) -> Result<()> {
         let mut emit = |outputs: &[usize], datum: Datum| {

@@ -401,6 +401,17 @@ impl Reservation {
         self.grow(bytes - self.used)
     }
 
+    /// Returns the amount that is accounted for, in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.used
+    }
+
+    /// Charges the memory to `budget` instead. Fails like [`Self::grow`].
+    pub(crate) fn move_to(&mut self, budget: &MemoryBudget) -> Result<()> {
+        *self = budget.reserve_bytes(self.used)?;
+        Ok(())
+    }
+
     /// Returns all memory to the budget.
     pub(crate) fn clear(&mut self) {
         if self.taken > 0 {

@@ -2,6 +2,7 @@
 
 mod environment;
 mod large_values;
+mod locks;
 mod memory;
 mod privileges;
 mod settings;
@@ -11,11 +12,12 @@ mod work;
 use std::task::Poll;
 
 pub(crate) use self::environment::{Environment, SessionState, SessionTable};
+pub(crate) use self::locks::{InOrder, KeyLock};
 pub(crate) use self::memory::{JobMemory, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
 pub use self::privileges::Login;
 pub(crate) use self::privileges::{LaterCatalog, Subject};
 pub(crate) use self::settings::*;
-pub(crate) use self::transaction::{TimeLimits, Transaction, statement_timeout};
+pub(crate) use self::transaction::{TimeLimits, Transaction, lock_timed_out, statement_timeout};
 pub use self::work::ReleaseThread;
 pub(crate) use self::work::{Scheduler, TIME_SLICE, Turns, WorkMeter};
 

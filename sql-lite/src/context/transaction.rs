@@ -4,25 +4,35 @@
 //! a check of the guards after every read.
 
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{
-    GetManyRequest, KeyWrite, KvError, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions,
+    GetManyRequest, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn,
+    TxnOptions, WaitHandle,
 };
-use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Strength, Timestamp, Wait};
+use flotilla_types::budget::Consumer;
+use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Row, Strength, Timestamp, Wait};
+use futures::future::{Either, join_all, select};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
-use super::MemoryBudget;
-use crate::error::{Result, SqlError, error};
+use super::{KeyLock, MemoryBudget, Reservation};
+use crate::error::{Result, SqlError, SqlState, error};
 
 /// Time after which a request to an unavailable range fails. A wait for a lock is repeated instead.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A range gives up on a request up to 250 ms before its deadline, so that it can still report that the request had no
+/// effect. This is the time before a deadline in which a failure is taken for that.
+const EARLY_TIMEOUT_MAX: Duration = Duration::from_millis(500);
+/// Interval between two reports that other transactions wait for a step. A report lasts for a second.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of keys in one KV step.
 const BATCH_KEYS: usize = 4096;
+/// Maximum number of writes without locks in one KV step, which should fit in the write buffer.
+const COVERED_KEYS: usize = 256;
 /// Maximum size of the rows that one batch of keys may have, in bytes.
 const BATCH_RESULT_BYTES: u64 = 64 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -42,16 +52,22 @@ pub(crate) struct TimeLimits {
 
 /// A KV transaction that the operators, portals and catalog of a session share. Clones refer to the same transaction,
 /// and their calls run one at a time. Dropping the last clone rolls back. A future may be dropped at any point.
-/// If it was waiting for a write or a lock, not even a rollback to a savepoint makes the transaction usable again.
+/// If it was waiting for a write or a lock, the transaction is usable again only after a rollback to a savepoint.
 #[derive(Clone)]
-pub(crate) struct Transaction(Arc<Shared>);
+pub(crate) struct Transaction(Arc<Shared>, Option<Projection>);
 
 struct Shared {
     router: Router,
     isolation: Isolation,
     began: Timestamp,
+    wait_handle: WaitHandle,
+    /// The other transactions of the session, which cannot end while this one waits for a lock.
+    dependents: Mutex<Vec<WaitHandle>>,
+    delegate: Mutex<Option<WaitHandle>>,
     limits: Mutex<TimeLimits>,
     round_trips: AtomicU64,
+    /// Whether a step has found a lock lost, which only giving up that lock can repair.
+    has_lost_lock: AtomicBool,
     /// The budget for large responses while they are received, if the transaction belongs to a session.
     memory: OnceLock<MemoryBudget>,
     state: AsyncMutex<State>,
@@ -60,6 +76,8 @@ struct Shared {
 struct State {
     /// `None` once the transaction has ended.
     txn: Option<Txn>,
+    /// Whether the next statement is another attempt of the last one.
+    is_repeating: bool,
 }
 
 impl State {
@@ -70,14 +88,15 @@ impl State {
 
 /// A step that may have to wait for a lock.
 enum Step {
-    Get(GetManyRequest),
+    Get(GetManyRequest, Option<KeyLock>),
     Scan(ScanRequest),
     Write(Vec<KeyWrite>),
+    WriteCovered(Vec<(Key, Option<Bytes>)>),
     Flush,
 }
 
 enum Response {
-    Values(Vec<Option<Bytes>>),
+    Rows(Vec<Option<Row>>),
     /// The values exceed the limit of the request, which can be repeated with a higher one.
     TooLarge,
     Chunk(ScanChunk),
@@ -88,14 +107,16 @@ enum Response {
 impl Step {
     async fn send(&self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
-            Self::Get(request) => {
-                let rows = match (request.lock, wait) {
-                    (None, Wait::Skip) => txn.get_candidates(request, deadline).await,
+            Self::Get(request, only) => {
+                let rows = match (only, request.lock, wait) {
+                    (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request.clone(), wait, deadline).await,
+                    (Some(_), ..) => txn.lock_absent(request.clone(), wait, deadline).await,
+                    (None, None, Wait::Skip) => txn.get_candidates(request, deadline).await,
                     _ => txn.get_many(request.clone(), wait, deadline).await,
                 };
                 match rows {
                     Err(KvError::ResultTooLarge { .. }) if request.bytes_max < BATCH_RESULT_BYTES => Response::TooLarge,
-                    rows => Response::Values(rows?.into_iter().map(|row| row.map(|row| row.value)).collect()),
+                    rows => Response::Rows(rows?),
                 }
             }
             Self::Scan(request) if wait == Wait::Skip => {
@@ -107,6 +128,9 @@ impl Step {
                 Err(KvError::KeyExists { key }) => Response::Written(Some(key)),
                 Err(error) => return Err(error),
             },
+            Self::WriteCovered(writes) => {
+                return txn.write_covered(writes.clone(), deadline).await.map(|()| Response::Written(None));
+            }
             Self::Flush => return txn.flush_writes(wait, deadline).await.map(|()| Response::Written(None)),
         };
         // The step may have moved the read timestamp past a schema change, which would make its result meaningless.
@@ -118,15 +142,28 @@ impl Step {
 impl Transaction {
     /// Begins a transaction. Nothing is sent, and no timestamp is chosen, before the first statement.
     pub(crate) fn begin(router: &Router, options: TxnOptions) -> Result<Self> {
-        Ok(Self(Arc::new(Shared {
+        let (isolation, began) = (options.isolation, router.clock().now().map_err(KvError::from)?);
+        let txn = router.begin(options)?;
+        let shared = Shared {
             router: router.clone(),
-            isolation: options.isolation,
-            began: router.clock().now().map_err(KvError::from)?,
+            isolation,
+            began,
+            wait_handle: txn.wait_handle(),
+            dependents: Mutex::default(),
+            delegate: Mutex::default(),
             limits: Mutex::default(),
             round_trips: AtomicU64::new(0),
+            has_lost_lock: AtomicBool::new(false),
             memory: OnceLock::new(),
-            state: AsyncMutex::new(State { txn: Some(router.begin(options)?) }),
-        })))
+            state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false }),
+        };
+        Ok(Self(Arc::new(shared), None))
+    }
+
+    /// Returns a handle for reads that use only `projection` of each row, or all of it for `None`. Writes to the other
+    /// columns do not invalidate those reads, so these columns must not be used. See [`Txn::projected`].
+    pub(crate) fn projected(&self, projection: Option<Projection>) -> Self {
+        Self(Arc::clone(&self.0), projection)
     }
 
     /// Charges the transaction's locks, buffered writes and large reads to the owner of `budget`. Call this before the
@@ -136,9 +173,39 @@ impl Transaction {
         self.0.state.lock().await.txn().map(|txn| txn.charge_to(&budget.consumer()))
     }
 
+    /// Returns the owner of the budget of [`Self::charge_to`], or else the node.
+    pub(crate) fn consumer(&self) -> Consumer {
+        self.0.memory.get().map(MemoryBudget::consumer).unwrap_or_default()
+    }
+
     /// Returns whether the transaction belongs to an administrator or to the node itself.
     pub(crate) fn is_privileged(&self) -> bool {
         self.0.memory.get().is_none_or(|budget| budget.consumer().is_privileged())
+    }
+
+    /// Reserves memory from the budget of [`Self::charge_to`], if there is one.
+    pub(crate) fn reserve_bytes(&self, bytes: usize) -> Result<Option<Reservation>> {
+        self.0.memory.get().map(|budget| budget.reserve_bytes(bytes)).transpose()
+    }
+
+    /// Returns the handle for [`Router::report_wait`].
+    pub(crate) fn wait_handle(&self) -> WaitHandle {
+        self.0.wait_handle.clone()
+    }
+
+    /// Returns the transaction that may be waiting for a lock on behalf of the running statement, if any.
+    pub(crate) fn waiter(&self) -> Option<WaitHandle> {
+        let is_busy = self.0.state.try_lock().is_none();
+        if is_busy { Some(self.wait_handle()) } else { self.0.delegate.lock().clone() }
+    }
+
+    /// Declares that the running statement waits in another transaction, or with `None` that it no longer does.
+    pub(crate) fn set_delegate(&self, delegate: Option<WaitHandle>) {
+        *self.0.delegate.lock() = delegate;
+    }
+
+    pub(crate) fn dependents(&self) -> Vec<WaitHandle> {
+        self.0.dependents.lock().clone()
     }
 
     pub(crate) fn router(&self) -> &Router {
@@ -159,6 +226,11 @@ impl Transaction {
         *self.0.limits.lock() = limits;
     }
 
+    /// Declares the transactions that cannot end while this one waits, so that deadlocks through them are detected.
+    pub(crate) fn set_dependents(&self, dependents: Vec<WaitHandle>) {
+        *self.0.dependents.lock() = dependents;
+    }
+
     pub(crate) fn limits(&self) -> TimeLimits {
         *self.0.limits.lock()
     }
@@ -170,7 +242,7 @@ impl Transaction {
     }
 
     /// Returns the deadline for a request that must end by `statement_timeout`, because dropping it would hide whether
-    /// it took effect.
+    /// it took effect. Pass the request's error to [`Self::convert`].
     pub(crate) fn limited_deadline(&self) -> Duration {
         (self.now() + REQUEST_TIMEOUT).min(self.limits().deadline.unwrap_or(Duration::MAX))
     }
@@ -180,16 +252,54 @@ impl Transaction {
     }
 
     /// Starts a statement. Under READ COMMITTED this takes a new snapshot, which all reads share until the next call. A
-    /// conflict with a newer write is then a retryable error, after which `rollback_to` and a new attempt can follow.
+    /// read of an uncertain version can then be a retryable error, after which `rollback_to` and a new attempt can
+    /// follow.
     pub(crate) async fn begin_statement(&self) -> Result<()> {
-        Ok(self.0.state.lock().await.txn()?.begin_statement()?)
+        let mut state = self.0.state.lock().await;
+        let is_repeating = std::mem::take(&mut state.is_repeating);
+        let txn = state.txn()?;
+        let begun = if is_repeating { txn.continue_statement() } else { txn.begin_statement() };
+        Ok(begun?)
+    }
+
+    /// Returns whether a step has found a lock lost. Repeating the statement would then fail in the same way.
+    pub(crate) fn has_lost_lock(&self) -> bool {
+        self.0.has_lost_lock.load(Ordering::Relaxed)
+    }
+
+    /// Makes the next [`Self::begin_statement`] start another attempt of the current statement.
+    pub(crate) async fn repeat_statement(&self) {
+        self.0.state.lock().await.is_repeating = true;
+    }
+
+    /// Takes a new snapshot for the rest of a READ COMMITTED statement. Does nothing at the other levels.
+    pub(crate) async fn renew_snapshot(&self) -> Result<()> {
+        if self.isolation() != Isolation::ReadCommitted {
+            return Ok(());
+        }
+        Ok(self.0.state.lock().await.txn()?.continue_statement()?)
+    }
+
+    /// Waits until no later read of the statement can fail because of a concurrent write; see
+    /// [`Txn::end_uncertainty`].
+    pub(crate) async fn end_uncertainty(&self) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        let request = pin!(state.txn()?.end_uncertainty(self.deadline()));
+        self.limited(request).await
+    }
+
+    /// Returns a key in `spans` that was written or deleted after `since`; see [`Txn::find_write`].
+    pub(crate) async fn find_write(&self, spans: Vec<KeySpan>, since: Timestamp) -> Result<Option<Key>> {
+        let mut state = self.0.state.lock().await;
+        let request = pin!(state.txn()?.find_write(spans, since, self.limited_deadline()));
+        self.limited(request).await
     }
 
     /// Moves the read timestamp, and so the commit timestamp, up to at least `to`. That refreshes the earlier reads.
     pub(crate) async fn forward_to(&self, to: Timestamp) -> Result<()> {
         let mut state = self.0.state.lock().await;
         let request = pin!(state.txn()?.forward_to(to, self.limited_deadline()));
-        self.counted(request).await.map_err(|error| self.convert(error))
+        self.limited(request).await
     }
 
     /// Returns the read timestamp, or `None` before the first statement.
@@ -224,14 +334,14 @@ impl Transaction {
     pub(crate) async fn check_guards(&self) -> Result<()> {
         let mut state = self.0.state.lock().await;
         let request = pin!(state.txn()?.check_guards(self.limited_deadline()));
-        self.counted(request).await.map_err(|error| self.convert(error))
+        self.limited(request).await
     }
 
     /// Returns a key in `span` on which another transaction has an intent that would fail a guard on the span.
     pub(crate) async fn find_intent(&self, span: KeySpan) -> Result<Option<Key>> {
         let mut state = self.0.state.lock().await;
         let request = pin!(state.txn()?.find_intent(span, self.limited_deadline()));
-        self.counted(request).await.map_err(|error| self.convert(error))
+        self.limited(request).await
     }
 
     /// Makes the commit fail with a retryable error instead of using a timestamp above `deadline`.
@@ -247,21 +357,42 @@ impl Transaction {
         lock: Option<Strength>,
         wait: Wait,
     ) -> Result<Vec<Option<Bytes>>> {
+        Ok(self.read_keys(keys, lock, None, wait).await?.into_iter().map(|row| row.map(|row| row.value)).collect())
+    }
+
+    /// Reads any number of keys, and locks those that `lock` selects, in no particular order.
+    pub(crate) async fn lock_keys(&self, keys: Vec<Key>, lock: KeyLock, wait: Wait) -> Result<Vec<Option<Row>>> {
+        let strength = if let KeyLock::Present(strength) = lock { strength } else { Strength::Exclusive };
+        self.read_keys(keys, Some(strength), Some(lock), wait).await
+    }
+
+    /// Returns an empty reservation for rows that are being received, if the transaction belongs to a session.
+    pub(super) fn reserve(&self) -> Option<Reservation> {
+        self.0.memory.get().map(MemoryBudget::reserve)
+    }
+
+    async fn read_keys(
+        &self,
+        keys: Vec<Key>,
+        lock: Option<Strength>,
+        only: Option<KeyLock>,
+        wait: Wait,
+    ) -> Result<Vec<Option<Row>>> {
         let (mut values, mut received_bytes) = (Vec::with_capacity(keys.len()), 0);
-        let mut memory = self.0.memory.get().map(MemoryBudget::reserve);
+        let mut memory = self.reserve();
         for keys in keys.chunks(BATCH_KEYS) {
             keys.iter().try_for_each(check_key_size)?;
             // The size of the rows is unknown. Up to a chunk or one row is read without a reservation, as in a scan.
             let mut bytes_max = if keys.len() > 1 && memory.is_some() { CHUNK_BYTES } else { BATCH_RESULT_BYTES };
             let found = loop {
-                match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }), wait).await? {
-                    Response::Values(found) => break found,
+                match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, only), wait).await? {
+                    Response::Rows(found) => break found,
                     Response::TooLarge => bytes_max *= 4,
                     _ => return Err(mismatch()),
                 }
                 memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes + bytes_max as usize))?;
             };
-            received_bytes += found.iter().flatten().map(Bytes::len).sum::<usize>();
+            received_bytes += found.iter().flatten().map(|row| row.value.len()).sum::<usize>();
             if received_bytes as u64 > CHUNK_BYTES {
                 memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes))?;
             }
@@ -283,16 +414,22 @@ impl Transaction {
     /// Applies any number of writes in order. Returns a key that had to be absent but exists. Some of the writes may
     /// then have been made, so the statement must fail. Checks the size limits of keys and rows (SQLSTATE 54000).
     pub(crate) async fn write_many(&self, writes: Vec<KeyWrite>) -> Result<Option<Key>> {
-        for KeyWrite { key, value, .. } in &writes {
-            check_key_size(key)?;
-            check_size("row", value.as_ref().map_or(0, Bytes::len), ROW_BYTES_MAX)?;
-        }
+        writes.iter().try_for_each(|write| check_write_size(&write.key, write.value.as_ref()))?;
         for writes in writes.chunks(BATCH_KEYS) {
             if let Response::Written(Some(key)) = self.run(Step::Write(writes.to_vec()), Wait::Block).await? {
                 return Ok(Some(key));
             }
         }
         Ok(None)
+    }
+
+    /// Applies writes that need no lock of their own, in order; see [`Txn::write_covered`]. Checks the size limits.
+    pub(crate) async fn write_covered(&self, writes: &[(Key, Option<Bytes>)]) -> Result<()> {
+        writes.iter().try_for_each(|(key, value)| check_write_size(key, value.as_ref()))?;
+        for writes in writes.chunks(COVERED_KEYS) {
+            self.run(Step::WriteCovered(writes.to_vec()), Wait::Block).await?;
+        }
+        Ok(())
     }
 
     /// Sends the buffered writes, which makes other transactions wait for their keys.
@@ -308,9 +445,9 @@ impl Transaction {
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
         let mut state = self.0.state.lock().await;
         loop {
-            let txn = state.txn()?;
+            let mut txn = state.txn()?.projected(self.1.clone());
             let deadline = self.limited_deadline().min(lock_deadline);
-            let result = self.counted(pin!(step.send(txn, policy, deadline))).await;
+            let result = self.reported(pin!(step.send(&mut txn, policy, deadline))).await;
             match result {
                 Ok(response) => return Ok(response),
                 Err(KvError::Locked(by)) if wait != Wait::Block => {
@@ -320,23 +457,80 @@ impl Transaction {
                 Err(KvError::Locked(_)) if policy == Wait::Error => {
                     (policy, lock_deadline) = (Wait::Block, self.now() + lock_timeout.unwrap_or_default());
                 }
-                // A range ends a wait shortly before the deadline. Another attempt would have no time for its response.
-                Err(KvError::Locked(_)) if deadline == lock_deadline => return Err(lock_timed_out()),
-                Err(KvError::Locked(_)) if Some(deadline) == self.limits().deadline => return Err(statement_timeout()),
-                Err(KvError::Locked(_)) => {}
-                Err(_) if self.now() >= lock_deadline => return Err(lock_timed_out()),
-                Err(error) => return Err(self.convert(error)),
+                Err(error) => {
+                    if matches!(error, KvError::RetryTxn { reason: RetryReason::LocksLost, .. }) {
+                        self.0.has_lost_lock.store(true, Ordering::Relaxed);
+                    }
+                    let is_lost = matches!(error, KvError::RetryTxn { reason: RetryReason::ResponseLost, .. });
+                    let (is_locked, error) = (matches!(error, KvError::Locked(_)), SqlError::from(error));
+                    let limit = self.limits().deadline.unwrap_or(Duration::MAX).min(lock_deadline);
+                    if self.has_expired(limit, is_lost || may_be_timeout(&error)).await {
+                        return Err(if limit == lock_deadline { lock_timed_out() } else { statement_timeout() });
+                    }
+                    // A wait for a lock is repeated when it reaches `REQUEST_TIMEOUT`.
+                    if !is_locked {
+                        return Err(error);
+                    }
+                }
             }
         }
     }
 
-    fn has_timed_out(&self) -> bool {
-        self.limits().deadline.is_some_and(|deadline| self.now() >= deadline)
+    /// Returns whether `limit` has ended a request that has just failed. `may_be_early` says whether the request's
+    /// error is one with which a range gives up shortly before the limit. This then waits for the rest of the time,
+    /// because another attempt would have no time for its response, and PostgreSQL never reports a timeout early.
+    async fn has_expired(&self, limit: Duration, may_be_early: bool) -> bool {
+        let left = limit.saturating_sub(self.now());
+        if left.is_zero() {
+            return true;
+        }
+        let is_early = may_be_early && left <= EARLY_TIMEOUT_MAX;
+        if is_early {
+            self.0.router.clock().sleep(left).await;
+        }
+        is_early
     }
 
-    /// Converts an error of a step, which may be the result of the statement's timeout.
-    fn convert(&self, error: KvError) -> SqlError {
-        if self.has_timed_out() { statement_timeout() } else { error.into() }
+    /// Converts the error of a request that had the [`Self::limited_deadline`]. Returns SQLSTATE 57014 if that deadline
+    /// has ended the request, unless the request may have committed something.
+    pub(crate) async fn convert(&self, error: impl Into<SqlError>) -> SqlError {
+        let (error, limit): (SqlError, _) = (error.into(), self.limits().deadline.unwrap_or(Duration::MAX));
+        let has_failed = error.state != SqlState::STATEMENT_COMPLETION_UNKNOWN;
+        if has_failed && self.has_expired(limit, may_be_timeout(&error)).await { statement_timeout() } else { error }
+    }
+
+    /// Runs `request`, which has the [`Self::limited_deadline`].
+    async fn limited<T>(&self, request: Pin<&mut impl Future<Output = Result<T, KvError>>>) -> Result<T> {
+        let error = match self.counted(request).await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        Err(self.convert(error).await)
+    }
+
+    /// Like [`Self::counted`], for a request that may wait for a lock. Meanwhile tells the deadlock detector that the
+    /// dependent transactions wait for this one.
+    async fn reported<T>(&self, request: Pin<&mut impl Future<Output = T>>) -> T {
+        let request = pin!(self.counted(request));
+        let dependents = self.dependents();
+        if dependents.is_empty() {
+            return request.await;
+        }
+        let (router, own) = (&self.0.router, &self.0.wait_handle);
+        let reports = Box::pin(async move {
+            loop {
+                router.clock().sleep(REPORT_INTERVAL).await;
+                let (deadline, mut reports) = (self.now() + 2 * REPORT_INTERVAL, Vec::new());
+                for waiter in &dependents {
+                    reports.push(router.report_wait(waiter, own, deadline));
+                }
+                join_all(reports).await;
+            }
+        });
+        match select(request, reports).await {
+            Either::Left((result, _)) => result,
+            Either::Right((never, _)) => never,
+        }
     }
 
     /// Runs `request`, and counts it if it sends anything.
@@ -350,7 +544,21 @@ impl Transaction {
         Ok(self.0.state.lock().await.txn()?.savepoint()?)
     }
 
-    /// Undoes the writes since `savepoint`, which is kept. Fails if the transaction cannot continue.
+    /// Weakens the transaction's only lock; see [`Txn::weaken_lock`]. The time limits do not apply.
+    pub(crate) async fn weaken_lock(&self, key: Key, strength: Strength) -> Result<()> {
+        Ok(self.0.state.lock().await.txn()?.weaken_lock(key, strength, self.deadline()).await?)
+    }
+
+    /// Like [`Self::rollback_to`], but also releases the locks that were taken since. The time limits do not apply.
+    pub(crate) async fn rollback_and_unlock(&self, savepoint: Savepoint) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        state.is_repeating = false;
+        self.0.has_lost_lock.store(false, Ordering::Relaxed);
+        let request = pin!(state.txn()?.rollback_and_unlock(savepoint, self.deadline()));
+        Ok(self.counted(request).await?)
+    }
+
+    /// Undoes the writes since `savepoint`, which is kept, as are all locks. Fails if the transaction cannot continue.
     pub(crate) async fn rollback_to(&self, savepoint: Savepoint) -> Result<()> {
         Ok(self.0.state.lock().await.txn()?.rollback_to(savepoint)?)
     }
@@ -378,7 +586,7 @@ impl Transaction {
                         let _ = self.0.router.wait_for_token(at, self.now() + REQUEST_TIMEOUT).await;
                         Ok(at)
                     }
-                    Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None }.into()),
+                    Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None, cause: None }.into()),
                     Ok(None) | Err(_) => Err(KvError::CommitUnknown { handle, message }.into()),
                 }
             }
@@ -405,8 +613,19 @@ pub(crate) fn statement_timeout() -> SqlError {
     error!(QUERY_CANCELED, "canceling statement due to statement timeout")
 }
 
-fn lock_timed_out() -> SqlError {
+/// Returns whether a KV request fails with `error` when it runs out of time while it waits for a lock or anything else.
+fn may_be_timeout(error: &SqlError) -> bool {
+    matches!(error.state, SqlState::SYSTEM_ERROR | SqlState::LOCK_NOT_AVAILABLE)
+}
+
+/// Returns the error for a wait that has exceeded `lock_timeout`.
+pub(crate) fn lock_timed_out() -> SqlError {
     error!(LOCK_NOT_AVAILABLE, "canceling statement due to lock timeout")
+}
+
+fn check_write_size(key: &Key, value: Option<&Bytes>) -> Result<()> {
+    check_key_size(key)?;
+    check_size("row", value.map_or(0, Bytes::len), ROW_BYTES_MAX)
 }
 
 fn check_key_size(key: &Key) -> Result<()> {

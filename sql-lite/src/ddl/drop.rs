@@ -10,7 +10,7 @@ use pg_query::protobuf::{DropStmt, ObjectType};
 
 use super::editor::Editor;
 use super::tree::{self, required};
-use super::{names, sequence, table};
+use super::{lock, names, sequence, table};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::introspection::find_relation;
 use crate::schema::{
@@ -100,6 +100,11 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &DropStmt) -> Re
                 let missing = [SqlState::UNDEFINED_TABLE, SqlState::UNDEFINED_OBJECT, SqlState::INVALID_SCHEMA_NAME];
                 editor.skip_or_fail(statement.missing_ok && missing.contains(&error.state), error)?;
             }
+        }
+    }
+    if statement.concurrent {
+        for root in &roots {
+            lock::lock_without_blocking_users(editor, root.descriptor()).await?;
         }
     }
     objects(editor, roots, tree::cascades(statement.behavior())).await.map(|()| tag)

@@ -9,6 +9,7 @@ use pg_query::protobuf::{ObjectType, RangeVar};
 
 use super::jobs::{Allocations, garbage};
 use super::{DdlResult, DdlServices, TxnPosition, names, tree};
+use crate::catalog::LockMode;
 use crate::context::{Environment, Transaction};
 use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
 use crate::exec::ExecContext;
@@ -93,6 +94,12 @@ impl<'a> Editor<'a> {
         }
         (self.position, self.result.commits_at_once) = (TxnPosition::Only, true);
         Ok(())
+    }
+
+    /// Locks a relation, or the table of an index, for the rest of the transaction. The caller checks the privileges.
+    pub(super) async fn lock(&self, id: Oid, mode: LockMode) -> Result<()> {
+        let id = self.snapshot().relation(id).map_or(id, |relation| relation.header().id);
+        Box::pin(self.context.catalog.lock_relation(id, mode, self.txn().limits().lock_timeout)).await
     }
 
     pub(super) async fn allocate_oid(&self) -> Result<Oid> {

@@ -54,7 +54,10 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> R
         Extension::ShowRanges(name) => show_ranges(editor, name).await.map(|()| "SHOW"),
         Extension::Split { relation, rows } => split(editor, relation, rows).await.map(|()| "ALTER TABLE"),
         Extension::SetPolicy { table, policy } => {
-            set_policy(editor, table, policy.as_deref()).await.map(|()| "ALTER TABLE")
+            if let Err(error) = set_policy(editor, table, policy.as_deref()).await {
+                return Err(editor.txn().convert(error).await);
+            }
+            Ok("ALTER TABLE")
         }
         Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
     }

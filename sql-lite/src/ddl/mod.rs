@@ -5,8 +5,9 @@
 //! ids, so a rollback only has to discard the new descriptor. A job deletes the storage that is no longer needed once
 //! the outcome of the transaction is known (see [`jobs`]).
 //!
-//! A statement that scans a table first locks it against writers. The exception is a `CREATE INDEX` that is a
-//! transaction by itself, which leaves the scan to a job.
+//! A statement takes the table locks that its changes need when it has made them, and is repeated if it had to wait for
+//! a conflicting change. `ALTER TABLE` and `CREATE INDEX` lock their table first, as does every scan of a table. A
+//! `CREATE INDEX` that is a transaction by itself leaves the scan to a job, and does not block writers.
 
 mod audit;
 mod comment;
@@ -15,6 +16,7 @@ mod drop;
 mod editor;
 mod extensions;
 mod jobs;
+mod lock;
 pub(crate) mod names;
 mod privileges;
 mod rename;
@@ -100,7 +102,8 @@ pub(crate) struct DdlResult {
 pub(crate) const fn is_read_only(ast: &Ast) -> bool {
     matches!(
         ast,
-        Ast::Postgres(NodeEnum::VacuumStmt(_)) | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_))
+        Ast::Postgres(NodeEnum::VacuumStmt(_) | NodeEnum::LockStmt(_))
+            | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_))
     )
 }
 
@@ -158,6 +161,7 @@ impl SchemaChanges {
         }
         let tag = tag?;
         context.catalog.charge_changes(&context.env.memory)?;
+        Box::pin(context.catalog.lock_changes()).await?;
         Ok(DdlResult { tag, ..editor.result })
     }
 
@@ -257,6 +261,7 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::AlterOwnerStmt(alter) => privileges::alter_owner(editor, alter).await,
         NodeEnum::DropStmt(drop) => drop::execute(editor, drop).await,
         NodeEnum::TruncateStmt(truncate) => table::truncate(editor, truncate).await.map(tagged("TRUNCATE TABLE")),
+        NodeEnum::LockStmt(lock) => lock::execute(editor, lock).await.map(tagged("LOCK TABLE")),
         NodeEnum::VacuumStmt(vacuum) => table::vacuum(editor, vacuum),
         NodeEnum::CommentStmt(comment) => comment::set(editor, comment).map(tagged("COMMENT")),
         NodeEnum::GrantStmt(grant) => privileges::grant(editor, grant).await,

@@ -114,6 +114,9 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
             }
         }
     }
+    for name in &names {
+        editor.context.catalog.lock_role(name).await?;
+    }
     let change = |name: String| Change::Drop {
         login: can_log_in(editor, &name),
         name,
@@ -205,7 +208,10 @@ async fn apply(editor: &mut Editor<'_>, changes: &[Change]) -> Result<()> {
     let changed = records::transact(router, editor.txn().limited_deadline(), |txn| async move {
         auth::change_in(&txn, events, actor, requests).await
     });
-    let (roles, _) = changed.await.map_err(change_error)?;
+    let (roles, _) = match changed.await.map_err(change_error) {
+        Ok(changed) => changed,
+        Err(error) => return Err(editor.txn().convert(error).await),
+    };
     editor.context.env.roles = Arc::new(roles);
     editor.result.changed_roles = true;
     Ok(())

@@ -12,7 +12,7 @@ use pg_query::{Node, NodeEnum};
 use super::editor::Editor;
 use super::tree::{self, required};
 use super::{names, table};
-use crate::catalog::sequence_state;
+use crate::catalog::{LockMode, sequence_state};
 use crate::error::{Result, SqlError, error};
 use crate::introspection::resolve_type;
 use crate::schema::{ColumnId, Descriptor, Header, Oid, Privilege, Sequence, SequenceOwner, Snapshot, Table};
@@ -99,6 +99,8 @@ pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, o
     }
     let progression = |sequence: &Sequence| (sequence.increment, sequence.min, sequence.max, sequence.cycle);
     if first.is_none() && progression(&new) != progression(&old) {
+        // The open transactions that use the sequence may draw more values while this waits for them.
+        editor.lock(id, LockMode::AccessExclusive).await?;
         let (last, is_called) = sequence_state(editor.txn().router(), &old, editor.txn().deadline()).await?;
         check_within("RESTART", last, &new)?;
         // A counter that has reached a bound may have run past it. One that runs in both directions repeats values.

@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use flotilla_kv::{KvError, RetryReason};
 use flotilla_system::SystemError;
-use flotilla_types::Key;
+use flotilla_types::{AbortCause, Key};
 
 pub(crate) use self::unsupported::BuiltIn;
 
@@ -191,6 +191,8 @@ pub struct ErrorFields {
     pub routine: Option<&'static str>,
     /// The key of a conflict. It is not sent. The session turns it into a detail that names the table.
     pub(crate) conflict_key: Option<Key>,
+    /// The OIDs of the relations that a statement had named when it failed to bind. They are not sent.
+    pub(crate) relations: Vec<u32>,
 }
 
 /// Truncates a text that quotes a large value. Errors are logged, stored in job records and held for slow clients.
@@ -219,6 +221,7 @@ impl SqlError {
             constraint: None,
             routine: None,
             conflict_key: None,
+            relations: Vec::new(),
         }))
     }
 
@@ -280,6 +283,12 @@ impl SqlError {
         self
     }
 
+    /// Returns whether the statement has failed to bind in a way that a change of its relations could resolve.
+    pub(crate) fn may_need_schema_change(&self) -> bool {
+        let is_invalid = self.state.code().starts_with("42") && self.state != SqlState::INSUFFICIENT_PRIVILEGE;
+        is_invalid && !self.relations.is_empty()
+    }
+
     /// Returns whether a job should repeat an idempotent step later. That holds for the SQLSTATE classes 40
     /// (transaction rollback), 53 (insufficient resources), 55 (such as a lock that is not available), 58 (system
     /// error, such as an unavailable range) and 72 (snapshot too old).
@@ -320,6 +329,7 @@ fn retry_error(reason: RetryReason, key: Option<Key>) -> SqlError {
         RetryReason::RefreshFailed => ("read/write dependencies among transactions", key),
         RetryReason::Pushed => ("concurrent reads or a missed commit deadline", key),
         RetryReason::ResponseLost => ("a lost response from another node", None),
+        RetryReason::LocksLost => ("the failure of a node that held row locks", None),
         RetryReason::Interrupted => {
             let message = "the transaction cannot continue, because a statement was interrupted while it locked rows";
             return error!(SERIALIZATION_FAILURE, "{message}").with_hint("Roll back the whole transaction.");
@@ -334,6 +344,11 @@ impl From<KvError> for SqlError {
     fn from(error: KvError) -> Self {
         let state = match &error {
             KvError::RetryTxn { reason, key, .. } => return retry_error(*reason, key.clone()),
+            KvError::TxnAborted { cause: Some(AbortCause::Deadlock), .. } => {
+                return error!(DEADLOCK_DETECTED, "deadlock detected")
+                    .with_detail("The transaction waited for a lock whose holder, in turn, waited for it.")
+                    .with_hint(RETRY_HINT);
+            }
             KvError::TxnAborted { .. } => {
                 return error!(SERIALIZATION_FAILURE, "could not serialize access: {error}").with_hint(RETRY_HINT);
             }

@@ -4,32 +4,33 @@
 //! layer in batches. The changes of a statement are collected by `write`, and written after the last row.
 //!
 //! The operators borrow the plan, so both live in one future that the `Execution` owns. That future only runs while a
-//! batch of rows is requested, and it pauses only between two rows. A suspended portal therefore has no KV request in
-//! flight, and other statements can use the transaction.
+//! batch of rows is requested, and it pauses only at the points that `output` describes. A suspended portal therefore
+//! has no KV request in flight, and other statements can use the transaction.
 
 pub(crate) mod copy;
 mod explain;
+mod moves;
 mod operators;
+mod output;
 pub(crate) mod write;
 
 use std::sync::Arc;
 use std::task::Poll;
 
+use flotilla_types::Isolation;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 
 pub(crate) use self::explain::{ExplainOptions, explain};
 use self::operators::{Demand, Node, Rows, Runtime};
-use crate::catalog::TxnCatalog;
+use self::output::{Mode, Output};
+use crate::catalog::{LockMode, TxnCatalog};
 use crate::context::{Environment, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError};
 use crate::functions::Effect;
 use crate::plan::{Expr, Inputs, Interrupt, Results, Statement, Var, Work};
 use crate::schema::Privilege;
-use crate::value::{Datum, row_bytes};
+use crate::value::Datum;
 
-/// A batch ends when its rows have this size, so that it needs no memory reservation while it is filled.
-const BATCH_BYTES: usize = 256 << 10;
 /// The memory of any execution, and that for each variable: its slot and its part of the operators, in bytes.
 const EXECUTION_BYTES: usize = 4 << 10;
 const VARIABLE_BYTES: usize = 128;
@@ -86,7 +87,12 @@ impl ExecContext {
             let Some(descriptor) = self.env.snapshot.get(access.relation) else { continue };
             let role = access.role.as_deref().unwrap_or(&self.env.user);
             env.check_privilege(role, descriptor, access.privilege)?;
-            self.catalog.use_relation(access.relation, access.privilege != Privilege::Select).await?;
+            let mode = match access.privilege {
+                Privilege::Select => LockMode::AccessShare,
+                _ if operators::modifies(&statement.plan) => LockMode::RowExclusive,
+                _ => LockMode::RowShare,
+            };
+            self.catalog.use_in_mode(access.relation, mode).await?;
         }
         Ok(())
     }
@@ -99,60 +105,71 @@ pub(crate) trait Effects: Send + Sync {
 
 /// A running statement. It owns all its state, so a portal can keep it between two messages.
 pub(crate) struct Execution {
-    /// `None` once the statement has ended.
+    /// `None` once the plan has ended.
     task: Option<BoxFuture<'static, Result<()>>>,
-    batch: Arc<Mutex<Batch>>,
+    statement: Arc<Statement>,
+    output: Arc<Output>,
     memory: MemoryBudget,
-}
-
-/// The rows that the task hands to its `Execution`.
-#[derive(Default)]
-struct Batch {
-    rows: Vec<Vec<Datum>>,
-    bytes: usize,
-    rows_max: usize,
-    /// The count for the whole statement.
-    row_count: u64,
-}
-
-impl Batch {
-    fn is_full(&self) -> bool {
-        self.rows.len() >= self.rows_max || self.bytes >= BATCH_BYTES
-    }
 }
 
 impl Execution {
     /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
     pub(crate) async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
         context.authorize(&statement).await?;
-        let (batch, memory) = (Arc::new(Mutex::new(Batch::default())), context.memory.clone());
-        Ok(Self { task: Some(Box::pin(run(statement, parameters, context, Arc::clone(&batch)))), batch, memory })
+        let mode = if context.txn().isolation() == Isolation::ReadCommitted { Mode::Held } else { Mode::Open };
+        let (output, memory) = (Arc::new(Output::new(mode, &context.memory)), context.memory.clone());
+        let task = Box::pin(run(Arc::clone(&statement), parameters, context, Arc::clone(&output)));
+        Ok(Self { task: Some(task), statement, output, memory })
     }
 
     /// Returns between 1 and `rows_max` more rows, with the values of the output columns, or `None` at the end. A
     /// statement that modifies data runs to its end, including its constraint checks, in the first call. Without
     /// `RETURNING` it returns no rows.
     pub(crate) async fn next_batch(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
-        let Some(task) = &mut self.task else { return Ok(None) };
-        let batch = &self.batch;
-        batch.lock().rows_max = rows_max.max(1);
-        let outcome = std::future::poll_fn(|context| match task.as_mut().poll(context) {
-            Poll::Pending if batch.lock().is_full() => Poll::Ready(None),
-            poll => poll.map(Some),
-        });
-        if let Some(result) = outcome.await {
-            self.task = None;
-            self.memory.release_unused();
-            result?;
-        }
-        let mut batch = batch.lock();
-        batch.bytes = 0;
-        Ok(Some(std::mem::take(&mut batch.rows)).filter(|rows| !rows.is_empty()))
+        self.next_of(usize::MAX, rows_max).await
     }
 
-    /// Returns the number of rows that the statement has affected or, for a `SELECT`, returned so far.
+    /// Like [`Self::next_batch`], for a client that may never ask for more than `wanted` further rows, which must not
+    /// be 0. The statement has no effects for the rows after those.
+    pub(crate) async fn next_of(&mut self, wanted: usize, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
+        self.advance(wanted, rows_max.max(1)).await?;
+        Ok(Some(self.output.take()).filter(|rows| !rows.is_empty()))
+    }
+
+    /// Runs a new READ COMMITTED statement to a point after which no concurrent write can make it fail. Call this for a
+    /// cursor while its statement can still be repeated.
+    pub(crate) async fn settle(&mut self) -> Result<()> {
+        if self.output.mode() == Mode::Held { self.advance(0, 0).await } else { Ok(()) }
+    }
+
+    /// Tries to make a paused statement that locks rows independent of the transaction's later statements, by reading
+    /// its remaining rows without locking them. Returns whether it is independent.
+    pub(crate) async fn detach(&mut self) -> Result<bool> {
+        if self.task.is_some() && self.output.mode() == Mode::Open && operators::is_detachable(&self.statement.plan) {
+            self.output.set_mode(Mode::Detaching);
+            self.advance(0, 0).await?;
+        }
+        Ok(self.output.mode() == Mode::Detached)
+    }
+
+    /// Runs the task until it pauses or ends.
+    async fn advance(&mut self, wanted: usize, rows_max: usize) -> Result<()> {
+        let output = &self.output;
+        output.request(rows_max, wanted);
+        let Some(task) = &mut self.task else { return Ok(()) };
+        let outcome = std::future::poll_fn(|context| match task.as_mut().poll(context) {
+            Poll::Pending if output.is_ready() => Poll::Ready(None),
+            poll => poll.map(Some),
+        });
+        let Some(result) = outcome.await else { return Ok(()) };
+        self.task = None;
+        self.memory.release_unused();
+        result
+    }
+
+    /// Returns the number of rows that the statement has affected or, for a `SELECT`, computed so far.
     pub(crate) fn row_count(&self) -> u64 {
-        self.batch.lock().row_count
+        self.output.row_count()
     }
 }
 
@@ -160,7 +177,7 @@ async fn run(
     statement: Arc<Statement>,
     parameters: Vec<Datum>,
     context: ExecContext,
-    batch: Arc<Mutex<Batch>>,
+    output: Arc<Output>,
 ) -> Result<()> {
     let bytes = EXECUTION_BYTES + statement.operators * OPERATOR_BYTES + statement.vars.count() * VARIABLE_BYTES;
     let _memory = context.memory.reserve_bytes(bytes)?;
@@ -170,12 +187,17 @@ async fn run(
     root.open(&mut runtime, Demand::All);
 
     if !(statement.writes && operators::modifies(&statement.plan)) {
-        while root.next(&mut runtime).await? {
-            batch.lock().row_count += 1;
-            let row = runtime.values(&columns).collect();
-            send(&batch, row).await;
+        runtime.deliver_to(&output, &statement.plan);
+        loop {
+            match root.next(&mut runtime).await {
+                Ok(true) => {
+                    let row = runtime.values(&columns).collect();
+                    runtime.send(row).await?;
+                }
+                Ok(false) => return Ok(()),
+                Err(error) => return Err(runtime.fail(error).await),
+            }
         }
-        return Ok(());
     }
 
     // The client must not see a row before all constraints have been checked.
@@ -185,22 +207,13 @@ async fn run(
     }
     drop(root);
     Box::pin(runtime.finish(&statement.plan)).await?;
-    batch.lock().row_count = rows.len() as u64;
+    output.set_mode(Mode::Open);
     if statement.output.is_some() {
         for index in 0..rows.len() {
-            send(&batch, rows.get(index).to_vec()).await;
+            output.push(rows.get(index).to_vec());
+            output.wait().await;
         }
     }
+    output.set_row_count(rows.len() as u64);
     Ok(())
-}
-
-/// Adds a row to the batch. If that fills it, pauses until the next batch is requested.
-async fn send(batch: &Mutex<Batch>, row: Vec<Datum>) {
-    {
-        let mut batch = batch.lock();
-        batch.bytes += row_bytes(&row);
-        batch.rows.push(row);
-    }
-    // No waker is needed, because `next_batch` polls the task after it has emptied the batch.
-    std::future::poll_fn(|_| if batch.lock().is_full() { Poll::Pending } else { Poll::Ready(()) }).await;
 }

@@ -4,7 +4,7 @@
 //! A gateway has no statistics of ranges, so it reads them. For an index with many ranges, it reads a sample and
 //! extrapolates.
 
-use flotilla_kv::ScanRequest;
+use flotilla_kv::{ScanMeter, ScanRequest};
 use flotilla_types::{KeySpan, Row};
 
 use super::VirtualTable;
@@ -87,11 +87,13 @@ async fn total_size(spans: Vec<KeySpan>, txn: &Transaction) -> Result<Datum> {
 
 /// Reads outside the transaction, so that a size function causes no conflict with the writers of `span`.
 async fn read_size(mut span: KeySpan, txn: &Transaction) -> Result<u64> {
-    let (mut bytes, mut at) = (0, None);
+    let (mut bytes, mut at, mut meter) = (0, None, ScanMeter::default());
     while span.start < span.end {
         let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at };
-        let chunk = txn.router().scan(request, txn.deadline()).await?;
-        bytes += chunk.rows.iter().map(Row::size_bytes).sum::<u64>();
+        let chunk = txn.router().in_class(meter.class()).scan(request, txn.deadline()).await?;
+        let chunk_bytes = chunk.rows.iter().map(Row::size_bytes).sum::<u64>();
+        meter.add(chunk.rows.len() as u64, chunk_bytes);
+        bytes += chunk_bytes;
         (span.start, at) = (chunk.resume.unwrap_or_else(|| span.end.clone()), Some(chunk.timestamp));
         yield_now().await;
     }

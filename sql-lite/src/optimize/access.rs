@@ -347,10 +347,11 @@ fn is_key(key: &Expr, operand: &Expr) -> bool {
 /// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'`.
 fn like_prefix(key: &Expr, condition: &Expr) -> Option<String> {
     let ExprKind::Call(call) = &condition.kind else { return None };
-    let [operand, Expr { kind: ExprKind::Constant(Datum::Text(pattern)), .. }] = &call.args[..] else { return None };
+    let [operand, pattern] = &call.args[..] else { return None };
     let applies = call.function.name == "~~" && operand.ty.without_modifier() == Type::TEXT && is_key(key, operand);
+    let Datum::Text(pattern) = applies.then(|| pattern.constant_value())?? else { return None };
     let prefix = pattern.split(['%', '_', '\\']).next()?;
-    (applies && !prefix.is_empty()).then(|| prefix.to_owned())
+    (!prefix.is_empty()).then(|| prefix.to_owned())
 }
 
 /// Returns an exclusive upper bound for the strings that start with `prefix`, by incrementing its last character, or

@@ -16,6 +16,7 @@ const LIST_BYTES_MAX: usize = 256 << 10;
 pub(super) fn is_leakproof(expr: &Expr) -> bool {
     let is_safe = match &expr.kind {
         ExprKind::Constant(_)
+        | ExprKind::Literal(_)
         | ExprKind::Parameter(_)
         | ExprKind::Var(_)
         | ExprKind::Compare { .. }
@@ -44,6 +45,7 @@ fn widens_integer(from: Type, to: Type) -> bool {
 fn size_max(expr: &Expr) -> Option<usize> {
     match &expr.kind {
         ExprKind::Constant(value) => Some(value.size_bytes()),
-        _ => (!expr.ty.is_array && expr.ty.base.info().length > 0).then_some(size_of::<Datum>()),
+        _ if !expr.ty.is_array && expr.ty.base.info().length > 0 => Some(size_of::<Datum>()),
+        _ => expr.constant_value().map(|value| value.size_bytes()),
     }
 }

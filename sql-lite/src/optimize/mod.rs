@@ -68,7 +68,7 @@ fn as_var(expr: &Expr) -> Option<Var> {
 
 /// Returns the value of `expr` if it is an integer constant.
 fn as_integer(expr: &Expr) -> Option<i64> {
-    if let ExprKind::Constant(value) = &access::without_noop_casts(expr).kind { value.as_int().ok() } else { None }
+    access::without_noop_casts(expr).constant_value()?.as_int().ok()
 }
 
 fn has_subquery(expr: &Expr) -> bool {

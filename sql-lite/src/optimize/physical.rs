@@ -9,7 +9,7 @@ use super::joins::{cross_join, is_join_group};
 use super::{apply_conditions, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::{Comparison, Expr, ExprKind, KeyValues, LockTarget, Plan, Scan, SortKey, Vars, conjuncts};
+use crate::plan::{Expr, ExprKind, KeyValues, LockTarget, Plan, Scan, SortKey, Vars, conjuncts};
 
 pub(super) struct Planner<'a> {
     pub(super) env: &'a Environment,
@@ -153,31 +153,35 @@ impl Planner<'_> {
 /// Adds a `Lock`, or lets a lookup by primary key take the lock itself. That saves a round trip, and a transaction that
 /// waits for the row reads its latest version instead of restarting.
 ///
-/// Such a scan also locks the rows that its filter rejects, and absent ones. So a filter other than on the key, or a
-/// `LIMIT`, allows it only for a single row.
+/// Such a scan also locks the rows that its filter rejects, and those that are newer than the statement. So it replaces
+/// the `Lock` only if it reads one key and has no other condition. Otherwise it gets a `Scan::early_lock`, if it reads
+/// one key, or if it has neither another condition nor a `LIMIT`.
 fn lock(mut input: Plan, targets: Vec<LockTarget>, is_limited: bool) -> Plan {
-    let mut source = &mut input;
-    let mut is_exact = !is_limited;
+    let (mut source, mut conditions) = (&mut input, 0);
     loop {
         match source {
             Plan::Compute { exprs, .. } if exprs.iter().any(|(_, expr)| is_volatile(expr)) => break,
             Plan::Compute { input, .. } => source = input,
             Plan::Filter { input, predicate } => {
-                is_exact &= matches!(
-                    predicate.kind,
-                    ExprKind::Quantified { .. } | ExprKind::Compare { op: Comparison::Equal, .. }
-                );
+                conditions += if let ExprKind::And(args) = &predicate.kind { args.len() } else { 1 };
                 source = input;
             }
             Plan::Scan(scan) => {
                 let ([target], [range]) = (&targets[..], &scan.ranges[..]) else { break };
-                let is_one_row = range.prefix.iter().all(|values| matches!(values, KeyValues::Equal(_)));
-                let is_lookup = scan.index == 0 && is_point(scan.table.primary_index(), range);
-                if !is_lookup || !(is_exact || is_one_row) || (target.wait != Wait::Block && !is_exact) {
+                if scan.index != 0 || scan.lock.is_some() || !is_point(scan.table.primary_index(), range) {
                     break;
                 }
-                (scan.lock, scan.wait) = (Some(target.strength), target.wait);
-                return input;
+                let is_one_row = range.prefix.iter().all(|values| matches!(values, KeyValues::Equal(_)));
+                // Each column of the key comes from a condition of its own.
+                let is_exact = conditions == range.prefix.len();
+                if is_one_row && is_exact && target.changes_key.is_none() {
+                    (scan.lock, scan.wait) = (Some(target.strength), target.wait);
+                    return input;
+                }
+                if target.wait == Wait::Block && (is_one_row || (is_exact && !is_limited)) {
+                    scan.early_lock = Some(target.strength);
+                }
+                break;
             }
             _ => break,
         }

@@ -23,7 +23,7 @@ pub(super) fn parse(sql: &str, original: &str) -> Result<Option<Vec<Parsed>>> {
         let mut parser = Parser { sql, tokens };
         if let Some(extension) = parser.statement()? {
             let text = sql[start..end].to_owned();
-            extensions.push((end, Parsed { text, ast: Ast::Extension(extension), as_of: None }));
+            extensions.push((end, Parsed { text, offset: start, ast: Ast::Extension(extension), as_of: None }));
             overwrite(&mut rest, start, parser.tokens.first().map_or(end, |query| query.start), "");
         } else if let Some(time) = cut_as_of(sql, tokens, &mut rest)? {
             times.push((start, time));

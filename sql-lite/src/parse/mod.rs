@@ -8,6 +8,7 @@ mod lists;
 mod memory;
 mod rescans;
 mod script;
+mod shape;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -19,6 +20,7 @@ use pg_query::protobuf::{RangeVar, RawStmt};
 pub(crate) use self::lists::LongLists;
 pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
+pub(crate) use self::shape::{LiteralToken, Shape};
 pub(crate) use self::tokens::normalize;
 pub(crate) use self::tree::{child, malformed, required, string, strings};
 use crate::context::{MemoryBudget, Reservation};
@@ -34,6 +36,8 @@ pub(crate) const DEPTH_MAX: usize = 1000;
 pub(crate) struct Parsed {
     /// The statement's own text. Locations in `ast` are byte offsets into the whole query string.
     pub(crate) text: String,
+    /// The byte offset of `text` in the query string.
+    pub(crate) offset: usize,
     pub(crate) ast: Ast,
     /// The argument of `AS OF SYSTEM TIME`, which is not part of `ast`.
     pub(crate) as_of: Option<String>,
@@ -125,8 +129,10 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
         let start = usize::try_from(raw.stmt_location).unwrap_or(0);
         let length = usize::try_from(raw.stmt_len).ok().filter(|length| *length > 0);
         let end = length.map_or(sql.len(), |length| start + length);
-        let text = original.get(start..end).unwrap_or(original).trim().to_owned();
-        Some((end, Parsed { text, ast: Ast::Postgres(raw.stmt?.node?), as_of: None }))
+        let (start, text) = original.get(start..end).map_or((0, original), |text| (start, text));
+        let offset = start + text.len() - text.trim_ascii_start().len();
+        let text = text.trim_ascii().to_owned();
+        Some((end, Parsed { text, offset, ast: Ast::Postgres(raw.stmt?.node?), as_of: None }))
     };
     Ok(result.protobuf.stmts.into_iter().filter_map(convert).collect())
 }

@@ -41,7 +41,7 @@ pub(super) fn prefix(sql: &str, tokens: usize) -> &str {
 
 /// Scans `sql` up to its end, or up to the first comma after `tokens` tokens.
 fn scan(sql: &str, tokens: usize) -> Scanner<'_> {
-    let mut scanner = Scanner { sql, at: 0, run_end: 0, rescanned: 0, tokens: 0 };
+    let mut scanner = Scanner::new(sql);
     let mut is_in_number = false;
     while let Some(byte) = scanner.rest().first().copied().filter(|byte| *byte != b',' || scanner.tokens < tokens) {
         let was_in_number = std::mem::replace(&mut is_in_number, byte.is_ascii_digit());
@@ -64,22 +64,22 @@ fn scan(sql: &str, tokens: usize) -> Scanner<'_> {
     scanner
 }
 
-fn is_operator(byte: u8) -> bool {
+pub(super) fn is_operator(byte: u8) -> bool {
     b"~!@#^&|`?+-*/%<>=".contains(&byte)
 }
 
-const fn starts_name(byte: u8) -> bool {
+pub(super) const fn starts_name(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || !byte.is_ascii()
 }
 
-const fn continues_tag(byte: u8) -> bool {
+pub(super) const fn continues_tag(byte: u8) -> bool {
     starts_name(byte) || byte.is_ascii_digit()
 }
 
-struct Scanner<'a> {
+pub(super) struct Scanner<'a> {
     sql: &'a str,
     /// The offset of the next byte. It may be beyond the end.
-    at: usize,
+    pub(super) at: usize,
     /// The end of the run of operator characters that was last measured.
     run_end: usize,
     rescanned: usize,
@@ -88,7 +88,11 @@ struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    fn rest(&self) -> &'a [u8] {
+    pub(super) const fn new(sql: &'a str) -> Self {
+        Self { sql, at: 0, run_end: 0, rescanned: 0, tokens: 0 }
+    }
+
+    pub(super) fn rest(&self) -> &'a [u8] {
         self.sql.as_bytes().get(self.at..).unwrap_or_default()
     }
 
@@ -96,7 +100,7 @@ impl<'a> Scanner<'a> {
         self.rest().iter().take_while(|byte| holds(**byte)).count()
     }
 
-    fn skip_while(&mut self, holds: impl Fn(u8) -> bool) {
+    pub(super) fn skip_while(&mut self, holds: impl Fn(u8) -> bool) {
         self.at += self.count_while(holds);
     }
 
@@ -109,7 +113,7 @@ impl<'a> Scanner<'a> {
         self.rescanned += self.run_end.saturating_sub(self.at);
     }
 
-    fn skip_comment(&mut self) {
+    pub(super) fn skip_comment(&mut self) {
         let mut depth = 0_usize;
         loop {
             match self.rest() {
@@ -127,7 +131,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn skip_escape_string(&mut self) {
+    pub(super) fn skip_escape_string(&mut self) {
         self.at += 2;
         loop {
             match self.rest() {
@@ -155,7 +159,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips a string such as `$tag$text$tag$`, or else only the dollar sign.
-    fn skip_dollar_string(&mut self) {
+    pub(super) fn skip_dollar_string(&mut self) {
         let start = self.at;
         self.at += 1;
         let has_tag = self.rest().first().is_some_and(|byte| starts_name(*byte));

@@ -119,6 +119,7 @@ impl<'a> Printer<'a> {
         use Part::{List, Text};
         match &expr.kind {
             ExprKind::Constant(value) => self.constant(value, expr.ty.without_modifier()),
+            ExprKind::Literal(_) => Err(SqlError::internal("a shared plan has no values to show")),
             ExprKind::Parameter(number) => self.text(&format!("${}", number + 1)),
             ExprKind::Var(var) => self.var(*var),
             ExprKind::Call(call) => self.call(call),

@@ -126,6 +126,9 @@ impl Evaluator<'_> {
     fn eval_node<'p>(&mut self, expr: &'p Expr) -> Evaluated<'p> {
         Ok(match &expr.kind {
             ExprKind::Constant(value) => value.clone(),
+            ExprKind::Literal(literal) => {
+                literal.value_in(self.inputs.parameters).ok_or_else(|| SqlError::internal("missing literal"))?.clone()
+            }
             ExprKind::Parameter(number) => {
                 self.inputs.parameters.get(*number).ok_or_else(|| SqlError::internal("missing parameter"))?.clone()
             }
@@ -274,7 +277,7 @@ impl Evaluator<'_> {
 
 /// Returns whether the value of `expr` exists already, so that its memory is accounted for.
 const fn is_shared(expr: &Expr) -> bool {
-    matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Var(_))
+    expr.is_constant() || matches!(expr.kind, ExprKind::Parameter(_) | ExprKind::Var(_))
 }
 
 /// Limits a composite value. Its parts are shared, so its size could otherwise double in each round of a recursion.

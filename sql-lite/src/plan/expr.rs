@@ -2,20 +2,28 @@
 
 use std::cmp::Ordering;
 
-use super::{Plan, Var};
+use super::{Literal, Plan, Var};
 use crate::functions::Function;
 use crate::value::{Datum, Type};
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Expr {
     pub(crate) kind: ExprKind,
     pub(crate) ty: Type,
+}
+
+impl PartialEq for Expr {
+    fn eq(&self, other: &Self) -> bool {
+        self.ty == other.ty && self.kind.equals(&other.kind)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ExprKind {
     /// HAZARD: `==` on expressions treats constants as SQL does, so 1.0 equals 1.00 although they print differently.
     Constant(Datum),
+    /// A constant whose value each execution supplies. Planning must treat it like `Constant`.
+    Literal(Literal),
     /// A parameter, numbered from 0.
     Parameter(usize),
     Var(Var),
@@ -86,6 +94,18 @@ pub(crate) enum ExprKind {
         position: usize,
     },
     Subquery(Box<Subquery>),
+}
+
+impl ExprKind {
+    /// Like `==`, but a literal can equal a constant.
+    fn equals(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Literal(literal), Self::Constant(value)) | (Self::Constant(value), Self::Literal(literal)) => {
+                literal.equals_constant(value)
+            }
+            _ => self == other,
+        }
+    }
 }
 
 /// A call of any kind of function.
@@ -174,6 +194,21 @@ impl Expr {
         Self::new(ExprKind::Constant(value.into()), ty)
     }
 
+    /// Returns whether this is a constant or a literal.
+    pub(crate) const fn is_constant(&self) -> bool {
+        matches!(self.kind, ExprKind::Constant(_) | ExprKind::Literal(_))
+    }
+
+    /// Returns the value of a constant or a literal during planning. Statements with another value of that literal then
+    /// need plans of their own, so call this last.
+    pub(crate) fn constant_value(&self) -> Option<Datum> {
+        match &self.kind {
+            ExprKind::Constant(value) => Some(value.clone()),
+            ExprKind::Literal(literal) => literal.inspect(),
+            _ => None,
+        }
+    }
+
     pub(crate) const fn var(var: Var, ty: Type) -> Self {
         Self::new(ExprKind::Var(var), ty)
     }
@@ -194,6 +229,9 @@ impl Expr {
                 *explicit &= expr.ty != expr.ty.without_modifier();
             }
             expr.operands_mut().into_iter().for_each(normalize);
+        }
+        if other.is_constant() {
+            return self.kind.equals(&other.kind);
         }
         if std::mem::discriminant(&self.kind) != std::mem::discriminant(&other.kind) {
             return false;

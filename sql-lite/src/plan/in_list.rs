@@ -51,6 +51,6 @@ impl Set {
 }
 
 fn is_constant(expr: &Expr) -> bool {
-    matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Cast { .. } | ExprKind::Array(_))
+    (expr.is_constant() || matches!(expr.kind, ExprKind::Parameter(_) | ExprKind::Cast { .. } | ExprKind::Array(_)))
         && expr.operands().into_iter().all(is_constant)
 }

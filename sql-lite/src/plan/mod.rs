@@ -13,14 +13,18 @@ mod display;
 mod eval;
 mod expr;
 mod in_list;
+mod literal;
 mod modify;
 mod node;
 mod visit;
+
+use std::sync::Arc;
 
 pub(crate) use self::display::*;
 pub(crate) use self::eval::*;
 pub(crate) use self::expr::*;
 pub(crate) use self::in_list::InLists;
+pub(crate) use self::literal::{Literal, LiteralLog, LiteralUses};
 pub(crate) use self::modify::*;
 pub(crate) use self::node::*;
 pub(crate) use self::visit::Node;
@@ -52,6 +56,22 @@ impl Statement {
     /// Estimates the memory of the plan, in bytes. Views and constants can make it much larger than the text.
     pub(crate) fn size_bytes(&self) -> usize {
         Node::Plan(&self.plan).size_bytes() + self.vars.count() * VARIABLE_BYTES
+    }
+
+    /// Returns the reservations of the plan: its own, and those of the tables that it modifies.
+    pub(crate) fn reservations(&mut self) -> Vec<&mut Reservation> {
+        let (mut reservations, mut pending) = (vec![&mut self.memory], vec![&mut self.plan]);
+        while let Some(plan) = pending.pop() {
+            match plan {
+                Plan::Modify(modify) => {
+                    let Modify { target, input, .. } = &mut **modify;
+                    reservations.extend(Arc::get_mut(target).map(|table| &mut table.memory));
+                    pending.push(input);
+                }
+                plan => pending.extend(plan.inputs_mut()),
+            }
+        }
+        reservations
     }
 }
 

@@ -68,7 +68,7 @@ pub(crate) struct BoundTable {
     /// One entry for each of `Table::indexes`.
     pub(crate) indexes: Vec<BoundIndex>,
     /// The memory of the expressions.
-    pub(crate) _memory: Reservation,
+    pub(crate) memory: Reservation,
 }
 
 /// The expressions follow from the descriptor.

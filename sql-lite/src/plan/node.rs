@@ -3,7 +3,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use flotilla_types::{Strength, Wait};
+use flotilla_types::{Isolation, Strength, Wait};
 
 use super::{Call, Expr, Modify, Var};
 use crate::schema::{Oid, Table};
@@ -93,6 +93,7 @@ pub(crate) enum Plan {
         view: Oid,
     },
     /// Locks the table rows from which each input row was read. With `Wait::Skip`, drops the row if one is locked.
+    /// Under READ COMMITTED, yields the newest version of a changed row if that still satisfies the input's conditions.
     Lock {
         input: Box<Plan>,
         targets: Vec<LockTarget>,
@@ -131,6 +132,9 @@ pub(crate) struct Scan {
     pub(crate) reverse: bool,
     /// The lock to take while reading. Only for the primary index, and only if every range gives all key columns.
     pub(crate) lock: Option<Strength>,
+    /// Like `lock`, but it does the work of a `Lock` node above the scan, and only above READ COMMITTED. It also locks
+    /// rows that the statement does not return, for which READ COMMITTED must not wait.
+    pub(crate) early_lock: Option<Strength>,
     pub(crate) wait: Wait,
 }
 
@@ -138,7 +142,22 @@ impl Scan {
     /// Returns a scan of the whole table.
     pub(crate) fn full(table: Arc<Table>, alias: String, columns: Vec<(usize, Var)>) -> Self {
         let ranges = vec![KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded }];
-        Self { table, alias, columns, index: 0, ranges, reverse: false, lock: None, wait: Wait::Block }
+        Self {
+            table,
+            alias,
+            columns,
+            index: 0,
+            ranges,
+            reverse: false,
+            lock: None,
+            early_lock: None,
+            wait: Wait::Block,
+        }
+    }
+
+    /// Returns the lock that the scan takes at an isolation level.
+    pub(crate) fn lock_at(&self, isolation: Isolation) -> Option<Strength> {
+        self.lock.or(self.early_lock.filter(|_| isolation != Isolation::ReadCommitted))
     }
 
     /// Returns whether the index has all columns that the scan reads.
@@ -157,6 +176,13 @@ pub(crate) struct KeyRange {
     /// The bounds of the next key, in the order of values. A bound that is NULL makes the range empty.
     pub(crate) lower: Bound<Expr>,
     pub(crate) upper: Bound<Expr>,
+}
+
+impl KeyRange {
+    /// Returns whether a key can have one of several values.
+    pub(crate) fn has_list(&self) -> bool {
+        self.prefix.iter().any(|values| matches!(values, KeyValues::AnyOf(_)))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -185,7 +211,7 @@ pub(crate) enum JoinKind {
     Inner,
     Left,
     Full,
-    /// Yields the left rows that have a match, without the variables of the right side.
+    /// Yields the left rows that have a match, each with its first one. Only a `Lock` node uses that match.
     Semi,
     /// Yields the left rows that have no match.
     Anti,
@@ -304,5 +330,8 @@ pub(crate) struct LockTarget {
     /// The variables of the primary index's key columns, in the order of the index.
     pub(crate) key: Vec<Var>,
     pub(crate) strength: Strength,
+    /// For an `UPDATE`, whether it changes a key column of the row, which is then locked with `Strength::Removal`. The
+    /// expression is stable, and has no subqueries.
+    pub(crate) changes_key: Option<Expr>,
     pub(crate) wait: Wait,
 }

@@ -17,7 +17,9 @@ macro_rules! children {
             /// Returns the direct subexpressions. They include the test of an `ANY` subquery, but not its plan.
             pub(crate) fn $operands(&$($mut)? self) -> Vec<&$($mut)? Self> {
                 match &$($mut)? self.kind {
-                    ExprKind::Constant(_) | ExprKind::Parameter(_) | ExprKind::Var(_) => Vec::new(),
+                    ExprKind::Constant(_) | ExprKind::Literal(_) | ExprKind::Parameter(_) | ExprKind::Var(_) => {
+                        Vec::new()
+                    }
                     ExprKind::Call(call) => call.args.$iter().collect(),
                     ExprKind::Cast { input, .. }
                     | ExprKind::IsNull(input)
@@ -132,6 +134,9 @@ macro_rules! children {
                         Action::Update { assignments, .. } => exprs.extend(assignments.$iter().map(|(_, expr)| expr)),
                         Action::Delete { .. } => {}
                     },
+                    Self::Lock { targets, .. } => {
+                        exprs.extend(targets.$iter().flat_map(|target| &$($mut)? target.changes_key));
+                    }
                     Self::VirtualScan { .. }
                     | Self::Distinct { .. }
                     | Self::Sort { .. }
@@ -139,8 +144,7 @@ macro_rules! children {
                     | Self::With { .. }
                     | Self::CteScan { .. }
                     | Self::Recursive(_)
-                    | Self::Barrier { .. }
-                    | Self::Lock { .. } => {}
+                    | Self::Barrier { .. } => {}
                 }
                 exprs
             }
@@ -217,6 +221,11 @@ impl<'a> Node<'a> {
         used
     }
 
+    /// Returns whether there is a subquery at or below this node.
+    pub(crate) fn has_subquery(self) -> bool {
+        self.descendants().any(|node| matches!(node, Self::Expr(Expr { kind: ExprKind::Subquery(_), .. })))
+    }
+
     /// Returns the highest volatility at or below this node. Reading rows is stable. Locking or writing is volatile.
     pub(crate) fn volatility(self) -> Volatility {
         let of_node = |node| match node {
@@ -267,9 +276,7 @@ impl Plan {
     /// All nodes append to one list, because a copy at each level would be quadratic in the depth of the plan.
     fn append_output_vars(&self, vars: &mut Vec<Var>) {
         match self {
-            Self::Join(join) if matches!(join.kind, JoinKind::Semi | JoinKind::Anti) => {
-                join.left.append_output_vars(vars)
-            }
+            Self::Join(join) if join.kind == JoinKind::Anti => join.left.append_output_vars(vars),
             Self::Aggregate { group_by, .. } => vars.extend_from_slice(group_by),
             Self::SetOperation { .. } | Self::Recursive(_) => {}
             Self::With { input, .. } => input.append_output_vars(vars),

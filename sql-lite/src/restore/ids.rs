@@ -71,7 +71,8 @@ type Visitor<'a> = &'a mut dyn FnMut(&mut u32);
 
 /// Calls `visitor` for each id that a descriptor defines or refers to.
 fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
-    let Header { id, parent, version: _, name: _, owner: _, grants: _, comment: _ } = descriptor.header_mut();
+    let Header { id, parent, version: _, epochs: _, name: _, owner: _, grants: _, comment: _ } =
+        descriptor.header_mut();
     visitor(&mut id.0);
     visitor(&mut parent.0);
     match descriptor {

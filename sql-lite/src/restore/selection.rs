@@ -155,7 +155,7 @@ impl Pruner<'_> {
     fn indexes(&mut self, table: &mut Table) {
         table.indexes.retain(|index| {
             let reason = match index.state {
-                IndexState::WriteOnly => "it was still being built, or was invalid",
+                IndexState::DeleteOnly | IndexState::WriteOnly => "it was still being built, or was invalid",
                 IndexState::Public if index.expressions().any(contains_oid) => "it depends on a relation's OID",
                 IndexState::Public => return true,
             };

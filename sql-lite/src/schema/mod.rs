@@ -13,8 +13,8 @@ mod table;
 pub(crate) use self::expression::{Fragment, StoredExpr};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
-    Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId, View,
-    ViewColumn, ViewLiterals, ViewOptions, ViewSource,
+    Database, Descriptor, Epochs, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId,
+    View, ViewColumn, ViewLiterals, ViewOptions, ViewSource,
 };
 pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
 pub(crate) use self::table::{

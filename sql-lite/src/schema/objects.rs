@@ -58,12 +58,27 @@ pub(crate) enum Privilege {
     Connect,
 }
 
+/// Counts the changes of a descriptor by whom they concern. The commit of a schema change advances the counters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Epochs {
+    /// Advances with every change other than one of the grants.
+    pub(crate) definition: u64,
+    /// Advances when a read with the former descriptor would be wrong.
+    pub(crate) readers: u64,
+    /// Advances when writers have to do something else.
+    pub(crate) writers: u64,
+    /// The lowest value of `writers` with which a transaction may still commit. It lags during an online index build.
+    pub(crate) writers_min: u64,
+}
+
 /// The fields that every descriptor has.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) id: Oid,
     /// The catalog version that last changed the descriptor. The commit of a schema change sets it.
     pub(crate) version: u64,
+    #[serde(default)]
+    pub(crate) epochs: Epochs,
     /// The schema of a relation, the database of a schema, or `Oid::NONE`.
     pub(crate) parent: Oid,
     pub(crate) name: String,
@@ -76,7 +91,8 @@ pub(crate) struct Header {
 
 impl Header {
     pub(crate) fn new(id: Oid, parent: Oid, name: impl Into<String>, owner: impl Into<String>) -> Self {
-        Self { id, version: 0, parent, name: name.into(), owner: owner.into(), grants: BTreeMap::new(), comment: None }
+        let (name, owner, epochs) = (name.into(), owner.into(), Epochs::default());
+        Self { id, version: 0, epochs, parent, name, owner, grants: BTreeMap::new(), comment: None }
     }
 
     /// Returns whether the object was created by a transaction that is still open.

@@ -124,6 +124,13 @@ impl Snapshot {
         self.memory.get(&id).cloned()
     }
 
+    /// Shares the reservation that a descriptor has in `other`, if any.
+    pub(crate) fn copy_charge(&mut self, id: Oid, other: &Self) {
+        if let Some(charge) = other.charge_of(id) {
+            self.memory.insert_mut(id, charge);
+        }
+    }
+
     /// Estimates the memory of all descriptors, in bytes.
     pub(crate) const fn size_bytes(&self) -> usize {
         self.bytes

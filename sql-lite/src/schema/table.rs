@@ -99,6 +99,8 @@ pub(crate) enum KeyPart {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum IndexState {
+    /// The build is starting. Writes remove the entries of the rows that they change, and add none.
+    DeleteOnly,
     /// The index is being built. Writes maintain it, but it may lack the entries of older rows, so nothing reads it.
     WriteOnly,
     Public,
@@ -191,6 +193,13 @@ impl Table {
 
     pub(crate) fn index(&self, id: Oid) -> Option<&Index> {
         self.indexes.iter().find(|index| index.id == id)
+    }
+
+    /// Returns the positions of the *key columns*: those of the unique indexes that a foreign key could refer to. Only
+    /// an update that changes one of them conflicts with `FOR KEY SHARE`. A position may be repeated.
+    pub(crate) fn key_positions(&self) -> impl Iterator<Item = usize> {
+        let indexes = self.indexes.iter().filter(|index| index.unique && index.expressions().next().is_none());
+        indexes.flat_map(Index::key_columns).filter_map(|id| self.position(id).ok())
     }
 
     /// Returns whether the entries of `index` contain the column, so that reading it needs no primary index lookup.

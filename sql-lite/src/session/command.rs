@@ -6,9 +6,10 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{ConstraintsSetStmt, DiscardMode, ExecuteStmt, ExplainStmt, PrepareStmt};
 
 use super::describe::{self, explain_options};
+use super::plan_cache::Scope;
 use super::portal::Portals;
 use super::prepared::{Prepared, Registration};
-use super::query::{Query, Scope, has_plan};
+use super::query::{Invocation, Query, has_plan};
 use super::request::Request;
 use super::rows::{self, Columns, Rows, Tag, named_columns};
 use super::shared::Shared;
@@ -18,7 +19,6 @@ use crate::catalog::Sequences;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::exec::{self, ExecContext, Execution};
-use crate::parse::LongLists;
 use crate::plan::{Command, Statement};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
@@ -53,12 +53,6 @@ impl Outcome {
     }
 }
 
-/// A plan with the values of its parameters.
-pub(super) struct Invocation {
-    pub(super) statement: Arc<Statement>,
-    pub(super) parameters: Vec<Datum>,
-}
-
 /// Everything that a statement may use.
 pub(super) struct Executor<'a, 'c> {
     pub(super) session: &'a Arc<Shared>,
@@ -79,9 +73,14 @@ impl Executor<'_, '_> {
             rows.resume(self.request.limits(), self.session.current_settings());
             rows
         } else {
-            match self.start().await? {
-                Outcome::Done(tag) => return Ok(Output::CommandComplete(tag)),
-                Outcome::Rows(rows) => *rows,
+            match self.start().await {
+                Ok(Outcome::Done(tag)) => return Ok(Output::CommandComplete(tag)),
+                Ok(Outcome::Rows(rows)) => *rows,
+                Err(error) if error.may_need_schema_change() && self.call.query.parsed.as_of.is_none() => {
+                    let catalog = self.work()?.catalog.clone();
+                    return Err(Box::pin(catalog.confirm_bind_error(error)).await);
+                }
+                Err(error) => return Err(error),
             }
         };
         let Call { prepared, formats, rows_max, .. } = *self.call;
@@ -105,7 +104,7 @@ impl Executor<'_, '_> {
             }
             NodeEnum::ExecuteStmt(execute) => {
                 let context = self.begin_statement().await?;
-                let invocation = Box::pin(self.plan_prepared(execute, &context)).await?;
+                let invocation = Box::pin(self.plan_prepared(execute, false, &context)).await?;
                 self.execute(invocation, context).await
             }
             NodeEnum::ExplainStmt(explain) => Box::pin(self.explain(explain)).await,
@@ -171,15 +170,21 @@ impl Executor<'_, '_> {
 
     /// Plans the statement, or the query inside it.
     pub(super) fn plan(&self, context: &ExecContext) -> Result<Invocation> {
-        let statement = match self.call.prepared {
-            Some(prepared) => prepared.plan(self.call.query, &scope(context))?,
-            None => self.call.query.plan(None, &scope(context))?,
-        };
-        Ok(Invocation { statement, parameters: self.call.parameters.to_vec() })
+        let (Call { query, prepared, parameters, .. }, scope) = (self.call, scope(self.session, context));
+        match prepared {
+            Some(prepared) => prepared.plan(query, parameters, &scope),
+            None => query.plan(None, parameters, &scope),
+        }
     }
 
-    /// Plans the statement that `EXECUTE` names, and evaluates the arguments.
-    async fn plan_prepared(&mut self, execute: &ExecuteStmt, context: &ExecContext) -> Result<Invocation> {
+    /// Plans the statement that `EXECUTE` names, and evaluates the arguments. A plan that `is_explained` has constants
+    /// in place of literals, so that it can show them.
+    async fn plan_prepared(
+        &mut self,
+        execute: &ExecuteStmt,
+        is_explained: bool,
+        context: &ExecContext,
+    ) -> Result<Invocation> {
         let (name, prepared) = (&execute.name, self.session.prepared.get(&execute.name)?);
         let (given, needed) = (execute.params.len(), prepared.parameters.len());
         if given != needed {
@@ -195,9 +200,10 @@ impl Executor<'_, '_> {
             let expr = bind::bind_standalone(argument, None, Some(*ty), "EXECUTE parameter", &context.env)?;
             parameters.push(context.evaluate_on_row(&expr, &[]).await?);
         }
+        let mut scope = scope(self.session, context);
+        scope.may_share &= !is_explained;
         // An offset would refer to the text of `PREPARE`.
-        let statement = prepared.plan(query, &scope(context)).map_err(|error| error.with(|e| e.offset = None))?;
-        Ok(Invocation { statement, parameters })
+        prepared.plan(query, &parameters, &scope).map_err(|error| error.with(|e| e.offset = None))
     }
 
     async fn execute(&mut self, invocation: Invocation, context: ExecContext) -> Result<Outcome> {
@@ -226,7 +232,7 @@ impl Executor<'_, '_> {
         let options = explain_options(explain)?;
         let context = self.begin_statement().await?;
         let Invocation { statement, parameters } = match explain.query.as_ref().and_then(|query| query.node.as_ref()) {
-            Some(NodeEnum::ExecuteStmt(execute)) => self.plan_prepared(execute, &context).await?,
+            Some(NodeEnum::ExecuteStmt(execute)) => self.plan_prepared(execute, true, &context).await?,
             Some(node) if has_plan(node) => self.plan(&context)?,
             _ => return Err(SqlError::unsupported("EXPLAIN of this kind of statement")),
         };
@@ -247,9 +253,8 @@ impl Executor<'_, '_> {
         };
         let types = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
         let text = self.call.query.parsed.text.clone();
-        let query = Query::of_prepare(text, node);
         let context = self.begin_statement().await?;
-        let statement = query.plan_tree(node, &LongLists::default(), Some(&types), &scope(&context))?;
+        let (query, statement) = Query::of_prepare(text, node, &types, &scope(self.session, &context))?;
         let registration = Registration {
             _memory: self.session.memory.reserve_bytes(prepare.name.len() + size_of_val(&types[..]))?,
             statement: Arc::new(Prepared::of_plan(query, &statement)),
@@ -327,8 +332,8 @@ impl Executor<'_, '_> {
     }
 }
 
-pub(super) fn scope(context: &ExecContext) -> Scope {
-    Scope { env: context.env.clone(), version: context.catalog.version() }
+pub(super) fn scope(session: &Shared, context: &ExecContext) -> Scope {
+    Scope::new(context.env.clone(), context.catalog.version(), &session.node.plans)
 }
 
 /// Names a utility statement by its first keywords, such as `CREATE INDEX`.

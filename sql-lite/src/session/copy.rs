@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use pg_query::protobuf::{CopyStmt, RangeVar};
 
-use super::command::{Executor, Invocation, Outcome};
+use super::command::{Executor, Outcome};
+use super::query::Invocation;
 use super::rows::{Rows, column_count};
 use super::settings::constant_text;
 use super::{Format, Output, query};
@@ -35,7 +36,8 @@ pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -
         Some(relation) if statement.is_from => copy_in(executor, relation, &names, options, context).await?,
         Some(relation) => {
             let select = parse_one(&select_text(relation, &names, &context.env)?)?;
-            let statement = query::plan(&select, &LongLists::default(), None, &context.env)
+            let statement = query::plan(&select, &LongLists::default(), None, None, &context.env)
+                .map(Arc::new)
                 .map_err(|error| error.with(|e| e.offset = None))?;
             copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
         }

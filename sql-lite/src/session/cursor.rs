@@ -5,10 +5,10 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DeclareCursorStmt, FetchDirection, FetchStmt};
 
-use super::command::{Executor, Invocation, Outcome, scope};
+use super::command::{Executor, Outcome, scope};
 use super::portal::{Cursor, Portal, missing, not_runnable};
 use super::prepared::Prepared;
-use super::query::has_plan;
+use super::query::{Invocation, has_plan};
 use super::rows::{Rows, Tag, describe};
 use super::transaction::needs_block;
 use super::{Format, Output};
@@ -48,7 +48,8 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         time: context.env.statement_time,
     });
     let prepared = Prepared::of_plan(Arc::clone(query), &plan);
-    let rows = Rows::lazy(plan, parameters, context).await?;
+    let mut rows = Rows::lazy(plan, parameters, context).await?;
+    rows.settle().await?;
     let portal = Portal {
         columns: prepared.columns.clone(),
         statement: Arc::new(prepared),
@@ -116,11 +117,13 @@ async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<()>
     let query = prepared.query.as_ref();
     let query = query.filter(|query| query.node().is_some_and(has_plan) && query.parsed.as_of.is_none());
     let context = executor.begin_statement().await?;
-    let plan = prepared.plan(query.ok_or_else(unsupported)?, &scope(&context))?;
+    let Invocation { statement: plan, parameters } =
+        prepared.plan(query.ok_or_else(unsupported)?, &parameters, &scope(executor.session, &context))?;
     if plan.writes {
         return Err(unsupported());
     }
-    let rows = Rows::lazy(plan, parameters, context).await?;
+    let mut rows = Rows::lazy(plan, parameters, context).await?;
+    rows.settle().await?;
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
     (portal.rows, portal.has_started) = (Some(rows), true);
     Ok(())

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 use pg_query::protobuf::ExplainStmt;
 
+use super::plan_cache::Scope;
 use super::portal::Portals;
 use super::prepared::Prepared;
-use super::query::{Query, Scope, has_plan};
+use super::query::{Query, has_plan};
 use super::rows::{Columns, named_columns};
 use super::runner::Runner;
 use super::settings::constant_text;
@@ -16,7 +17,7 @@ use super::transaction::{Work, resolve_as_of};
 use super::utility::{definitions, show_columns};
 use crate::context::TimeLimits;
 use crate::ddl;
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExplainOptions;
 use crate::value::{Type, parse_bool};
 
@@ -29,8 +30,16 @@ pub(super) async fn prepare(
 ) -> Result<Prepared> {
     let mut parameters = declared;
     if query.plannable().is_some() {
-        let scope = current_scope(query.parsed.as_of.as_deref(), session, runner).await?;
-        let statement = query.plan(Some(&parameters), &scope)?;
+        let as_of = query.parsed.as_of.as_deref();
+        let scope = current_scope(as_of, session, runner).await?;
+        let statement = match query.plan(Some(&parameters), &[], &scope) {
+            Err(error) if error.may_need_schema_change() && as_of.is_none() => {
+                Box::pin(wait_for_changes(error, session, runner)).await?;
+                let scope = current_scope(None, session, runner).await?;
+                query.plan(Some(&parameters), &[], &scope)?.statement
+            }
+            planned => planned?.statement,
+        };
         if query.node().is_some_and(has_plan) {
             return Ok(Prepared::of_plan(query, &statement));
         }
@@ -43,10 +52,24 @@ pub(super) async fn prepare(
     Ok(Prepared { query: Some(query), parameters, columns })
 }
 
+/// Waits for the schema changes on the relations of a statement that has failed to bind with `error`. Returns the error
+/// unless one of those relations has changed.
+async fn wait_for_changes(error: SqlError, session: &Shared, runner: &mut Runner) -> Result<()> {
+    let limits = TimeLimits { deadline: None, lock_timeout: session.current_settings().lock_timeout };
+    let open = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).map(|work| work.catalog.clone());
+    let catalog = match open {
+        Some(catalog) => catalog,
+        None => Work::begin(session, None, limits).await?.catalog,
+    };
+    catalog.txn().set_limits(limits);
+    let error = catalog.confirm_bind_error(error).await;
+    if error.state == SqlState::SERIALIZATION_FAILURE { Ok(()) } else { Err(error) }
+}
+
 /// Returns the descriptors that the next statement will probably see. This does not begin the session's KV transaction,
 /// and if the statement sees others after all, it is bound again.
 pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, runner: &mut Runner) -> Result<Scope> {
-    let of_work = |work: &Work| Scope { env: work.context(session).env, version: work.catalog.version() };
+    let of_work = |work: &Work| Scope::new(work.context(session).env, work.catalog.version(), &session.node.plans);
     let own_time = as_of.map(|time| resolve_as_of(time, session)).transpose()?;
     let work = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).filter(|_| own_time.is_none());
     if let Some((mut scope, catalog)) =
@@ -59,8 +82,8 @@ pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, ru
     if time.is_some() {
         return Ok(of_work(&Work::begin(session, time, TimeLimits::default()).await?));
     }
-    let snapshot = session.node.catalog.current(session.node.deadline()).await?;
-    Ok(Scope { env: session.environment(snapshot), version: None })
+    let (version, snapshot) = session.node.catalog.current_numbered(session.node.deadline()).await?;
+    Ok(Scope::new(session.environment(snapshot), Some(version), &session.node.plans))
 }
 
 /// Returns the result columns of a prepared statement. Those of `FETCH` and `EXECUTE` depend on what the name in them

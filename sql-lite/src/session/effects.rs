@@ -67,8 +67,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             Ok(value.clone())
         }
         (Effect::AdvisoryLock { shared, transactional, wait }, key) => {
-            let (key, limits) = (advisory_key(key)?, context.txn().limits());
-            let is_held = session.advisory_locks.lock().await.lock(key, shared, transactional, wait, limits).await?;
+            let (key, txn) = (advisory_key(key)?, context.txn());
+            let is_held = session.advisory_locks.lock().await.lock(key, shared, transactional, wait, txn).await?;
             if is_held && !transactional {
                 session.note_side_effect();
             }

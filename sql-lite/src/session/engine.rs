@@ -17,6 +17,7 @@ use rand_chacha::ChaCha12Rng;
 
 use super::Session;
 use super::consumers::{self, SqlConsumer};
+use super::plan_cache::{PlanCache, PlanCacheTotals};
 use super::report::{self, BusySession};
 use super::settings::SessionSettings;
 use super::shared::Shared;
@@ -36,7 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limits of an [`Engine`].
 #[derive(Debug, Clone, Copy)]
 pub struct EngineConfig {
-    /// The memory that the sessions, the schema jobs and the catalog cache of the node may hold, in bytes.
+    /// The memory that the sessions, the schema jobs and the caches of the node may hold, in bytes.
     pub memory_bytes: usize,
     /// Seeds `random()` and `gen_random_uuid()`. It must be unpredictable outside tests.
     pub seed: [u8; 32],
@@ -110,6 +111,7 @@ pub(super) struct NodeState {
     pub(super) catalog: Catalog,
     pub(super) ddl: DdlServices,
     pub(super) memory: NodeMemory,
+    pub(super) plans: Arc<PlanCache>,
     pub(super) thread_bytes: fn() -> usize,
     pub(super) statistics: Statistics,
     pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
@@ -132,6 +134,7 @@ impl Engine {
             router,
             roles,
             ddl: DdlServices { jobs, events, range_ids, stores, admit_own_change },
+            plans: Arc::new(PlanCache::new(memory.budget.clone())),
             memory,
             thread_bytes: config.thread_bytes,
             statistics: Statistics::default(),
@@ -201,6 +204,12 @@ impl Engine {
         self.0.statistics.top(limit)
     }
 
+    /// Returns how often the node has parsed and planned, and the size of its plan cache.
+    #[must_use]
+    pub fn plan_cache_totals(&self) -> PlanCacheTotals {
+        self.0.plans.totals()
+    }
+
     /// Returns all sessions, and then the running schema jobs, with their memory. This may be called on any thread.
     #[must_use]
     pub fn memory_consumers(&self) -> Vec<SqlConsumer> {
@@ -210,6 +219,7 @@ impl Engine {
     /// Sets the gauges that change too often to be kept current. Call this before the metrics are read.
     pub fn update_gauges(&self) {
         metrics::gauge!("flotilla_sql_memory_bytes").set(self.0.memory.budget.used() as f64);
+        metrics::gauge!("flotilla_sql_plan_cache_bytes").set(self.0.plans.totals().bytes as f64);
     }
 
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.

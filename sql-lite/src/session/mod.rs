@@ -26,6 +26,7 @@ mod engine;
 mod fences;
 mod interrupt;
 mod message;
+mod plan_cache;
 mod portal;
 mod prepared;
 mod query;
@@ -54,9 +55,10 @@ pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Rol
 pub use self::interrupt::CancelHandle;
 use self::interrupt::catch_panic;
 pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
+pub use self::plan_cache::PlanCacheTotals;
 use self::portal::Portal;
 use self::prepared::{Prepared, Registration};
-use self::query::QueryCache;
+use self::query::parse_queries;
 pub use self::report::BusySession;
 use self::request::Request;
 use self::runner::Runner;
@@ -76,14 +78,13 @@ const LONG_QUERY_BYTES: usize = 64 << 10;
 pub struct Session {
     shared: Arc<Shared>,
     runner: Runner,
-    cache: QueryCache,
     /// The settings that were last reported to the client.
     reported: Option<Arc<Settings>>,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>) -> Self {
-        Self { runner: Runner::new(Arc::clone(&shared)), shared, cache: QueryCache::default(), reported: None }
+        Self { runner: Runner::new(Arc::clone(&shared)), shared, reported: None }
     }
 
     /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this before each message.
@@ -215,10 +216,11 @@ impl Session {
         })
     }
 
-    /// Returns the memory that all sessions of the node have taken from [`EngineConfig::memory_bytes`], in bytes.
+    /// Returns the memory that all sessions of the node have taken from [`EngineConfig::memory_bytes`], in bytes. The
+    /// plan cache does not count.
     #[must_use]
     pub fn node_memory_bytes(&self) -> usize {
-        self.shared.node.memory.session_bytes()
+        self.shared.node.memory.session_bytes().saturating_sub(self.shared.node.plans.reserved_bytes())
     }
 
     /// Returns the handle that interrupts this session.
@@ -231,7 +233,7 @@ impl Session {
         self.close_statement("");
         self.close_portal("");
         self.before_parsing(sql);
-        let queries = self.cache.parse(sql, &self.shared.memory)?;
+        let queries = parse_queries(sql, &self.shared)?;
         if queries.is_empty() {
             self.runner.commit_implicit(request).await?;
             request.outbox.push(Output::EmptyQuery);
@@ -251,13 +253,10 @@ impl Session {
 
     async fn prepare(&mut self, name: &str, sql: &str, type_oids: &[u32]) -> Result<()> {
         self.before_parsing(sql);
-        // A named statement keeps a plan of its own, which other parameter types for the same text do not replace.
-        let mut queries = if name.is_empty() {
+        if name.is_empty() {
             self.close_statement(name);
-            self.cache.parse(sql, &self.shared.memory)?
-        } else {
-            self.cache.parse_uncached(sql, &self.shared.memory)?
-        };
+        }
+        let mut queries = parse_queries(sql, &self.shared)?;
         if queries.len() > 1 {
             return Err(error!(SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement"));
         }

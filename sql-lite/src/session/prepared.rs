@@ -7,7 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Format;
-use super::query::{Query, Scope};
+use super::plan_cache::Scope;
+use super::query::{Invocation, Query};
 use super::rows::{Columns, format_at, output_columns};
 use crate::context::{Environment, Reservation};
 use crate::error::{Result, error};
@@ -28,11 +29,11 @@ pub(super) struct Prepared {
 
 impl Prepared {
     /// Returns the plan of `query`, which is this statement's. Fails if a schema change has altered the result.
-    pub(super) fn plan(&self, query: &Query, scope: &Scope) -> Result<Arc<Statement>> {
-        let statement = query.plan(Some(&self.parameters), scope)?;
+    pub(super) fn plan(&self, query: &Query, values: &[Datum], scope: &Scope) -> Result<Invocation> {
+        let invocation = query.plan(Some(&self.parameters), values, scope)?;
         // The result of `EXPLAIN` or `DECLARE` does not depend on the inner query.
         if query.node().is_some_and(super::query::has_plan) {
-            let planned = statement.output.iter().flatten().map(|column| (&column.name, column.ty));
+            let planned = invocation.statement.output.iter().flatten().map(|column| (&column.name, column.ty));
             let described = self.columns.iter().flat_map(|columns| columns.iter());
             if !planned.eq(described.map(|column| (&column.name, column.ty))) {
                 // JDBC, asyncpg and others prepare the statement again when they see this routine.
@@ -40,7 +41,7 @@ impl Prepared {
                     .with(|fields| fields.routine = Some("RevalidateCachedQuery")));
             }
         }
-        Ok(statement)
+        Ok(invocation)
     }
 
     /// Returns the statement with the types of its plan.

@@ -1,27 +1,29 @@
-//! Parsed statements with their cached plans, and the cache that finds them by text.
+//! Parsed statements with their plans, which come from the node's [`PlanCache`] if possible.
 //!
-//! Syntax trees and plans are charged to the session's memory budget for as long as they exist. A tree is many times
-//! larger than its plan, so a query drops it once it has a plan, and parses its text again if it needs a new one.
+//! Syntax trees and plans are charged to the session's memory budget for as long as it keeps them. A tree is many times
+//! larger than its plan, so a query drops it once it has a plan, and parses its text again if it needs a new one. A
+//! query that the cache knows begins without a tree.
+//!
+//! [`PlanCache`]: super::plan_cache::PlanCache
 
-use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
-use crate::context::{Environment, LaterCatalog, MemoryBudget, Reservation, Settings};
+use super::plan_cache::{CacheKey, CachedPlan, Scope, Syntax, Variant};
+use super::shared::Shared;
+use crate::bind::{self, Literals};
+use crate::context::{Environment, Reservation};
 use crate::error::{Result, SqlError};
-use crate::parse::{self, Ast, LongLists, Parsed};
-use crate::plan::Statement;
-use crate::schema::{DescriptorCharge, SnapshotIdentity};
-use crate::value::Type;
-use crate::{bind, optimize};
+use crate::optimize;
+use crate::parse::{self, Ast, LongLists, Parsed, Shape};
+use crate::plan::{Literal, Statement};
+use crate::value::{Datum, Type, collect_row, from_text};
 
 /// Maximum length of a text whose syntax tree is certainly small, in bytes.
 const SHORT_TEXT_BYTES_MAX: usize = 128;
-const CACHE_ENTRIES_MAX: usize = 64;
-const CACHED_TEXT_BYTES_MAX: usize = 4 << 10;
 /// Maximum length of a statement in `pg_stat_activity`, in characters.
 const PUBLIC_TEXT_CHARS_MAX: usize = 1024;
 
@@ -29,12 +31,16 @@ const PUBLIC_TEXT_CHARS_MAX: usize = 1024;
 pub(super) struct Query {
     /// If [`has_plan`] holds for the statement, `ast` is an empty statement of its kind, and the real one is in `tree`.
     pub(super) parsed: Parsed,
+    /// Whether the text is that of a `PREPARE` statement around the query.
+    is_in_prepare: bool,
     /// The syntax tree of a statement that has not been planned yet.
     tree: Mutex<Option<Tree>>,
-    plan: Mutex<Option<CachedPlan>>,
+    /// The shape with which the statement was found in the cache, until it is planned.
+    shape: Mutex<Option<Shape>>,
+    plan: Mutex<Option<KeptPlan>>,
     summary: OnceLock<Arc<Summary>>,
     /// The memory of `parsed`, unless its tree is empty. All statements of a query string share one reservation.
-    _memory: Option<Arc<Reservation>>,
+    memory: Option<Arc<Reservation>>,
 }
 
 struct Tree {
@@ -60,64 +66,88 @@ impl Summary {
     }
 }
 
-/// The environment in which a statement is planned.
-pub(super) struct Scope {
-    pub(super) env: Environment,
-    /// The catalog version of `env.snapshot`, if it is known.
-    pub(super) version: Option<u64>,
+/// A plan with the values of its parameters and literals.
+pub(super) struct Invocation {
+    pub(super) statement: Arc<Statement>,
+    pub(super) parameters: Vec<Datum>,
 }
 
-/// A plan, with everything that it was derived from.
-struct CachedPlan {
-    statement: Arc<Statement>,
-    declared: Option<Vec<Type>>,
-    snapshot: SnapshotIdentity,
-    version: Option<u64>,
-    later: Option<(SnapshotIdentity, bool)>,
-    awaits_repair: bool,
-    /// The memory of the descriptors that the plan refers to, which may have been replaced since.
-    _descriptors: Vec<DescriptorCharge>,
-    roles_version: u64,
-    settings: Arc<Settings>,
-    /// The memory of the text. The plan has its own, because a portal can keep it after it has been replaced here.
+/// The plan that a query has used last.
+struct KeptPlan {
+    plan: Arc<CachedPlan>,
+    /// The query's values for the slots of the plan's literals.
+    literals: Vec<Datum>,
+    /// The memory of the text and the values, and of a shared plan, which may leave the cache while this keeps it. Any
+    /// other plan has its own, because a portal can keep it after it has been replaced here.
     _memory: Reservation,
 }
 
-impl CachedPlan {
-    fn is_valid(&self, types: Option<&[Type]>, scope: &Scope) -> bool {
-        let (old, new) = (&self.settings, &scope.env.settings);
-        (self.declared.as_deref() == types || types == Some(&self.statement.parameters))
-            && (self.snapshot == *scope.env.snapshot.identity()
-                || self.version.is_some_and(|v| scope.version == Some(v)))
-            && self.later == scope.env.later.as_ref().map(LaterCatalog::identity)
-            && self.awaits_repair == scope.env.awaits_repair
-            && self.roles_version == scope.env.roles.version()
-            && old.search_path == new.search_path
-            && old.time_zone.name() == new.time_zone.name()
-            && (old.extra_float_digits, old.enable_optimizer) == (new.extra_float_digits, new.enable_optimizer)
+impl KeptPlan {
+    fn invoke(&self, parameters: &[Datum]) -> Invocation {
+        let statement = Arc::clone(&self.plan.statement);
+        Invocation { statement, parameters: Literal::append_to(parameters, &self.literals) }
     }
 }
 
 impl Query {
-    fn new(mut parsed: Parsed, lists: &Arc<LongLists>, memory: &Arc<Reservation>) -> Arc<Self> {
-        let tree = match &mut parsed.ast {
+    fn without_tree(parsed: Parsed) -> Self {
+        Self {
+            parsed,
+            is_in_prepare: false,
+            tree: Mutex::new(None),
+            shape: Mutex::new(None),
+            plan: Mutex::new(None),
+            summary: OnceLock::new(),
+            memory: None,
+        }
+    }
+
+    fn new(parsed: Parsed, lists: &Arc<LongLists>, memory: &Arc<Reservation>) -> Arc<Self> {
+        let mut query = Self::without_tree(parsed);
+        match &mut query.parsed.ast {
             Ast::Postgres(node) if has_plan(node) => {
                 let empty = empty_like(node);
                 let (node, lists) = (std::mem::replace(node, empty), Arc::clone(lists));
-                Some(Tree { node, lists, _memory: Arc::clone(memory) })
+                query.tree = Mutex::new(Some(Tree { node, lists, _memory: Arc::clone(memory) }));
             }
-            _ => None,
-        };
-        let _memory = tree.is_none().then(|| Arc::clone(memory));
-        let (tree, plan, summary) = (Mutex::new(tree), Mutex::new(None), OnceLock::new());
-        Arc::new(Self { parsed, tree, plan, summary, _memory })
+            _ => query.memory = Some(Arc::clone(memory)),
+        }
+        Arc::new(query)
     }
 
-    /// Returns the query `node` of the `PREPARE` statement `text`. The caller passes `node` to [`Self::plan_tree`].
-    pub(super) fn of_prepare(text: String, node: &NodeEnum) -> Arc<Self> {
-        let parsed = Parsed { text, ast: Ast::Postgres(empty_like(node)), as_of: None };
-        let (tree, plan, summary) = (Mutex::new(None), Mutex::new(None), OnceLock::new());
-        Arc::new(Self { parsed, tree, plan, summary, _memory: None })
+    /// Returns the only statement of the query string `sql` without parsing it, if the cache has its syntax.
+    fn from_cache(sql: &str, session: &Shared) -> Option<Arc<Self>> {
+        let text = sql.trim_ascii();
+        let text = text.strip_suffix(';').unwrap_or(text).trim_ascii_end();
+        let (shape, offset) = (Shape::of(text)?, sql.len() - sql.trim_ascii_start().len());
+        // The locations in a cached tree assume that the statement begins the query string.
+        let is_usable = |variant: &Variant| variant.plan.is_some() || offset == 0;
+        let variant = session.node.plans.find(&CacheKey { user: &session.user, text, shape: &shape }, is_usable)?;
+        let Syntax { ast, tree_bytes, as_of, normalized } = &variant.syntax;
+        let mut query =
+            Self::without_tree(Parsed { text: text.to_owned(), offset, ast: ast.clone(), as_of: as_of.clone() });
+        query.summary = OnceLock::from(query.summarize(Arc::clone(normalized)));
+        if variant.plan.is_some() {
+            query.shape = Mutex::new(Some(shape));
+        } else {
+            query.memory = Some(Arc::new(session.memory.reserve_bytes(*tree_bytes).ok()?));
+        }
+        Some(Arc::new(query))
+    }
+
+    /// Returns the query `node` of the `PREPARE` statement `text`, and its plan.
+    pub(super) fn of_prepare(
+        text: String,
+        node: &NodeEnum,
+        types: &[Type],
+        scope: &Scope,
+    ) -> Result<(Arc<Self>, Arc<Statement>)> {
+        let parsed = Parsed { text, offset: 0, ast: Ast::Postgres(empty_like(node)), as_of: None };
+        let query = Self { is_in_prepare: true, ..Self::without_tree(parsed) };
+        let kept = query.plan_tree(node, &LongLists::default(), None, Some(types), scope)?;
+        let statement = Arc::clone(&kept.plan.statement);
+        *query.plan.lock() = Some(kept);
+        Ok((Arc::new(query), statement))
     }
 
     /// Returns the syntax tree, unless the statement is one of Flotilla's extensions.
@@ -148,77 +178,130 @@ impl Query {
         has_plan(inner).then_some(inner)
     }
 
-    /// Returns the plan of [`Self::plannable`], from the cache if nothing that it depends on has changed. `types` is
-    /// `None` if the statement may not have parameters.
-    pub(super) fn plan(&self, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
-        if let Some(cached) = self.plan.lock().as_ref().filter(|cached| cached.is_valid(types, scope)) {
-            return Ok(Arc::clone(&cached.statement));
+    /// Returns the plan of [`Self::plannable`] for an execution with `parameters`. It is the last one if nothing that
+    /// it depends on has changed. `types` is `None` if the statement may not have parameters.
+    pub(super) fn plan(&self, types: Option<&[Type]>, parameters: &[Datum], scope: &Scope) -> Result<Invocation> {
+        let mut kept = self.plan.lock();
+        if let Some(last) = kept.as_ref().filter(|last| last.plan.is_valid(types, scope)) {
+            return Ok(last.invoke(parameters));
         }
-        let unsupported = || SqlError::unsupported("this kind of statement as a query");
-        if !self.node().is_some_and(has_plan) {
-            return self.plan_tree(self.plannable().ok_or_else(unsupported)?, &LongLists::default(), types, scope);
-        }
-        let mut tree = self.tree.lock();
-        match &*tree {
-            Some(Tree { node, lists, .. }) => self.plan_tree(node, lists, types, scope).inspect(|_| *tree = None),
-            // An offset would point into the statement's own text instead of the query string.
-            None => self.plan_text(types, scope).map_err(|error| error.with(|fields| fields.offset = None)),
-        }
+        let new = if self.node().is_some_and(has_plan) {
+            // When a statement is planned again, its query string is no longer the client's current one.
+            let is_repeated = kept.is_some();
+            let locate = |error: SqlError| if is_repeated { error.with(|fields| fields.offset = None) } else { error };
+            self.find_or_plan(types, scope).map_err(locate)?
+        } else {
+            let node = self.plannable().ok_or_else(|| SqlError::unsupported("this kind of statement as a query"))?;
+            self.plan_tree(node, &LongLists::default(), None, types, scope)?
+        };
+        Ok(kept.insert(new).invoke(parameters))
     }
 
-    fn plan_text(&self, types: Option<&[Type]>, scope: &Scope) -> Result<Arc<Statement>> {
+    fn find_or_plan(&self, types: Option<&[Type]>, scope: &Scope) -> Result<KeptPlan> {
+        let (known, mut tree) = (self.shape.lock().take(), self.tree.lock());
+        let may_share = scope.may_share && scope.version.is_some() && !self.is_in_prepare;
+        let shape = if may_share { known.or_else(|| Shape::of(&self.parsed.text)) } else { None };
+        let kept = match (shape.as_ref().and_then(|shape| self.find_plan(shape, types, scope)), &*tree) {
+            (Some((plan, literals)), _) => self.keep(plan, literals, &scope.env)?,
+            (None, Some(Tree { node, lists, .. })) => {
+                self.plan_tree(node, lists, shape.as_ref().map(|shape| (shape, self.parsed.offset)), types, scope)?
+            }
+            (None, None) => self.plan_text(shape.as_ref(), types, scope).map_err(|error| {
+                error.with(|fields| fields.offset = fields.offset.map(|offset| self.parsed.offset + offset))
+            })?,
+        };
+        *tree = None;
+        Ok(kept)
+    }
+
+    /// Returns a plan from the cache, and the values of its literals. If one of them is invalid for its type, this
+    /// returns `None`, and the binder reports the error with its position.
+    fn find_plan(&self, shape: &Shape, types: Option<&[Type]>, scope: &Scope) -> Option<(Arc<CachedPlan>, Vec<Datum>)> {
+        let key = CacheKey { user: &scope.env.user, text: &self.parsed.text, shape };
+        let is_valid = |variant: &Variant| variant.plan.as_ref().is_some_and(|plan| plan.is_valid(types, scope));
+        let value = |&(token, ty): &(usize, Type)| from_text(&shape.literals[token].text(key.text), ty, &scope.env);
+        for variant in scope.cache.variants(&key).into_iter().filter(|it| it.matches(&key) && is_valid(it)) {
+            scope.env.check_canceled().ok()?;
+            let values = collect_row(variant.uses.slots.iter().map(value)).ok()?;
+            if variant.uses.accepts(&values) {
+                return Some((variant.plan.clone()?, values));
+            }
+        }
+        None
+    }
+
+    /// Parses and plans the statement's own text, to which the offset of an error then refers.
+    fn plan_text(&self, shape: Option<&Shape>, types: Option<&[Type]>, scope: &Scope) -> Result<KeptPlan> {
         let (text, budget) = (&self.parsed.text, &scope.env.memory);
         let (lists, _memory) = parse::reserve_query(text, budget)?;
+        scope.cache.count_parse();
         let node = match parse::parse_query(text, &lists, budget)?.pop().map(|parsed| parsed.ast) {
             Some(Ast::Postgres(NodeEnum::PrepareStmt(prepare))) => prepare.query.and_then(|query| query.node),
             Some(Ast::Postgres(node)) => Some(node),
             _ => None,
         };
         let node = node.ok_or_else(|| SqlError::internal("the text of a query has no query"))?;
-        self.plan_tree(&node, &lists, types, scope)
+        self.plan_tree(&node, &lists, shape.map(|shape| (shape, 0)), types, scope)
     }
 
-    /// Plans `node`, which is the statement or its query, and caches the plan.
-    pub(super) fn plan_tree(
+    /// Plans `node`, which is the statement or its query. To share the plan, pass the statement's shape, and the offset
+    /// of its text in the string from which `node` was parsed.
+    fn plan_tree(
         &self,
         node: &NodeEnum,
         lists: &LongLists,
+        shape: Option<(&Shape, usize)>,
         types: Option<&[Type]>,
         scope: &Scope,
-    ) -> Result<Arc<Statement>> {
-        let statement = plan(node, lists, types, &scope.env)?;
-        let memory = scope.env.memory.reserve_bytes(self.parsed.text.len())?;
-        *self.plan.lock() = Some(CachedPlan {
-            statement: Arc::clone(&statement),
-            declared: types.map(<[Type]>::to_vec),
-            snapshot: scope.env.snapshot.identity().clone(),
-            version: scope.version,
-            later: scope.env.later.as_ref().map(LaterCatalog::identity),
-            awaits_repair: scope.env.awaits_repair,
-            _descriptors: statement
-                .accesses
-                .iter()
-                .filter_map(|it| scope.env.snapshot.charge_of(it.relation))
-                .collect(),
-            roles_version: scope.env.roles.version(),
-            settings: Arc::clone(&scope.env.settings),
-            _memory: memory,
-        });
-        Ok(statement)
+    ) -> Result<KeptPlan> {
+        let (text, env) = (self.parsed.text.as_str(), &scope.env);
+        scope.cache.count_plan();
+        let Some((shape, offset)) = shape else {
+            let statement = plan(node, lists, None, types, env)?;
+            return self.keep(Arc::new(CachedPlan::new(statement, false, types, scope)), Vec::new(), env);
+        };
+        let literals = Literals { text, offset, tokens: &shape.literals, log: Arc::default() };
+        let statement = plan(node, lists, Some(&literals), types, env)?;
+        let (uses, values) = literals.log.finish();
+        let (key, new) = (CacheKey { user: &env.user, text, shape }, CachedPlan::new(statement, true, types, scope));
+        self.keep(scope.cache.insert_plan(&key, self.syntax(), uses, new), values, env)
+    }
+
+    fn keep(&self, plan: Arc<CachedPlan>, literals: Vec<Datum>, env: &Environment) -> Result<KeptPlan> {
+        let bytes = self.parsed.text.len() + plan.shared_bytes + literals.iter().map(Datum::size_bytes).sum::<usize>();
+        Ok(KeptPlan { plan, literals, _memory: env.memory.reserve_bytes(bytes)? })
+    }
+
+    fn syntax(&self) -> Syntax {
+        Syntax {
+            ast: self.parsed.ast.clone(),
+            tree_bytes: self.memory.as_ref().map_or(0, |memory| memory.bytes()),
+            as_of: self.parsed.as_of.clone(),
+            normalized: Arc::clone(&self.summary().normalized),
+        }
+    }
+
+    /// Returns whether this is a short utility statement of a kind that clients repeat.
+    fn is_common_utility(&self) -> bool {
+        use NodeEnum::{
+            ClosePortalStmt, DiscardStmt, ExecuteStmt, FetchStmt, TransactionStmt, VariableSetStmt, VariableShowStmt,
+        };
+        let is_common = |node: &NodeEnum| {
+            matches!(node, TransactionStmt(_) | ExecuteStmt(_) | FetchStmt(_) | ClosePortalStmt(_))
+                || matches!(node, VariableSetStmt(_) | VariableShowStmt(_) | DiscardStmt(_))
+        };
+        self.parsed.text.len() <= SHORT_TEXT_BYTES_MAX && self.node().is_some_and(is_common)
     }
 
     pub(super) fn summary(&self) -> &Arc<Summary> {
-        self.summary.get_or_init(|| {
-            let (text, kind) = (&self.parsed.text, self.kind());
-            let start = text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect();
-            Arc::new(Summary { normalized: parse::normalize(text).into(), kind, start })
-        })
+        self.summary.get_or_init(|| self.summarize(parse::normalize(&self.parsed.text).into()))
     }
 
-    /// Returns whether the query holds a syntax tree that may be large.
-    fn has_large_tree(&self) -> bool {
-        self.parsed.text.len() > SHORT_TEXT_BYTES_MAX
-            && (!self.node().is_some_and(has_plan) || self.tree.lock().is_some())
+    fn summarize(&self, normalized: Arc<str>) -> Arc<Summary> {
+        let text = &self.parsed.text;
+        let is_short = text.len() <= PUBLIC_TEXT_CHARS_MAX;
+        let start = if is_short { text.clone() } else { text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect() };
+        Arc::new(Summary { normalized, kind: self.kind(), start })
     }
 
     const fn kind(&self) -> &'static str {
@@ -266,67 +349,51 @@ fn parse_releasing(sql: &str) -> Option<Vec<Parsed>> {
     statements.iter().all(releases).then_some(statements)
 }
 
+/// Returns the statements of a query string. It is parsed unless the node's cache knows it.
+pub(super) fn parse_queries(sql: &str, session: &Shared) -> Result<Vec<Arc<Query>>> {
+    let (cache, budget) = (&session.node.plans, &session.memory);
+    let may_share = session.current_settings().enable_plan_cache;
+    if may_share && let Some(query) = Query::from_cache(sql, session) {
+        return Ok(vec![query]);
+    }
+    cache.count_parse();
+    let (statements, lists, memory) = match parse::reserve_query(sql, budget) {
+        Ok((lists, memory)) => (parse::parse_query(sql, &lists, budget)?, lists, memory),
+        Err(error) => (parse_releasing(sql).ok_or(error)?, LongLists::default(), budget.reserve()),
+    };
+    let is_charged = memory.bytes() > 0;
+    let (lists, memory) = (Arc::new(lists), Arc::new(memory));
+    let queries: Vec<_> = statements.into_iter().map(|parsed| Query::new(parsed, &lists, &memory)).collect();
+    if let [query] = &queries[..]
+        && may_share
+        && is_charged
+        && query.parsed.offset == 0
+        && query.is_common_utility()
+        && let Some(shape) = Shape::of(&query.parsed.text)
+    {
+        let key = CacheKey { user: &session.user, text: &query.parsed.text, shape: &shape };
+        // The query string may differ from the statement's text, and then is not found however often that is inserted.
+        if cache.find(&key, |_| true).is_none() {
+            cache.insert_utility(&key, query.syntax());
+        }
+    }
+    Ok(queries)
+}
+
 /// Binds and optimizes a statement, and charges the plan to the session.
 pub(super) fn plan(
     node: &NodeEnum,
     lists: &LongLists,
+    literals: Option<&Literals<'_>>,
     types: Option<&[Type]>,
     env: &Environment,
-) -> Result<Arc<Statement>> {
-    let mut statement = bind::bind_with_lists(node, lists, types, env)?;
+) -> Result<Statement> {
+    let mut statement = bind::bind_with_lists(node, lists, literals, types, env)?;
     if env.settings.enable_optimizer {
         statement = optimize::optimize(statement, env)?;
     }
     // The binder has reserved more than the finished plan needs.
     statement.memory.clear();
     statement.memory = env.memory.reserve_bytes(statement.size_bytes())?;
-    Ok(Arc::new(statement))
-}
-
-/// The short query strings that a session has used recently, with the most recent one last.
-#[derive(Default)]
-pub(super) struct QueryCache(VecDeque<(String, Arc<Query>)>);
-
-impl QueryCache {
-    /// Parses a query string, unless it is cached.
-    pub(super) fn parse(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
-        if let Some(entry) = self.0.iter().rposition(|(text, ..)| text == sql).and_then(|at| self.0.remove(at)) {
-            let query = Arc::clone(&entry.1);
-            self.0.push_back(entry);
-            return Ok(vec![query]);
-        }
-        let queries = self.parse_uncached(sql, budget)?;
-        if let [query] = &queries[..]
-            && sql.len() <= CACHED_TEXT_BYTES_MAX
-            && !may_name_current_time(sql)
-        {
-            if self.0.len() == CACHE_ENTRIES_MAX {
-                self.0.pop_front();
-            }
-            self.0.push_back((sql.to_owned(), Arc::clone(query)));
-        }
-        Ok(queries)
-    }
-
-    /// Parses a query string without caching it. Empties the cache if its memory is needed.
-    pub(super) fn parse_uncached(&mut self, sql: &str, budget: &MemoryBudget) -> Result<Vec<Arc<Query>>> {
-        self.0.retain(|(_, query)| !query.has_large_tree());
-        let reserved = parse::reserve_query(sql, budget).or_else(|_| {
-            self.0.clear();
-            parse::reserve_query(sql, budget)
-        });
-        let (statements, lists, memory) = match reserved {
-            Ok((lists, memory)) => (parse::parse_query(sql, &lists, budget)?, lists, memory),
-            Err(error) => (parse_releasing(sql).ok_or(error)?, LongLists::default(), budget.reserve()),
-        };
-        let (lists, memory) = (Arc::new(lists), Arc::new(memory));
-        Ok(statements.into_iter().map(|parsed| Query::new(parsed, &lists, &memory)).collect())
-    }
-}
-
-/// Returns whether `sql` may have a constant such as `'now'`, whose value is fixed when the statement is bound.
-fn may_name_current_time(sql: &str) -> bool {
-    let sql = sql.to_ascii_lowercase();
-    ["today", "tomorrow", "yesterday"].iter().any(|word| sql.contains(word))
-        || sql.split("now").skip(1).any(|after| !after.starts_with('('))
+    Ok(statement)
 }

@@ -88,8 +88,8 @@ pub(super) struct Checkpoint {
     started: Duration,
 }
 
-/// What limits the retries of a transaction.
-struct Retries {
+/// What limits the retries of a transaction, or of a READ COMMITTED statement.
+pub(super) struct Retries {
     count: u32,
     backoff: Backoff,
     give_up_at: Duration,
@@ -104,6 +104,8 @@ pub(super) struct Request<'a> {
     started: Duration,
     limits: TimeLimits,
     retries: Option<Retries>,
+    /// Whether `retries` belongs to a READ COMMITTED statement.
+    is_in_statement: bool,
 }
 
 impl<'a> Request<'a> {
@@ -117,6 +119,7 @@ impl<'a> Request<'a> {
             started: session.node.now(),
             limits: TimeLimits::default(),
             retries: None,
+            is_in_statement: false,
         };
         request.update_limits();
         request
@@ -160,10 +163,24 @@ impl<'a> Request<'a> {
         self.retries = None;
     }
 
+    /// Gives a READ COMMITTED statement its own allowance of retries, and returns that of its transaction.
+    pub(super) fn suspend_retries(&mut self) -> Option<Retries> {
+        self.is_in_statement = true;
+        self.retries.take()
+    }
+
+    /// Undoes [`Self::suspend_retries`].
+    pub(super) fn resume_retries(&mut self, retries: Option<Retries>) {
+        (self.is_in_statement, self.retries) = (false, retries);
+    }
+
     /// Returns whether the work since `checkpoint`, which has failed with `error`, may be repeated.
     pub(super) fn may_retry(&self, checkpoint: Checkpoint, error: &SqlError) -> bool {
-        let is_allowed =
-            |retries: &Retries| retries.count < RETRIES_MAX && self.session.node.now() < retries.give_up_at;
+        // The conflicts of a READ COMMITTED statement end by themselves, however long each attempt takes.
+        let has_no_time_limit = self.is_in_statement && error.conflict_key.is_some();
+        let is_allowed = |retries: &Retries| {
+            retries.count < RETRIES_MAX && (has_no_time_limit || self.session.node.now() < retries.give_up_at)
+        };
         error.is_retryable()
             && self.outbox.sent <= checkpoint.messages
             && self.session.side_effects() == checkpoint.side_effects

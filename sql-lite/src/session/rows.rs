@@ -189,10 +189,16 @@ impl Rows {
         }
     }
 
-    /// Computes all remaining rows, so that they no longer depend on the transaction.
+    /// Computes all remaining rows, so that they no longer depend on the transaction. A query that locks rows only
+    /// reads them if it can, and locks each when it is returned.
     pub(super) async fn materialize(&mut self) -> Result<()> {
         self.begin_transfer()?;
-        while let Some(rows) = self.compute(BATCH_ROWS).await? {
+        let mut is_detached = false;
+        if let Some(mut source) = self.source.take() {
+            is_detached = source.0.detach().await?;
+            self.source = Some(source);
+        }
+        while !is_detached && let Some(rows) = self.compute(usize::MAX).await? {
             self.extend(rows)?;
             self.env.work.yield_after_batch().await;
         }
@@ -200,10 +206,18 @@ impl Rows {
         Ok(())
     }
 
+    /// Prepares the result of a new statement for being read by later ones, which cannot repeat it.
+    pub(super) async fn settle(&mut self) -> Result<()> {
+        match &mut self.source {
+            Some((execution, _)) => execution.settle().await,
+            None => Ok(()),
+        }
+    }
+
     /// Returns at least one and at most `rows_max` rows, or `None` if there are no more or `rows_max` is 0.
     pub(super) async fn next_batch(&mut self, rows_max: u64) -> Result<Option<Vec<Vec<Datum>>>> {
         self.begin_transfer()?;
-        let rows_max = usize::try_from(rows_max).unwrap_or(usize::MAX).min(BATCH_ROWS);
+        let rows_max = usize::try_from(rows_max).unwrap_or(usize::MAX);
         let batch = if rows_max == 0 {
             None
         } else if self.buffer.is_empty() {
@@ -214,7 +228,7 @@ impl Rows {
             batch.iter().flatten().flatten().try_for_each(|value| self.memory.hold_shared(value))?;
             batch
         } else {
-            Some(self.buffer.drain(..rows_max.min(self.buffer.len())).collect())
+            Some(self.buffer.drain(..rows_max.min(BATCH_ROWS).min(self.buffer.len())).collect())
         };
         let count = batch.as_ref().map_or(0, Vec::len);
         // Writing a number or an array as text costs more than the length of the result.
@@ -235,11 +249,12 @@ impl Rows {
         Ok(())
     }
 
-    async fn compute(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
+    /// Computes the next batch of the `wanted` rows that the client has asked for.
+    async fn compute(&mut self, wanted: usize) -> Result<Option<Vec<Vec<Datum>>>> {
         // An interruption must drop the execution. It may hold the transaction's mutex, which the rollback needs.
         let mut batch = None;
         if let Some(mut source) = self.source.take() {
-            batch = source.0.next_batch(rows_max).await?;
+            batch = source.0.next_of(wanted, BATCH_ROWS).await?;
             self.source = batch.is_some().then_some(source);
         }
         if batch.is_none() {

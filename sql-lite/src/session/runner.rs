@@ -5,7 +5,8 @@
 //!
 //! After a serialization failure or a deadlock, the runner repeats the smallest unit that it can:
 //!
-//! 1. The statement, if it runs under READ COMMITTED, or if no earlier statement has begun the KV transaction.
+//! 1. The statement, if it runs under READ COMMITTED, or if no earlier statement has begun the KV transaction. A
+//!    deadlock ends the KV transaction, so only the second case applies to it.
 //! 2. The transaction, if it began in the current message, so that the runner still has all of its statements.
 //!
 //! Either retry also requires that the client cannot notice it (see [`Request::may_retry`]). Otherwise the client gets
@@ -14,6 +15,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use flotilla_types::Isolation;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
@@ -30,7 +32,7 @@ use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus};
 use crate::ddl::{TxnPosition, audit_commit};
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 
 /// Runs the statements of a session, and owns its current transaction and its portals.
 pub(super) struct Runner {
@@ -163,6 +165,8 @@ impl Runner {
             let tag = self.control(control, call.query, request).await?;
             return Ok(Output::CommandComplete(tag.to_owned()));
         }
+        let is_read_committed = session.current_settings().modes().isolation == Isolation::ReadCommitted;
+        let outer_retries = is_read_committed.then(|| request.suspend_retries());
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
             let (deadline, roles) = (request.limits().deadline, session.node.roles.current());
@@ -177,6 +181,9 @@ impl Runner {
                 }
             }
         };
+        if let Some(retries) = outer_retries {
+            request.resume_retries(retries);
+        }
         txn.end_statement().await;
         request.usage.round_trips += txn.work.as_mut().map_or(0, Work::take_round_trips);
         session.sequences.lock().await.end_statement(session.node.deadline()).await;
@@ -324,12 +331,7 @@ impl Runner {
         let Some(txn) = self.txn.as_mut().filter(|txn| txn.block != Block::Implicit) else {
             return self.roll_back().await;
         };
-        txn.block = Block::Failed;
-        // Without a savepoint the block cannot recover, so release its locks now and not at the client's `ROLLBACK`.
-        if !txn.has_savepoints() {
-            txn.discard_work().await;
-            self.session.advisory_locks.lock().await.end_transaction().await;
-        }
+        Box::pin(txn.fail(&self.session)).await;
     }
 }
 
@@ -347,7 +349,11 @@ impl Attempt {
         txn: &mut SqlTransaction,
         request: &mut Request<'_>,
     ) -> Result<()> {
-        if !request.may_retry(self.checkpoint, &error) || !txn.undo_statement(self.is_first).await {
+        // A retry would keep advisory locks, which may be part of the deadlock.
+        if error.state == SqlState::DEADLOCK_DETECTED && !session.advisory_locks.lock().await.is_empty() {
+            session.note_side_effect();
+        }
+        if !request.may_retry(self.checkpoint, &error) || !txn.undo_statement(self.is_first, &error).await {
             return Err(error);
         }
         *session.settings.lock() = self.settings;

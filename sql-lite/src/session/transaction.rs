@@ -12,10 +12,10 @@ use super::authorization::WriterRoles;
 use super::fences::Fences;
 use super::settings::SessionSettings;
 use super::shared::Shared;
-use crate::catalog::{CatalogSavepoint, TxnCatalog};
+use crate::catalog::{AdvisorySavepoint, CatalogSavepoint, LockScope, TxnCatalog};
 use crate::context::{Environment, LaterCatalog, Reservation, TimeLimits, Transaction, TransactionModes};
 use crate::ddl::SchemaChanges;
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
 use crate::exec::write::{DeferredChecks, DeferredSavepoint};
 use crate::schema::Snapshot;
@@ -87,7 +87,7 @@ impl Work {
         Ok(work)
     }
 
-    /// Returns whether the next statement works on the same descriptors as the last one, although there may be newer.
+    /// Returns whether the next statement is prepared with this transaction's descriptors instead of the current ones.
     pub(super) fn keeps_descriptors(&self) -> bool {
         !self.is_read_committed() || self.catalog.version().is_none()
     }
@@ -138,6 +138,14 @@ impl Work {
         Ok(())
     }
 
+    /// Like [`Self::roll_back_to`], but also releases the locks that were taken since.
+    async fn roll_back_and_unlock(&mut self, mark: &Mark) -> Result<()> {
+        // The limits are those of the last statement, and may have expired.
+        self.catalog.txn().set_limits(TimeLimits::default());
+        self.catalog.txn().rollback_and_unlock(mark.data).await?;
+        self.roll_back_to(mark).await
+    }
+
     async fn release(&mut self, mark: Mark) {
         self.catalog.txn().release(mark.data).await;
     }
@@ -147,6 +155,8 @@ struct NamedSavepoint {
     name: String,
     /// `None` until the KV transaction has begun.
     mark: Option<Mark>,
+    lock_scope: LockScope,
+    advisory: AdvisorySavepoint,
     settings: SessionSettings,
     portal_number: u64,
     /// The memory of the savepoint itself. The settings and descriptors that it keeps have their own reservations.
@@ -165,6 +175,8 @@ pub(super) struct SqlTransaction {
     savepoints: Vec<NamedSavepoint>,
     /// The start of the running statement, under READ COMMITTED.
     statement_start: Option<Mark>,
+    /// Why no savepoint can recover the failed block, whose KV transaction has been rolled back.
+    unrecoverable: Option<SqlError>,
 }
 
 impl SqlTransaction {
@@ -180,6 +192,7 @@ impl SqlTransaction {
             commits_at_once: false,
             savepoints: Vec::new(),
             statement_start: None,
+            unrecoverable: None,
         }
     }
 
@@ -188,7 +201,7 @@ impl SqlTransaction {
         self.work.is_some() || self.has_savepoints()
     }
 
-    pub(super) const fn has_savepoints(&self) -> bool {
+    const fn has_savepoints(&self) -> bool {
         !self.savepoints.is_empty()
     }
 
@@ -199,7 +212,7 @@ impl SqlTransaction {
                 work.catalog.txn().set_limits(limits);
                 work.apply_fence(session).await?;
                 work.catalog.begin_statement().await?;
-                work.later = if work.keeps_descriptors() { session.later_catalog(&work.catalog).await? } else { None };
+                work.later = if work.is_read_committed() { None } else { session.later_catalog(&work.catalog).await? };
                 work
             }
             slot => {
@@ -210,6 +223,8 @@ impl SqlTransaction {
                 slot.insert(work)
             }
         };
+        let holders = session.advisory_locks.lock().await.holders();
+        work.catalog.txn().set_dependents(holders);
         if work.is_read_committed() {
             self.statement_start = Some(work.mark().await?);
         }
@@ -225,14 +240,17 @@ impl SqlTransaction {
 
     /// Undoes the running statement so that it can be repeated, and returns whether that was possible. `is_first` says
     /// that the KV transaction had not begun before it.
-    pub(super) async fn undo_statement(&mut self, is_first: bool) -> bool {
-        // A rollback to a savepoint keeps the locks, so the next attempt cannot lose against the same rows' writers.
+    pub(super) async fn undo_statement(&mut self, is_first: bool, error: &SqlError) -> bool {
+        // The locks are kept, so the next attempt need not wait for them again, but would repeat a deadlock.
         // If a relation that an earlier statement used has changed, every attempt would fail.
         if let (Some(work), Some(mark)) = (&mut self.work, self.statement_start.take())
+            && error.state != SqlState::DEADLOCK_DETECTED
+            && !work.catalog.txn().has_lost_lock()
             && work.roll_back_to(&mark).await.is_ok()
             && work.catalog.txn().check_guards().await.is_ok()
         {
             work.release(mark).await;
+            work.catalog.txn().repeat_statement().await;
             return true;
         }
         if is_first {
@@ -246,7 +264,7 @@ impl SqlTransaction {
         self.statement_start = None;
         self.savepoints.iter_mut().for_each(|savepoint| savepoint.mark = None);
         if let Some(Work { catalog, .. }) = self.work.take() {
-            catalog.txn().rollback().await;
+            catalog.rollback().await;
         }
     }
 
@@ -261,8 +279,11 @@ impl SqlTransaction {
             Some(work) => Some(work.mark().await?),
             None => None,
         };
+        let advisory = session.advisory_locks.lock().await.savepoint();
         let settings = session.settings.lock().clone();
-        self.savepoints.push(NamedSavepoint { name: name.to_owned(), mark, settings, portal_number, _memory });
+        let lock_scope = self.work.as_ref().map(|work| work.catalog.begin_lock_scope()).unwrap_or_default();
+        let name = name.to_owned();
+        self.savepoints.push(NamedSavepoint { name, mark, lock_scope, advisory, settings, portal_number, _memory });
         Ok(())
     }
 
@@ -280,13 +301,37 @@ impl SqlTransaction {
     pub(super) async fn roll_back_to(&mut self, name: &str, session: &Shared) -> Result<u64> {
         let position = self.find_savepoint(name)?;
         self.savepoints.truncate(position + 1);
+        self.undo_last_savepoint(session).await?;
         let savepoint = &self.savepoints[position];
-        if let (Some(work), Some(mark)) = (&mut self.work, &savepoint.mark) {
-            work.roll_back_to(mark).await?;
-        }
         *session.settings.lock() = savepoint.settings.clone();
-        (self.block, self.statement_start) = (Block::Explicit, None);
+        self.block = Block::Explicit;
         Ok(savepoint.portal_number)
+    }
+
+    /// Marks the block as failed. As in PostgreSQL, the locks that no `ROLLBACK TO` can keep are released at once.
+    pub(super) async fn fail(&mut self, session: &Shared) {
+        self.block = Block::Failed;
+        if self.has_savepoints() {
+            let Err(error) = self.undo_last_savepoint(session).await else { return };
+            self.unrecoverable = Some(error);
+        }
+        self.discard_work().await;
+        session.advisory_locks.lock().await.end_transaction().await;
+    }
+
+    /// Undoes the writes and releases the locks since the newest savepoint.
+    async fn undo_last_savepoint(&mut self, session: &Shared) -> Result<()> {
+        if let Some(error) = &self.unrecoverable {
+            return Err(error.clone());
+        }
+        self.statement_start = None;
+        let Some(savepoint) = self.savepoints.last() else { return Ok(()) };
+        if let (Some(work), Some(mark)) = (&mut self.work, &savepoint.mark) {
+            Box::pin(work.roll_back_and_unlock(mark)).await?;
+            work.catalog.release_lock_scope(savepoint.lock_scope);
+        }
+        session.advisory_locks.lock().await.rollback_to(savepoint.advisory).await;
+        Ok(())
     }
 
     fn find_savepoint(&self, name: &str) -> Result<usize> {

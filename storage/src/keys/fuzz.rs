@@ -81,7 +81,7 @@ fn check_order(input: &[u8]) {
     let physical = |key: &Key| {
         let txn = TxnId(*id);
         let anchored = [keys::txn_record(key, txn), keys::dedup_record(key, txn.into())];
-        let locks = [Strength::Shared, Strength::Intent].map(|strength| keys::lock(key, strength, txn));
+        let locks = [Strength::Shared, Strength::Exclusive].map(|strength| keys::lock(key, strength, txn));
         [anchored, locks, [at, Timestamp::ZERO].map(|at| keys::version(key, at))]
     };
     let [_, spans @ ..] = keys::spans(RANGE, &span);
@@ -117,15 +117,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         priority: Priority::Normal,
         commit_id: RequestId([8; 16]),
     };
-    let lock = LockRecord {
-        txn: meta.clone(),
-        ts: at,
-        acquired_at: at,
-        seq: Seq(7),
-        strength: Strength::Intent,
-        value: Some(Bytes::from_static(b"value")),
-        history: vec![(Seq(3), Strength::Shared, None)],
-    };
+    let lock = LockRecord::intent(meta.clone(), at, Seq(7), Some(Bytes::from_static(b"value")));
     let ignored = vec![SeqRange { from: Seq(2), to: Seq(4) }];
     let status = TxnStatus::Staging(Staged { at, in_flight: vec![InFlightWrite { key: key.clone(), seq: Seq(9) }] });
     let record = TxnRecord { status, meta, heartbeat: at, ignored: ignored.clone(), lock_spans: vec![KeySpan::ALL] };

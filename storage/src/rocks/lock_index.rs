@@ -301,7 +301,7 @@ mod tests {
     use crate::rocks::{RocksEngine, RocksOptions};
 
     fn lock_key(n: u16) -> Vec<u8> {
-        keys::lock(&Key::new(format!("{n:05}")), Strength::Intent, TxnId([1; 16]))
+        keys::lock(&Key::new(format!("{n:05}")), Strength::Exclusive, TxnId([1; 16]))
     }
 
     /// Opens an engine whose index holds at most `locks` keys.

@@ -11,10 +11,11 @@ use flotilla_placement::{ClusterSnapshot, Status};
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_range::recovery::{self as quorum_recovery, NodeSurvey, Plan};
 use flotilla_sql_lite::Engine;
+use flotilla_storage::locks;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, Key, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
+use flotilla_types::{ClusterId, Key, KeySpan, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
 use parking_lot::Mutex;
 
 use crate::run::final_checks::recovery;
@@ -350,6 +351,26 @@ impl Cluster {
     /// Rejects the next `count` requests to commit a transaction record with `Overloaded`.
     pub fn reject_commits(&mut self, count: u32) {
         self.world.commits_to_reject = count;
+    }
+
+    /// Makes every request that resolves a lock on `key` take `delay` to arrive.
+    pub fn delay_resolution(&mut self, key: &Key, delay: Duration) {
+        self.world.slow_resolution = Some((key.clone(), delay));
+    }
+
+    /// Returns the keys of the replicated locks on a store, in order. Unlike a request, this resolves none of them.
+    ///
+    /// # Panics
+    /// Panics if the store does not exist or has a corrupt lock.
+    #[must_use]
+    pub fn locked_keys(&self, store: u64) -> Vec<Key> {
+        let mut keys = Vec::new();
+        let scanned = locks::each(&self.world.hosts[&StoreId(store)].disk.engine, &KeySpan::ALL, |key, _| {
+            keys.push(key);
+            true
+        });
+        scanned.expect("the locks are readable");
+        keys
     }
 
     /// Steps a store's wall clock by `by_ms` milliseconds, backwards if negative.

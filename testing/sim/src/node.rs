@@ -192,6 +192,8 @@ pub(crate) struct Host {
     pub(crate) txn: Option<TxnConfig>,
     /// The router's limits on watches.
     pub(crate) watch: WatchConfig,
+    /// Whether splits and transfers keep the unreplicated locks.
+    pub(crate) hands_over_locks: bool,
     /// Whether the node expires sessions while it leads the system range.
     pub(crate) expires_sessions: bool,
 }
@@ -226,6 +228,7 @@ impl Host {
             fenced: None,
             txn: None,
             watch: WatchConfig::default(),
+            hands_over_locks: true,
             expires_sessions: runs_services,
         }
     }
@@ -270,7 +273,8 @@ impl Host {
         }
         let reader = Arc::new(SharedLog(Arc::clone(log)));
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
-        let group = Arc::new(GroupConfig { seed: boot_seed, ..GroupConfig::default() });
+        let hands_over_locks = self.hands_over_locks;
+        let group = Arc::new(GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() });
         let config = RaftStoreConfig { store: self.store, boot, group, gc: gc_config(seed) };
         let (raftstore, effects) =
             RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|error| error.to_string())?;
@@ -445,6 +449,7 @@ impl Host {
                 Effect::Send { to, message } => {
                     env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Range(message) });
                 }
+                Effect::Reply { caller: CallerId::NONE, .. } => {}
                 Effect::Reply { caller, result } => env.outputs.push(HostOutput::Reply { caller, sent, result }),
                 Effect::PublishDescriptor { descriptor } => {
                     env.outputs.push(HostOutput::PublishDescriptor(*descriptor))
@@ -474,6 +479,7 @@ impl Host {
                 let counter = match task.class() {
                     ReadClass::Point => "point reads in the read pool",
                     ReadClass::Scan => "scans in the read pool",
+                    ReadClass::Bulk => "bulk scans in the read pool",
                     ReadClass::Background => "background pages in the read pool",
                 };
                 env.outputs.push(HostOutput::Count(counter, 1));

@@ -37,12 +37,15 @@ pub(crate) struct Setup {
     pub(crate) has_sql: bool,
     /// The limits on the watches of each node.
     pub(crate) watch: WatchConfig,
+    /// Whether splits and transfers keep the unreplicated locks. If not, they lose them as a crash does.
+    pub(crate) hands_over_locks: bool,
 }
 
 impl Setup {
     /// Returns a cluster without localities, whose ranges change only on request.
     pub(crate) fn without_driver(stores: u64) -> Self {
-        Self { stores, wan: None, settings: None, has_sql: false, watch: WatchConfig::default() }
+        let watch = WatchConfig::default();
+        Self { stores, wan: None, settings: None, has_sql: false, watch, hands_over_locks: true }
     }
 
     /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
@@ -52,7 +55,8 @@ impl Setup {
         let wan = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..8)));
         let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
-        Self { stores, wan, settings: Some(settings.into()), has_sql, watch: draw_watch_config(random) }
+        let (watch, hands_over_locks) = (draw_watch_config(random), random.random_bool(0.5));
+        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks }
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 const LONG: Duration = Duration::from_secs(20);
 /// Number of steps to keep testing after the client has its response, so that asynchronous cleanup is also disrupted.
-const EXTRA_STEPS: u64 = 12;
+const EXTRA_STEPS: u64 = 14;
 
 /// A commit path (docs/design/transactions.md, "Ways to commit").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +30,11 @@ enum Path {
     Parallel,
     /// An interactive transaction on two ranges. Its record is staged in parallel with its buffered writes.
     BufferedParallel,
+    /// Like `BufferedParallel`, but the anchor is a third key that is only locked. A split at the first key separates
+    /// the anchor from the write that carries the staging.
+    LockedAnchor,
+    /// Like `LockedAnchor`, but nothing is written in the anchor's range, so the staging is a request of its own.
+    SeparateStaging,
     /// Like `BufferedParallel`, but the buffer holds only one write, so the earlier ones are already intents.
     Flushed,
     /// An unbuffered transaction whose record is committed after all its writes have been replicated.
@@ -65,7 +70,14 @@ impl Path {
     /// Returns the two keys for the `n`th transaction. Each transaction uses new keys.
     fn keys(self, n: u64) -> [Key; 2] {
         let other = if matches!(self, Self::OnePhase | Self::BufferedOnePhase | Self::Local) { "a" } else { "z" };
-        [format!("a{n:04}-1"), format!("{other}{n:04}-2")].map(|name| keys::user(name.as_bytes()))
+        let first = if self == Self::SeparateStaging { "z" } else { "a" };
+        [format!("{first}{n:04}-1"), format!("{other}{n:04}-2")].map(|name| keys::user(name.as_bytes()))
+    }
+
+    /// Returns the anchor of the `n`th transaction.
+    fn anchor(self, n: u64) -> Key {
+        let suffix = if matches!(self, Self::LockedAnchor | Self::SeparateStaging) { "0" } else { "1" };
+        keys::user(format!("a{n:04}-{suffix}").as_bytes())
     }
 
     const fn is_one_shot(self) -> bool {
@@ -81,11 +93,17 @@ fn rolled_back_key(keys: &[Key; 2]) -> Key {
     Key::new([keys[1].as_bytes(), b"-discarded"].concat())
 }
 
-/// Locks the first key and writes both. Between them, writes a third key and rolls that write back to a savepoint.
-async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle: Handle) -> Result<(), KvError> {
+/// Locks the anchor and writes both keys. Between them, writes another key and rolls that write back to a savepoint.
+async fn interactive(
+    router: Router,
+    anchor: Key,
+    keys: [Key; 2],
+    deadline: Duration,
+    handle: Handle,
+) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions::default())?;
     let value = Some(Bytes::from_static(b"1"));
-    txn.get_and_lock(keys[0].clone(), Strength::Exclusive, Wait::Block, deadline).await?;
+    txn.get_and_lock(anchor, Strength::Exclusive, Wait::Block, deadline).await?;
     txn.write(keys[0].clone(), value.clone(), Wait::Block, deadline).await?;
     *handle.lock() = txn.handle();
     let savepoint = txn.savepoint()?;
@@ -125,8 +143,8 @@ impl Case {
         self.cluster.wait(pending, LONG).map(|response| response.result)
     }
 
-    /// Waits until `self.leader` (store 1 or 3) leads both ranges and the gateway, store 2, has cached their locations.
-    fn prepare(&mut self, keys: &[Key; 2]) {
+    /// Waits until `self.leader` (store 1 or 3) leads the ranges of `keys`, and the gateway, store 2, knows that.
+    fn prepare(&mut self, keys: &[Key]) {
         for key in keys {
             let limit = self.cluster.now() + Duration::from_secs(60);
             while self.cluster.leader(key) != Some(self.leader) || self.cluster.get(2, key, LONG).is_none() {
@@ -137,7 +155,7 @@ impl Case {
         }
     }
 
-    fn inject(&mut self, keys: &[Key; 2]) {
+    fn inject(&mut self, anchor: &Key, keys: &[Key; 2]) {
         let next_leader = 4 - self.leader;
         match self.fault {
             Fault::GatewayCrash => self.cluster.crash(2, Duration::from_millis(300)),
@@ -146,7 +164,7 @@ impl Case {
                 self.leader = next_leader;
             }
             Fault::Transfer(side) => {
-                self.cluster.transfer(&keys[side as usize], next_leader);
+                self.cluster.transfer(if side == Side::Anchor { anchor } else { &keys[1] }, next_leader);
                 self.leader = next_leader;
             }
             Fault::Split(side) => assert!(self.cluster.split(&keys[side as usize])),
@@ -156,24 +174,27 @@ impl Case {
     /// Starts a transaction, injects the fault after `step` messages, and checks the outcome. Returns whether the
     /// client had its response before the fault.
     fn run(&mut self, step: u64) -> bool {
-        let keys = self.path.keys(step);
+        let (anchor, keys) = (self.path.anchor(step), self.path.keys(step));
         self.prepare(&keys);
+        if anchor != keys[0] {
+            self.prepare(std::slice::from_ref(&anchor));
+        }
         let handle = Handle::default();
         let (id, one_shot) = self.one_shot(&keys);
         let (first, client_handle, is_one_shot) = (keys.clone(), Arc::clone(&handle), self.path.is_one_shot());
         let pending = self.cluster.start(2, LONG, {
-            let one_shot = one_shot.clone();
+            let (one_shot, anchor) = (one_shot.clone(), anchor.clone());
             move |router, deadline| async move {
                 match is_one_shot {
                     true => router.transact(id, &one_shot, deadline).await.map(drop),
-                    false => interactive(router, first, deadline, client_handle).await,
+                    false => interactive(router, anchor, first, deadline, client_handle).await,
                 }
             }
         });
         let pending = pending.unwrap();
         self.cluster.run_messages(step);
         let responded = pending.is_complete();
-        self.inject(&keys);
+        self.inject(&anchor, &keys);
         let result = if self.fault == Fault::GatewayCrash {
             pending.take().map(|response| response.result)
         } else {
@@ -266,8 +287,18 @@ impl Case {
 }
 
 fn at_every_step(fault: Fault) {
-    use Path::{BufferedOnePhase, BufferedParallel, Explicit, Flushed, Local, OnePhase, Parallel};
-    for path in [OnePhase, BufferedOnePhase, Local, Parallel, BufferedParallel, Flushed, Explicit] {
+    let paths = [
+        Path::OnePhase,
+        Path::BufferedOnePhase,
+        Path::Local,
+        Path::Parallel,
+        Path::BufferedParallel,
+        Path::LockedAnchor,
+        Path::SeparateStaging,
+        Path::Flushed,
+        Path::Explicit,
+    ];
+    for path in paths {
         let (mut case, mut step, mut responded) = (Case::new(path, fault), 0, 0);
         while responded < EXTRA_STEPS {
             responded += u64::from(case.run(step));

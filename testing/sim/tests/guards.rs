@@ -56,7 +56,8 @@ fn a_commit_that_the_range_moves_respects_guards_and_the_commit_deadline() {
     let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
     for (has_deadline, changes_guarded_key) in [(false, false), (false, true), (true, false)] {
         let done = cluster.call(1, LONG, |router, deadline| async move {
-            let mut txn = router.begin(TxnOptions { isolation: Isolation::Snapshot, ..TxnOptions::default() })?;
+            let options = TxnOptions { isolation: Isolation::Snapshot, unbuffered: true, ..TxnOptions::default() };
+            let mut txn = router.begin(options)?;
             txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
             let limit = router.get(key("guarded"), deadline).await?.timestamp;
             if has_deadline {

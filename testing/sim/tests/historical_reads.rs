@@ -99,10 +99,7 @@ fn every_kind_of_historical_read_passes_an_idle_writer_which_then_commits() {
                 let scan = ScanRequest { span: everything(), reverse: true, rows_max: 0, bytes_max: 1 << 20, at: None };
                 assert_eq!(values(reader.scan(scan, Wait::Block, soon(&router)).await?.rows), ["old", "old"]);
             }
-            if isolation == Isolation::Serializable {
-                let current = router.get(key("a"), soon(&router)).await;
-                assert!(matches!(current, Err(KvError::Locked(_))), "a current get still waits: {current:?}");
-            }
+            assert_eq!(values(router.get(key("a"), soon(&router)).await?.row), ["old"], "a current get");
 
             let committed = writer.commit(deadline).await?.at;
             assert_eq!(export(&router, Some(protected), 1 << 20).await?, ["old", "old"], "the snapshot is unchanged");
@@ -176,17 +173,12 @@ fn continuous_historical_reads_do_not_starve_a_writer() {
 }
 
 #[test]
-fn short_transaction_is_not_pushed() {
+fn historical_read_pushes_a_young_transaction_too() {
     run(|router, deadline| async move {
         let writer = open_writer(&router, TxnOptions::default(), vec![key("a")], deadline).await?;
-        router.clock().sleep(Duration::from_millis(300)).await;
-        let commit = async {
-            router.clock().sleep(Duration::from_millis(300)).await;
-            writer.commit(deadline).await
-        };
-        let (read, committed) = join(router.get_at(key("a"), now(&router), soon(&router)), commit).await;
-        committed?;
-        assert_eq!(values(read?.row), ["new"], "the reader waits for a commit below its timestamp");
+        let read = router.get_at(key("a"), now(&router), soon(&router)).await?;
+        assert_eq!(values(read.row), ["old"]);
+        assert!(writer.commit(deadline).await?.at > read.timestamp);
         Ok(())
     });
 }

@@ -1,4 +1,4 @@
-//! Counts the WAN round trips that each kind of transaction needs.
+//! Counts the WAN round trips and the Raft commands that each kind of transaction needs.
 //!
 //! The cluster is otherwise idle and every message has a fixed delay, so latency in virtual time measures sequential
 //! round trips. That number is a property of the protocol, so it is asserted. Use `make bench` to measure real
@@ -9,12 +9,16 @@
 #![allow(clippy::print_stdout, reason = "the tests print their measurements")]
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, TxnOptions};
+use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, Trace, Txn, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, Strength, Wait, Write, WriteResult, keys};
+use flotilla_types::{
+    BatchOp, Compare, ConditionalOp, ConditionalTxn, Isolation, Key, Strength, Wait, Write, WriteResult, keys,
+};
+use futures::future::try_join_all;
 
 /// One-way delay between datacenters.
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -306,4 +310,218 @@ fn transaction_in_one_range_takes_one_log_entry() {
         // The counter also includes the other ranges' periodic entries, which fall into few of the rounds.
         assert_eq!((entries[0], entries[ROUNDS / 2]), (1, 1), "{request:?}: {entries:?}");
     }
+}
+
+const COMMANDS: &str = "flotilla_proposed_commands_total";
+const LEVELS: [Isolation; 3] = [Isolation::Serializable, Isolation::Snapshot, Isolation::ReadCommitted];
+/// Time after a commit by which its locks are resolved, but its record is not collected yet.
+const RESOLVED_WITHIN: Duration = Duration::from_millis(250);
+/// Time after a commit by which its record is collected.
+const COLLECTED_WITHIN: Duration = Duration::from_secs(1);
+
+/// Returns key number `n` of each of `count` ranges.
+fn key_per_range(count: usize, n: usize) -> Vec<Key> {
+    RANGES[1..=count].iter().map(|range| key(range, n)).collect()
+}
+
+/// Runs a call at the gateway, which must succeed.
+fn succeed<T: Send + 'static, F>(cluster: &mut Cluster, call: impl FnOnce(Router, Duration) -> F) -> T
+where
+    F: Future<Output = Result<T, KvError>> + Send + 'static,
+{
+    cluster.call(GATEWAY, TIMEOUT, call).expect("no response").result.unwrap()
+}
+
+/// Returns the Raft commands of a call, and of its cleanup up to the collection of the record.
+fn commands_of<T: Send + 'static, F>(cluster: &mut Cluster, call: impl FnOnce(Router, Duration) -> F) -> usize
+where
+    F: Future<Output = Result<T, KvError>> + Send + 'static,
+{
+    let before = cluster.count(COMMANDS);
+    succeed(cluster, call);
+    cluster.run_for(RESOLVED_WITHIN);
+    assert_eq!(cluster.locked_keys(2), Vec::<Key>::new());
+    usize::try_from(cluster.count(COMMANDS) - before).unwrap()
+}
+
+/// Locks the keys and writes them.
+async fn lock_and_write(txn: &mut Txn, keys: Vec<Key>, deadline: Duration) -> Result<(), KvError> {
+    let request = GetManyRequest { keys: keys.clone(), lock: Some(Strength::Exclusive), bytes_max: 1 << 20 };
+    txn.get_many(request, Wait::Block, deadline).await?;
+    let writes = keys.into_iter().map(|key| KeyWrite { key, value: Some(value(0)), must_be_absent: false }).collect();
+    txn.write_many(writes, Wait::Block, deadline).await
+}
+
+/// Begins a transaction that writes one key in each of `count` ranges. With `flushes`, the writes become intents.
+fn open_writer(cluster: &mut Cluster, isolation: Isolation, count: usize, flushes: bool) -> Txn {
+    cluster.run_for(COLLECTED_WITHIN);
+    succeed(cluster, move |router, deadline| async move {
+        let mut txn = router.begin(TxnOptions { isolation, ..TxnOptions::default() })?;
+        lock_and_write(&mut txn, key_per_range(count, 0), deadline).await?;
+        if flushes {
+            txn.flush_writes(Wait::Block, deadline).await?;
+        }
+        Ok(txn)
+    })
+}
+
+#[test]
+fn commit_takes_two_commands_per_range() {
+    let mut cluster = cluster(0, |_| 2);
+    for count in 1..=5 {
+        let expected = if count == 1 { 1 } else { 2 * count };
+        for isolation in LEVELS {
+            // The commit writes a new key in each range, and one that may already have an intent.
+            for flushes in [false, true] {
+                let mut txn = open_writer(&mut cluster, isolation, count, flushes);
+                let commands = commands_of(&mut cluster, move |_, deadline| async move {
+                    let keys = [key_per_range(count, 0), key_per_range(count, 1)].concat();
+                    lock_and_write(&mut txn, keys, deadline).await?;
+                    txn.commit(deadline).await
+                });
+                assert_eq!(commands, expected, "{isolation:?}, {count} ranges, flushed: {flushes}");
+            }
+            let txn = open_writer(&mut cluster, isolation, count, true);
+            let commands = commands_of(&mut cluster, move |_, deadline| txn.commit(deadline));
+            assert_eq!(commands, count, "{isolation:?}: explicit commit of intents in {count} ranges");
+        }
+        let increments = key_per_range(count, 50).into_iter().map(|key| ConditionalOp::Increment(key, 1)).collect();
+        for success in [puts(key_per_range(count, 0), 0), increments] {
+            cluster.run_for(COLLECTED_WITHIN);
+            let one_shot = ConditionalTxn { success, ..ConditionalTxn::default() };
+            let call = move |router: Router, deadline| async move { transact(&router, one_shot, deadline).await };
+            assert_eq!(commands_of(&mut cluster, call), expected, "one-shot over {count} ranges");
+        }
+    }
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn locks_in_memory_are_released_without_a_command() {
+    let mut cluster = cluster(0, |_| 2);
+    for isolation in LEVELS {
+        let mut txn = open_writer(&mut cluster, isolation, 2, false);
+        let commands = commands_of(&mut cluster, move |_, deadline| async move {
+            let (keys, lock) = (key_per_range(5, 1), Some(Strength::Shared));
+            txn.get_many(GetManyRequest { keys, lock, bytes_max: 1 << 20 }, Wait::Block, deadline).await?;
+            txn.commit(deadline).await
+        });
+        assert_eq!(commands, 4, "{isolation:?}");
+        // The first of these keys is in the anchor's range, whose record has not been collected yet.
+        let waits = cluster.count("flotilla_txn_lock_waits_total");
+        for key in key_per_range(5, 1) {
+            assert_eq!(cluster.put(GATEWAY, &key, "free", TIMEOUT).unwrap().result, Ok(()));
+        }
+        assert_eq!(cluster.count("flotilla_txn_lock_waits_total"), waits, "{isolation:?}");
+    }
+}
+
+#[test]
+fn records_of_many_commits_are_collected_by_one_command() {
+    let mut cluster = cluster(0, |_| 2);
+    cluster.run_for(COLLECTED_WITHIN);
+    let commands = commands_of(&mut cluster, |router, deadline| async move {
+        let batches: Vec<_> = (0..20).map(|n| batch(&router, key_per_range(2, n), 0, deadline)).collect();
+        try_join_all(batches).await
+    });
+    assert_eq!(commands, 20 * 4);
+    let before = cluster.count(COMMANDS);
+    cluster.run_for(COLLECTED_WITHIN);
+    assert_eq!(cluster.count(COMMANDS) - before, 1);
+}
+
+#[test]
+fn slow_range_does_not_delay_the_release_of_locks_in_other_ranges() {
+    let mut cluster = cluster(0, |_| 2);
+    // This range precedes all others but the anchor's.
+    let slow = key(RANGES[2], 0);
+    cluster.delay_resolution(&slow, Duration::from_secs(1));
+    for (flushes, commits) in [(false, true), (true, true), (true, false)] {
+        let txn = open_writer(&mut cluster, Isolation::Serializable, 5, flushes);
+        succeed(&mut cluster, move |_, deadline| async move {
+            if commits {
+                return txn.commit(deadline).await.map(drop);
+            }
+            txn.rollback().await;
+            Ok(())
+        });
+        cluster.run_for(RESOLVED_WITHIN);
+        assert_eq!(cluster.locked_keys(2), std::slice::from_ref(&slow), "flushed: {flushes}, committed: {commits}");
+        cluster.run_for(Duration::from_secs(1));
+        assert_eq!(cluster.locked_keys(2), Vec::<Key>::new());
+    }
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn refresh_takes_one_request_per_range_and_one_round_trip() {
+    let mut cluster = cluster(0, |_| 2);
+    let (requests, time) = succeed(&mut cluster, |router, deadline| async move {
+        let mut txn = router.begin(TxnOptions::default())?;
+        let keys = (0..7).flat_map(|n| key_per_range(5, n)).collect();
+        txn.get_many(GetManyRequest { keys, lock: None, bytes_max: 1 << 20 }, Wait::Block, deadline).await?;
+        let (now, begun) = (router.clock().now()?, router.clock().mono());
+        let (forwarded, trace) = Trace::collect(pin!(txn.forward_to(now, deadline))).await;
+        forwarded.map(|()| (trace.attempts, router.clock().mono() - begun))
+    });
+    assert_eq!(requests, 5);
+    assert!(time <= (2 * ONE_WAY).mul_f64(1.0 + LOCAL_WORK), "{time:?}");
+}
+
+/// With the leaders next to the gateway, only consensus takes a round trip.
+#[test]
+fn tpc_b_and_new_order_shapes_wait_for_consensus_once_at_every_level() {
+    let mut cluster = cluster(0, |_| GATEWAY);
+    for (round, isolation) in LEVELS.into_iter().enumerate() {
+        for order_lines in [0, 10] {
+            cluster.run_for(COLLECTED_WITHIN);
+            let time = succeed(&mut cluster, move |router, deadline| async move {
+                let (mut txn, wait) = (router.begin(TxnOptions { isolation, ..TxnOptions::default() })?, Wait::Block);
+                let begun = router.clock().mono();
+                for counter in key_per_range(3, 50) {
+                    txn.increment(counter, 1, wait, deadline).await?;
+                }
+                txn.get(key(RANGES[1], 50), wait, deadline).await?;
+                txn.write(key(RANGES[5], 1000 + 10 * round + order_lines), Some(value(0)), wait, deadline).await?;
+                for line in 0..order_lines {
+                    txn.get_and_lock(key(RANGES[0], line), Strength::Shared, wait, deadline).await?;
+                    txn.get_and_lock(key(RANGES[4], line), Strength::Exclusive, wait, deadline).await?;
+                    txn.write(key(RANGES[4], line), Some(value(round)), wait, deadline).await?;
+                    txn.write(key(RANGES[5], 2000 + 10 * round + line), Some(value(0)), wait, deadline).await?;
+                }
+                txn.commit(deadline).await.map(|_| router.clock().mono() - begun)
+            });
+            let round_trips = time.as_secs_f64() / (2 * ONE_WAY).as_secs_f64();
+            assert!((1.0..2.0).contains(&round_trips), "{isolation:?}, {order_lines} lines: {round_trips:.2}");
+        }
+    }
+}
+
+/// Readers next to the leader push the staging, and then the explicit commit, above their validations.
+#[test]
+fn third_validation_replicates_the_locks() {
+    let mut cluster = cluster(0, |_| 2);
+    let (written, locked) = (key(RANGES[1], 0), key(RANGES[5], 0));
+    cluster.delay_resolution(&locked, Duration::from_secs(1));
+    for has_readers in [false, true] {
+        let mut txn = open_writer(&mut cluster, Isolation::ReadCommitted, 1, true);
+        let read = written.clone();
+        let reader = move |router: Router, deadline: Duration| async move {
+            for _ in 0..if has_readers { 200 } else { 0 } {
+                router.get(read.clone(), deadline).await?;
+                router.clock().sleep(Duration::from_millis(2)).await;
+            }
+            Ok(())
+        };
+        let reader = cluster.start(2, TIMEOUT, reader).unwrap();
+        let only_locked = locked.clone();
+        succeed(&mut cluster, move |_, deadline| async move {
+            txn.get_and_lock(only_locked, Strength::Shared, Wait::Block, deadline).await?;
+            txn.write(key(RANGES[1], 1), Some(value(0)), Wait::Block, deadline).await?;
+            txn.commit(deadline).await
+        });
+        assert_eq!(cluster.locked_keys(2).contains(&locked), has_readers);
+        assert_eq!(cluster.wait(&reader, TIMEOUT).unwrap().result, Ok(()));
+    }
+    assert_eq!(cluster.failures(), Vec::<String>::new());
 }

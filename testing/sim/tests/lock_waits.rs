@@ -106,7 +106,7 @@ fn lock_wait_may_outlast_dedup_window() {
 }
 
 #[test]
-fn blocked_read_may_outlast_dedup_window() {
+fn pushed_writer_may_outlast_dedup_window() {
     assert_long_wait_succeeds(writer, reader);
 }
 
@@ -144,7 +144,7 @@ fn scan_is_not_blocked_by_open_read_committed_writers() {
     let mut cluster = Cluster::new(1, 3);
     for n in 0..10 {
         let writes = move |router: Router, deadline: Duration| async move {
-            let options = TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() };
+            let options = TxnOptions { isolation: Isolation::ReadCommitted, unbuffered: true, ..TxnOptions::default() };
             let mut txn = router.begin(options)?;
             txn.write(keys::user(&[b'k', n]), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;
             router.clock().sleep(LONG).await;
@@ -189,7 +189,7 @@ fn exactly_one_shared_lock_upgrade_survives_deadlock() {
 fn bypassed_lock_causes_no_false_deadlock() {
     for skips in [true, false] {
         let both = move |router: Router, deadline: Duration| async move {
-            let options = TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() };
+            let options = TxnOptions { isolation: Isolation::ReadCommitted, unbuffered: true, ..TxnOptions::default() };
             let (mut first, mut second) = (router.begin(options.clone())?, router.begin(options)?);
             let done = keys::user(b"done");
             first.write(key(), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotilla_kv::{GetManyRequest, KeyWrite, KvError, RetryReason, Router, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Key, KeySpan, Strength, Wait, keys};
+use futures::FutureExt;
 use futures::future::{Either, select};
 
 const LONG: Duration = Duration::from_secs(30);
@@ -77,6 +78,26 @@ fn range_delete_rejected_by_lock_has_no_partial_effect() {
     }
 }
 
+/// A delayed copy of the deletion could raise the intent on `b` above the commit timestamp, which would lose its write.
+#[test]
+fn rejected_range_delete_over_an_own_intent_prevents_the_commit() {
+    let mut cluster = Cluster::new(1, 3);
+    let done = run(&mut cluster, |router, deadline| async move {
+        let options = TxnOptions { unbuffered: true, ..TxnOptions::default() };
+        let (mut txn, mut other) = (router.begin(options.clone())?, router.begin(options)?);
+        txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
+        other.write(key("c"), value("other"), Wait::Block, deadline).await?;
+        let before = txn.savepoint()?;
+        let rejected = txn.delete_range(KeySpan::new(key("a"), key("d")).unwrap(), 0, Wait::Error, deadline).await;
+        assert!(matches!(rejected, Err(KvError::RetryTxn { .. })), "{rejected:?}");
+        assert!(matches!(txn.rollback_to(before), Err(KvError::RetryTxn { .. })));
+        assert_eq!(txn.commit(deadline).await, Err(KvError::TxnFailed));
+        other.rollback().await;
+        Ok(())
+    });
+    assert_eq!(done, Ok(()));
+}
+
 #[test]
 fn rejected_first_lock_still_sets_anchor() {
     let mut cluster = Cluster::new(1, 3);
@@ -127,8 +148,9 @@ fn is_interrupted<T>(result: &Result<T, KvError>) -> bool {
 
 /// Each step succeeds for `a`, and is cancelled while it waits for `z` in another range.
 #[test]
-fn cancelled_write_or_locking_read_allows_only_a_complete_rollback() {
-    for step in ["write_many", "delete_range", "get_many"] {
+fn cancelled_step_can_be_rolled_back_unless_it_rewrites_an_intent() {
+    let steps = ["write_many", "delete_range", "get_many"];
+    for (step, has_intent) in steps.into_iter().flat_map(|step| [(step, false), (step, true)]) {
         let mut cluster = Cluster::new(1, 3);
         assert!(cluster.split(&key("m")));
         for name in ["a", "z"] {
@@ -138,6 +160,12 @@ fn cancelled_write_or_locking_read_allows_only_a_complete_rollback() {
             let mut other = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
             other.write(key("z"), value("other"), Wait::Block, deadline).await?;
             let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+            if has_intent {
+                // A range deletion goes range by range, and only its request for the range of `y` is cancelled.
+                for name in ["a", "y"] {
+                    txn.write(key(name), value("old"), Wait::Block, deadline).await?;
+                }
+            }
             let before = txn.savepoint()?;
             match step {
                 "write_many" => {
@@ -158,10 +186,14 @@ fn cancelled_write_or_locking_read_allows_only_a_complete_rollback() {
             assert!(!txn.is_usable(), "{step}");
             let written = txn.write(key("b"), value("new"), Wait::Block, deadline).await;
             assert!(is_interrupted(&written), "{step}: {written:?}");
-            let rolled_back = txn.rollback_to(before);
-            assert!(is_interrupted(&rolled_back), "{step}: {rolled_back:?}");
+            let rolled_back = txn.rollback_and_unlock(before, deadline).await;
             let committed = txn.commit(deadline).await;
-            assert!(is_interrupted(&committed), "{step}: {committed:?}");
+            if has_intent && step != "get_many" {
+                assert!(is_interrupted(&rolled_back), "{step}: {rolled_back:?}");
+                assert!(is_interrupted(&committed), "{step}: {committed:?}");
+            } else {
+                rolled_back.and(committed)?;
+            }
             other.rollback().await;
             Ok(())
         });
@@ -182,9 +214,10 @@ fn cancelled_read_without_locks_allows_a_rollback_to_a_savepoint() {
         let mut txn = router.begin(TxnOptions::default())?;
         txn.write(key("a"), value("1"), Wait::Block, deadline).await?;
         let before = txn.savepoint()?;
-        cancel(&router, txn.get(key("z"), Wait::Block, deadline)).await;
+        // These reads would not wait for long, so they are dropped as soon as they have sent their requests.
+        assert_eq!(txn.get(key("z"), Wait::Block, deadline).now_or_never(), None);
         let request = GetManyRequest { keys: vec![key("y"), key("z")], lock: None, bytes_max: 1 << 20 };
-        cancel(&router, txn.get_many(request, Wait::Block, deadline)).await;
+        assert_eq!(txn.get_many(request, Wait::Block, deadline).now_or_never(), None);
         txn.rollback_to(before)?;
         txn.commit(deadline).await?;
         other.rollback().await;

@@ -447,3 +447,33 @@ fn refresh_covers_last_key_of_large_scan() {
     let done = wait(&mut cluster, &reader).unwrap();
     assert!(matches!(done, Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, .. })), "{done:?}");
 }
+
+#[test]
+fn refresh_covers_overlapping_spans_across_a_split_that_the_gateway_has_not_seen() {
+    let mut cluster = cluster(0);
+    for (round, changed) in [None, Some("b"), Some("d"), Some("l"), Some("x"), None].into_iter().enumerate() {
+        let begun = cluster.call(2, LONG, |router, deadline| async move {
+            let mut txn = router.begin(TxnOptions::default())?;
+            txn.get(key("z"), Wait::Block, deadline).await?;
+            let read = txn.read_timestamp().unwrap();
+            for (start, end) in [("a", "y"), ("c", "e")] {
+                txn.guard(KeySpan { start: key(start), end: key(end) }, read);
+            }
+            Ok(txn)
+        });
+        let mut txn = begun.unwrap().result.unwrap();
+        assert_eq!(cluster.put(2, &key(changed.unwrap_or("y")), "new", LONG).unwrap().result, Ok(()));
+        assert!(cluster.split(&key(&format!("c{round}"))));
+        let checked = cluster.call(2, LONG, move |router, deadline| async move {
+            let now = router.clock().now()?;
+            txn.forward_to(now, deadline).await?;
+            txn.check_guards(deadline).await
+        });
+        let conflict = match checked.unwrap().result {
+            Ok(()) => None,
+            Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, key, .. }) => key,
+            Err(error) => panic!("{error}"),
+        };
+        assert_eq!(conflict, changed.map(key));
+    }
+}

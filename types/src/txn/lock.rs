@@ -1,27 +1,138 @@
-//! Lock records, which are stored in the lock table (the engine keys with the prefix `04`).
+//! Lock strengths, lock records, and the options of the requests that acquire locks.
 //!
-//! A lock that carries a provisional value is an intent. The value is stored in the lock and becomes an MVCC version
-//! only when the transaction commits, so the versions never contain uncommitted data.
+//! Replicated locks are stored in the lock table (the engine keys with the prefix `04`). A lock that carries a
+//! provisional value is an intent. The value is stored in the lock and becomes an MVCC version only when the
+//! transaction commits, so the versions never contain uncommitted data.
 
 use bytes::Bytes;
 
 use super::{Seq, SeqRange, TxnMeta, is_ignored};
-use crate::{RecordError, RecordReader, RecordWriter, Timestamp};
+use crate::{RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
-/// Maximum number of superseded entries in a lock's history.
+/// Maximum number of superseded values in a lock.
 pub const HISTORY_MAX: usize = 64;
 
-/// The strength of a lock, from weakest to strongest.
+/// The strength of a lock, from weakest to strongest. The first four are PostgreSQL's row-level locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Strength {
-    /// Blocks writes and exclusive locks of other transactions. Any number of transactions may share the lock.
+    /// `FOR KEY SHARE`: keeps the key from being deleted or locked exclusively. Others may still change its value.
+    KeyShared,
+    /// `FOR SHARE`: blocks all writes. Any number of transactions may share the lock.
     Shared,
-    /// Blocks all writes and locks of other transactions.
+    /// `FOR NO KEY UPDATE`: blocks all writes, and all locks except `KeyShared`. A put has this strength.
+    NoKeyExclusive,
+    /// `FOR UPDATE`: blocks all writes and locks. A deletion has this strength.
     Exclusive,
-    /// An exclusive lock with a provisional value, which becomes a version on commit.
-    Intent,
+    /// Conflicts like `Exclusive`, and announces a deletion that may still be buffered at the gateway. A read with
+    /// [`LockIf::Absent`] waits for it.
+    Removal,
+}
+
+impl Strength {
+    /// All strengths, in ascending order.
+    pub const ALL: [Self; 5] = [Self::KeyShared, Self::Shared, Self::NoKeyExclusive, Self::Exclusive, Self::Removal];
+
+    /// Returns the strength that a write of `value` needs. `None` is a deletion.
+    #[must_use]
+    pub const fn of_write(value: Option<&Bytes>) -> Self {
+        if value.is_some() { Self::NoKeyExclusive } else { Self::Exclusive }
+    }
+
+    /// Returns whether several transactions can hold a lock of this strength on one key.
+    #[must_use]
+    pub const fn is_shared(self) -> bool {
+        matches!(self, Self::KeyShared | Self::Shared)
+    }
+
+    /// Returns whether locks of these strengths exclude each other (PostgreSQL manual, "Row-Level Locks").
+    #[must_use]
+    pub fn conflicts_with(self, other: Self) -> bool {
+        match self.max(other) {
+            Self::KeyShared | Self::Shared => false,
+            Self::NoKeyExclusive => self.min(other) != Self::KeyShared,
+            Self::Exclusive | Self::Removal => true,
+        }
+    }
+}
+
+/// The strengths at which a transaction has locked a key, each with the sequence number of the request. A rollback to a
+/// savepoint can therefore undo an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grants([Seq; Strength::ALL.len()]);
+
+/// Marks a strength that was not granted. No transaction reaches this sequence number.
+const NOT_GRANTED: Seq = Seq(u32::MAX);
+
+impl Default for Grants {
+    fn default() -> Self {
+        Self([NOT_GRANTED; Strength::ALL.len()])
+    }
+}
+
+impl Grants {
+    /// Records that request `seq` has acquired `strength`, unless an earlier request did and was not rolled back.
+    pub fn insert(&mut self, strength: Strength, seq: Seq, ignored: &[SeqRange]) {
+        let granted = &mut self.0[strength as usize];
+        if *granted == NOT_GRANTED || is_ignored(ignored, *granted) {
+            *granted = seq;
+        }
+    }
+
+    /// Returns the highest strength whose request is not in `ignored`, if there is one.
+    #[must_use]
+    pub fn strongest(&self, ignored: &[SeqRange]) -> Option<Strength> {
+        let is_held = |seq: Seq| seq != NOT_GRANTED && !is_ignored(ignored, seq);
+        Strength::ALL.into_iter().rfind(|strength| is_held(self.0[*strength as usize]))
+    }
+
+    /// Removes the strengths whose requests were rolled back.
+    pub fn remove_ignored(&mut self, ignored: &[SeqRange]) {
+        self.0 = self.0.map(|seq| if is_ignored(ignored, seq) { NOT_GRANTED } else { seq });
+    }
+}
+
+/// The keys that a locking read locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum LockIf {
+    /// Every key, whether it exists or not.
+    #[default]
+    Always,
+    /// The keys that exist. An absent key is read as without a lock.
+    Present,
+    /// The keys that do not exist. The read of an existing key waits only for an intent or a [`Strength::Removal`].
+    Absent,
+}
+
+/// The options of a locking read or a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LockOptions {
+    /// The keys that a read locks. With a condition, it also overtakes the waiters if no holder blocks it.
+    pub condition: LockIf,
+    /// Whether a version above the read timestamp is no conflict: a read returns it, and a put or delete is placed
+    /// above it. Only for READ COMMITTED.
+    pub newest: bool,
+    /// Whether a read returns its rows with empty values.
+    pub omit_values: bool,
+}
+
+/// An operation on existing locks or waits of a transaction. All of them are idempotent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockOp {
+    /// Verifies the locks against `TxnHeader::held`, and keeps later holders and writers of the keys above `at`. With
+    /// `TxnHeader::durable`, also replicates the locks.
+    Validate {
+        /// The timestamp at which the transaction is about to commit.
+        at: Timestamp,
+    },
+    /// Removes the strengths and values that were rolled back, and withdraws the transaction's earlier requests.
+    Release,
+    /// Checks whether the transaction is waiting, at this moment, for a lock of `holder` on one of the keys.
+    QueryWait {
+        /// The transaction that is thought to block it.
+        holder: TxnId,
+    },
 }
 
 /// One transaction's lock on one key.
@@ -29,20 +140,21 @@ pub enum Strength {
 pub struct LockRecord {
     /// The transaction that holds the lock.
     pub txn: TxnMeta,
-    /// A lower bound on the transaction's commit timestamp.
+    /// For an intent, a lower bound on the transaction's commit timestamp. Otherwise a timestamp above the commits of
+    /// the key's earlier holders.
     pub ts: Timestamp,
+    /// The first value of `ts`. A lock that was lost with a lease and then acquired again has a higher one.
+    pub since: Timestamp,
     /// The leaseholder's clock when the lock was acquired, which shows that the holder was alive at that time. May be
     /// above `ts`, because a transaction keeps its snapshot while it waits for a lock.
     pub acquired_at: Timestamp,
-    /// The sequence number of the last operation that acquired or updated the lock.
+    /// The highest sequence number of the operations that have changed the lock. Older requests are stale.
     pub seq: Seq,
-    /// The lock's current strength.
-    pub strength: Strength,
-    /// The provisional value of an intent. `None` for a deletion, and for locks that are not intents.
-    pub value: Option<Bytes>,
-    /// Earlier states of the lock, oldest first. Needed for savepoint rollbacks and for reads at an earlier sequence
-    /// number.
-    pub history: Vec<(Seq, Strength, Option<Bytes>)>,
+    /// The strengths that locking reads and deletions have acquired.
+    pub grants: Grants,
+    /// The provisional values with their sequence numbers, oldest first. `None` is a deletion. All but the last are
+    /// kept for rollbacks to savepoints, and for reads at an earlier sequence number.
+    pub writes: Vec<(Seq, Option<Bytes>)>,
 }
 
 /// The value that a transaction reads from its own lock.
@@ -55,15 +167,45 @@ pub enum OwnValue {
 }
 
 impl LockRecord {
+    /// Creates a lock without a value, which request `seq` has acquired at `at`.
+    #[must_use]
+    pub fn new(txn: TxnMeta, at: Timestamp, seq: Seq, strength: Strength) -> Self {
+        let mut grants = Grants::default();
+        grants.insert(strength, seq, &[]);
+        Self { txn, ts: at, since: at, acquired_at: at, seq, grants, writes: Vec::new() }
+    }
+
+    /// Creates an intent, which request `seq` has written at `at`.
+    #[must_use]
+    pub fn intent(txn: TxnMeta, at: Timestamp, seq: Seq, value: Option<Bytes>) -> Self {
+        let strength = Strength::of_write(value.as_ref());
+        Self { writes: vec![(seq, value)], ..Self::new(txn, at, seq, strength) }
+    }
+
+    /// Returns whether the lock has a provisional value.
+    #[must_use]
+    pub const fn is_intent(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    /// Returns the strength with which the lock blocks other transactions.
+    #[must_use]
+    pub fn strength(&self) -> Strength {
+        self.strength_without(&[]).unwrap_or(Strength::KeyShared)
+    }
+
+    /// Returns the strength that remains without the requests in `ignored`, or `None` if nothing does.
+    #[must_use]
+    pub fn strength_without(&self, ignored: &[SeqRange]) -> Option<Strength> {
+        let writes = self.writes.iter().filter(|(seq, _)| !is_ignored(ignored, *seq));
+        writes.map(|(_, value)| Strength::of_write(value.as_ref())).max().max(self.grants.strongest(ignored))
+    }
+
     /// Returns the newest write with a sequence number at or below `seq` that was not rolled back.
     #[must_use]
     pub fn own_value(&self, seq: Seq, ignored: &[SeqRange]) -> OwnValue {
-        let newest = (self.seq, self.strength, &self.value);
-        let older = self.history.iter().rev().map(|(seq, strength, value)| (*seq, *strength, value));
-        let mut seen = std::iter::once(newest).chain(older);
-        let found =
-            seen.find(|(at, strength, _)| *strength == Strength::Intent && *at <= seq && !is_ignored(ignored, *at));
-        found.map_or(OwnValue::NotWritten, |(_, _, value)| OwnValue::Value(value.clone()))
+        let found = self.writes.iter().rfind(|(at, _)| *at <= seq && !is_ignored(ignored, *at));
+        found.map_or(OwnValue::NotWritten, |(_, value)| OwnValue::Value(value.clone()))
     }
 
     /// Returns the value to commit: the newest write that was not rolled back.
@@ -75,12 +217,13 @@ impl LockRecord {
     /// Encodes the lock in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.acquired_at);
-        let record = entry(record, self.seq, self.strength, self.value.as_ref()).u32(self.history.len() as u32);
-        let record = self
-            .history
-            .iter()
-            .fold(record, |record, (seq, strength, value)| entry(record, *seq, *strength, value.as_ref()));
+        let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.since);
+        let record = record.timestamp(self.acquired_at).u32(self.seq.0);
+        let mut record = self.grants.0.iter().fold(record, |record, seq| record.u32(seq.0));
+        record = record.u32(self.writes.len() as u32);
+        for (seq, value) in &self.writes {
+            record = record.u32(seq.0).u8(u8::from(value.is_some())).bytes(value.as_deref().unwrap_or_default());
+        }
         record.finish().into()
     }
 
@@ -91,33 +234,32 @@ impl LockRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lock", VERSION, bytes)?;
         let txn = TxnMeta::read(&mut record)?;
-        let (ts, acquired_at) = (record.timestamp()?, record.timestamp()?);
-        let (seq, strength, value) = read_entry(&mut record)?;
+        let (ts, since, acquired_at) = (record.timestamp()?, record.timestamp()?, record.timestamp()?);
+        let (seq, mut grants) = (Seq(record.u32()?), Grants::default());
+        for granted in &mut grants.0 {
+            *granted = Seq(record.u32()?);
+        }
         let count = record.u32()?;
-        let history = (0..count).map(|_| read_entry(&mut record)).collect::<Result<_, _>>()?;
+        let writes = (0..count).map(|_| read_write(&mut record)).collect::<Result<_, _>>()?;
         record.end()?;
-        Ok(Self { txn, ts, acquired_at, seq, strength, value, history })
+        Ok(Self { txn, ts, since, acquired_at, seq, grants, writes })
     }
 }
 
-fn entry(record: RecordWriter, seq: Seq, strength: Strength, value: Option<&Bytes>) -> RecordWriter {
-    let strength = match strength {
-        Strength::Shared => 1,
-        Strength::Exclusive => 2,
-        Strength::Intent => 3,
-    };
-    record.u32(seq.0).u8(strength).u8(u8::from(value.is_some())).bytes(value.map_or(&[][..], |value| &value[..]))
+fn read_write(record: &mut RecordReader<'_>) -> Result<(Seq, Option<Bytes>), RecordError> {
+    let (seq, has_value) = (Seq(record.u32()?), record.flag()?);
+    let value = Bytes::copy_from_slice(record.bytes()?);
+    Ok((seq, has_value.then_some(value)))
 }
 
-fn read_entry(record: &mut RecordReader<'_>) -> Result<(Seq, Strength, Option<Bytes>), RecordError> {
-    let seq = Seq(record.u32()?);
-    let strength = match record.u8()? {
-        1 => Strength::Shared,
-        2 => Strength::Exclusive,
-        3 => Strength::Intent,
-        _ => return record.reject("unknown lock strength"),
-    };
-    let has_value = record.flag()?;
-    let value = Bytes::copy_from_slice(record.bytes()?);
-    Ok((seq, strength, has_value.then_some(value)))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflicts_are_those_of_postgresql() {
+        let row = |held: Strength| Strength::ALL.map(|wanted| if held.conflicts_with(wanted) { 'X' } else { '.' });
+        let table = Strength::ALL.map(|held| String::from_iter(row(held)));
+        assert_eq!(table, ["...XX", "..XXX", ".XXXX", "XXXXX", "XXXXX"]);
+    }
 }

@@ -10,12 +10,12 @@ mod record;
 mod request;
 
 pub use conditional::{Compare, ConditionalOp, ConditionalTxn};
-pub use lock::{HISTORY_MAX, LockRecord, OwnValue, Strength};
+pub use lock::{Grants, HISTORY_MAX, LockIf, LockOp, LockOptions, LockRecord, OwnValue, Strength};
 pub use one_phase::OnePhaseCommit;
 pub use record::{AbortCause, AbortedBy, InFlightWrite, Staged, TxnDedupRecord, TxnRecord, TxnStatus};
 pub use request::{
-    EndKind, EndTxn, Increment, LockedBy, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, Resolve, ResolveTarget,
-    TxnHeader, TxnOp, TxnOpResult, TxnRejection, WaitsFor,
+    EndKind, EndTxn, Increment, LockedBy, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, RefreshSpan, Resolve,
+    ResolveTarget, Staging, TxnHeader, TxnOp, TxnOpResult, TxnRejection, WaitsFor,
 };
 
 use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, Timestamp, TxnId};

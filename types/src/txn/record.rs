@@ -60,7 +60,7 @@ pub struct TxnRecord {
     pub heartbeat: Timestamp,
     /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// Spans that cover the transaction's known locks.
+    /// Spans that cover the transaction's known locks, except those that the commit has resolved.
     pub lock_spans: Vec<KeySpan>,
 }
 
@@ -84,6 +84,12 @@ impl TxnRecord {
             })
             .finish()
             .into()
+    }
+
+    /// Returns whether an encoded record has the status `Committed`, without decoding it.
+    #[must_use]
+    pub fn is_committed(bytes: &[u8]) -> bool {
+        bytes.starts_with(&[RECORD_VERSION, 2])
     }
 
     /// Decodes a transaction record.
@@ -263,6 +269,7 @@ mod tests {
             let lock_spans = vec![KeySpan::point(keys::user(b"a")), KeySpan::ALL];
             let record = TxnRecord { status, meta: meta(), heartbeat: ts, ignored: ignored.clone(), lock_spans };
             let bytes = record.encode();
+            assert_eq!(TxnRecord::is_committed(&bytes), record.status == TxnStatus::Committed(ts));
             assert_eq!(TxnRecord::decode(&bytes), Ok(record));
             assert!((0..bytes.len()).all(|cut| TxnRecord::decode(&bytes[..cut]).is_err()));
         }
@@ -281,15 +288,8 @@ mod tests {
             assert_eq!(TxnDedupRecord::decode(&bytes), Ok(record));
             assert!((0..bytes.len()).all(|cut| TxnDedupRecord::decode(&bytes[..cut]).is_err()));
         }
-        let lock = LockRecord {
-            txn: meta(),
-            ts,
-            acquired_at: ts,
-            seq: Seq(7),
-            strength: Strength::Intent,
-            value: None,
-            history: vec![(Seq(3), Strength::Shared, None), (Seq(5), Strength::Intent, Some(Bytes::from_static(b"x")))],
-        };
+        let writes = vec![(Seq(5), Some(Bytes::from_static(b"x"))), (Seq(7), None)];
+        let lock = LockRecord { writes, ..LockRecord::new(meta(), ts, Seq(3), Strength::Shared) };
         let bytes = lock.encode();
         assert_eq!(LockRecord::decode(&bytes), Ok(lock));
         assert!((0..bytes.len()).all(|cut| LockRecord::decode(&bytes[..cut]).is_err()));

@@ -3,10 +3,15 @@
 //! A [`TxnOp`] reads or writes keys. A [`RecordOp`] goes to the range of the anchor key and acts on the transaction
 //! record (docs/design/transactions.md, "The record"). [`Resolve`] cleans up locks after the transaction has ended.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{Isolation, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
+use super::{
+    InFlightWrite, Isolation, LockOp, LockOptions, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta,
+    Wait,
+};
 use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
 
 /// The transaction state that accompanies every [`TxnOp`].
@@ -35,12 +40,43 @@ pub struct TxnHeader {
     pub historical: bool,
     /// The behaviour on encountering another transaction's lock.
     pub wait: Wait,
-    /// Whether locks without a value are replicated, so that they survive a leader change. Below SERIALIZABLE they
-    /// always are.
+    /// Whether locks without a value are replicated, so that they survive a crash of the leader.
     pub durable: bool,
-    /// For a refresh or a one-phase commit, whether the transaction relies on unreplicated locks on the keys whose
-    /// reads it refreshes.
+    /// The options of a locking read or a write.
+    pub locking: LockOptions,
+    /// The locks that a write, a commit or a validation relies on, and that may exist only in the leader's memory.
+    /// Each key has the timestamp with which its lock was granted. Only for the levels below SERIALIZABLE.
+    pub held: BTreeMap<Key, Timestamp>,
+    /// For a one-phase commit, whether the transaction relies on unreplicated locks on the keys whose reads it
+    /// refreshes.
     pub has_unreplicated_locks: bool,
+    /// Whether the transaction is SERIALIZABLE and has reads that no lock protects, so that a higher commit timestamp
+    /// may make it fail. This is only a hint, which makes watches leave such transactions time to commit.
+    pub has_unlocked_reads: bool,
+    /// Makes a `Batch` or an `Increment` in the anchor's range also stage the record, in the same Raft command.
+    pub staging: Option<Box<Staging>>,
+}
+
+/// The start of a parallel commit at the write timestamp of a [`TxnHeader`].
+///
+/// If a write that carries this succeeds, the record is staged, unless a reader has pushed the transaction above that
+/// timestamp. The response's `locked` is then above it too, as if an intent had landed there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Staging {
+    /// All writes that are sent concurrently, including those of this request.
+    pub in_flight: Vec<InFlightWrite>,
+    /// Spans that cover all the transaction's locks.
+    pub lock_spans: Vec<KeySpan>,
+}
+
+impl Staging {
+    /// Returns the operation that stages the record on its own.
+    #[must_use]
+    pub fn record_op(&self, header: &TxnHeader) -> RecordOp {
+        let kind = EndKind::Stage(Staged { at: header.write, in_flight: self.in_flight.clone() });
+        let end = EndTxn::new(header.meta.clone(), kind, self.lock_spans.clone());
+        RecordOp::End(EndTxn { ignored: header.ignored.clone(), ..end })
+    }
 }
 
 /// A transactional operation on the keys of one range.
@@ -50,14 +86,14 @@ pub enum TxnOp {
     Get {
         /// The key to read.
         key: Key,
-        /// The lock to acquire, `Shared` or `Exclusive`. `None` for a non-locking read.
+        /// The lock to acquire. `None` for a non-locking read.
         lock: Option<Strength>,
     },
     /// Reads several keys and optionally locks them. If a lock blocks one of them, none is read.
     GetMany {
         /// Distinct keys in ascending order. Must not be empty.
         keys: Vec<Key>,
-        /// The lock to acquire on each key, `Shared` or `Exclusive`. `None` for a non-locking read.
+        /// The lock to acquire on each key. `None` for a non-locking read.
         lock: Option<Strength>,
         /// The read stops after the row that brings the total size of keys and values to this many bytes.
         bytes_max: u64,
@@ -106,13 +142,11 @@ pub enum TxnOp {
         /// Maximum number of keys to delete. Must be at least 1.
         keys_max: u64,
     },
-    /// Verifies that no other transaction wrote to `span` in (`from`, `to`], so that an earlier read is still valid at
-    /// `to`.
+    /// Verifies that no other transaction wrote to any of the spans after it was read and up to `to`, so that the reads
+    /// are still valid at `to`.
     Refresh {
-        /// The keys that were read.
-        span: KeySpan,
-        /// The timestamp of the original read.
-        from: Timestamp,
+        /// The earlier reads, which may overlap. Must not be empty.
+        spans: Vec<RefreshSpan>,
         /// The new read timestamp.
         to: Timestamp,
     },
@@ -126,8 +160,41 @@ pub enum TxnOp {
         /// The intent must be at or below this timestamp.
         at: Timestamp,
     },
+    /// Validates or releases the transaction's locks, or checks one of its waits.
+    Locks {
+        /// Distinct keys in ascending order. Must not be empty.
+        keys: Vec<Key>,
+        /// The operation.
+        op: LockOp,
+    },
     /// Writes versions and commits the transaction, at or above its write timestamp. The response is `Reply::Ended`.
     Commit(Box<OnePhaseCommit>),
+}
+
+/// One earlier read that a [`TxnOp::Refresh`] verifies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RefreshSpan {
+    /// The keys that were read.
+    pub span: KeySpan,
+    /// The timestamp up to which the read is known to be valid.
+    pub from: Timestamp,
+    /// Whether the transaction relies on unreplicated locks in the span, which it held at `from`.
+    pub has_unreplicated_locks: bool,
+}
+
+impl RefreshSpan {
+    /// Creates the refresh of a read that relies on no unreplicated lock.
+    #[must_use]
+    pub const fn new(span: KeySpan, from: Timestamp) -> Self {
+        Self { span, from, has_unreplicated_locks: false }
+    }
+
+    /// Returns whether a lease before the one that starts at `lease_start` may have granted the span's unreplicated
+    /// locks. A lease starts above all earlier reads.
+    #[must_use]
+    pub fn may_have_lost_locks(&self, lease_start: Timestamp) -> bool {
+        self.has_unreplicated_locks && self.from <= lease_start
+    }
 }
 
 /// Adds to a counter, which is stored as an 8-byte big-endian signed integer. A missing key counts as 0.
@@ -146,7 +213,7 @@ pub enum TxnOpResult {
     Row(Option<Row>),
     /// The result of `Scan` and `GetMany`. The resume key of `GetMany` is the first of its keys that was not read.
     Rows(ScanResult),
-    /// The result of `Write` and `Batch`.
+    /// The result of `Write` and `Batch`, and of the validation or release of locks.
     Written,
     /// The result of `CompareAndSet`.
     Compared {
@@ -166,11 +233,15 @@ pub enum TxnOpResult {
     },
     /// The result of `Refresh`.
     Refreshed {
-        /// The key at which to continue, or `None` if the entire span was verified.
+        /// The number of spans, from the first on, that were verified entirely.
+        done: usize,
+        /// The key at which to continue in the next span, or `None` if all spans were verified.
         resume: Option<Key>,
     },
     /// The result of `QueryIntent`: whether the intent exists.
     IntentFound(bool),
+    /// The result of `LockOp::QueryWait`: whether the transaction is waiting.
+    Waiting(bool),
 }
 
 /// An operation on a transaction record. Sent to the range that owns the transaction's anchor key.
@@ -198,10 +269,11 @@ pub enum RecordOp {
         /// Whether every in-flight write left its intent, in which case the transaction is committed.
         all_intents_found: bool,
     },
-    /// Replaces the record with a dedup record. Sent after all the transaction's locks have been resolved.
+    /// Replaces the records of committed transactions with dedup records. Sent after all their locks have been
+    /// resolved.
     Collect {
-        /// The finished transaction.
-        meta: TxnMeta,
+        /// The transactions, whose anchors are all in one range. Must not be empty.
+        metas: Vec<TxnMeta>,
     },
 }
 
@@ -212,12 +284,12 @@ pub struct EndTxn {
     pub meta: TxnMeta,
     /// Whether to commit, stage or abort.
     pub kind: EndKind,
-    /// Spans that cover all the transaction's locks.
+    /// Spans that cover all the transaction's locks, except those in `local`.
     pub lock_spans: Vec<KeySpan>,
     /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// The keys of all the transaction's locks if they are all in the anchor range, and empty otherwise. These locks
-    /// are resolved atomically with the record update.
+    /// For a commit, keys in the anchor's range whose locks the same command resolves. It does so even if the
+    /// transaction has committed before.
     pub local: Vec<Key>,
     /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
@@ -393,9 +465,9 @@ pub enum TxnRejection {
         /// The id of the transaction or request that changed the key, if known.
         other: Option<TxnId>,
     },
-    /// A refresh depends on unreplicated locks that an earlier lease may have granted. The transaction must acquire
-    /// them again, as replicated locks.
-    #[error("the transaction may have lost its locks in a split or a leader change")]
+    /// The request depends on unreplicated locks that an earlier lease has granted. A SERIALIZABLE transaction must
+    /// acquire them again, as replicated locks. Any other transaction has lost one, and must restart.
+    #[error("the transaction may have lost its locks when the leader of a range failed")]
     LocksLost,
     /// The transaction has been aborted, according to its record.
     #[error("the transaction was aborted by a conflicting transaction or because its heartbeat expired")]
@@ -463,7 +535,11 @@ impl TxnHeader {
             historical: false,
             wait: Wait::default(),
             durable: false,
+            locking: LockOptions::default(),
+            held: BTreeMap::new(),
+            staging: None,
             has_unreplicated_locks: false,
+            has_unlocked_reads: false,
         }
     }
 
@@ -491,21 +567,29 @@ impl TxnOp {
             | Self::CompareAndSet { key, .. }
             | Self::Increment(Increment { key, .. })
             | Self::QueryIntent { key, .. } => KeySpan::point(key.clone()),
-            Self::GetMany { keys, .. } => covering(keys.iter()),
+            Self::GetMany { keys, .. } | Self::Locks { keys, .. } => covering(keys.iter()),
             Self::Batch { writes } => covering(writes.iter().map(|(key, _)| key)),
             Self::Commit(commit) => {
                 commit.read_spans().iter().fold(covering(commit.keys()), |all, read| all.hull(read))
             }
-            Self::Scan { span, .. } | Self::DeleteRange { span, .. } | Self::Refresh { span, .. } => span.clone(),
+            Self::Refresh { spans, .. } => {
+                let hull = spans.iter().map(|read| read.span.clone()).reduce(|all, span| all.hull(&span));
+                hull.unwrap_or(KeySpan { start: Key::MIN, end: Key::MIN })
+            }
+            Self::Scan { span, .. } | Self::DeleteRange { span, .. } => span.clone(),
         }
     }
 
-    /// Returns the keys of a batch, or `None` for any other operation. A batch does not access the keys in between.
+    /// Returns the keys of a batch or the spans of a refresh, or `None` for any other operation. The keys in between
+    /// are not accessed.
     #[must_use]
-    pub fn batch_keys(&self) -> Option<Vec<&Key>> {
+    pub fn batch_spans(&self) -> Option<Vec<KeySpan>> {
         match self {
-            Self::GetMany { keys, .. } => Some(keys.iter().collect()),
-            Self::Batch { writes } => Some(writes.iter().map(|(key, _)| key).collect()),
+            Self::GetMany { keys, .. } | Self::Locks { keys, .. } => {
+                Some(keys.iter().cloned().map(KeySpan::point).collect())
+            }
+            Self::Batch { writes } => Some(writes.iter().map(|(key, _)| KeySpan::point(key.clone())).collect()),
+            Self::Refresh { spans, .. } => Some(spans.iter().map(|read| read.span.clone()).collect()),
             _ => None,
         }
     }
@@ -515,13 +599,32 @@ impl TxnOp {
     pub const fn locks(&self) -> bool {
         match self {
             Self::Get { lock, .. } | Self::GetMany { lock, .. } => lock.is_some(),
-            Self::Scan { .. } | Self::Refresh { .. } | Self::QueryIntent { .. } => false,
+            Self::Scan { .. } | Self::Refresh { .. } | Self::QueryIntent { .. } | Self::Locks { .. } => false,
             Self::Write { .. }
             | Self::Batch { .. }
             | Self::CompareAndSet { .. }
             | Self::Increment(_)
             | Self::DeleteRange { .. }
             | Self::Commit(_) => true,
+        }
+    }
+
+    /// Returns the strength with which the operation locks `key`, one of its keys. `None` if it locks nothing.
+    #[must_use]
+    pub fn strength_on(&self, key: &Key) -> Option<Strength> {
+        let among = |writes: &[(Key, Option<Bytes>)]| {
+            let write = writes.iter().find(|(written, _)| written == key);
+            write.map(|(_, value)| Strength::of_write(value.as_ref()))
+        };
+        match self {
+            Self::Get { lock, .. } | Self::GetMany { lock, .. } => *lock,
+            Self::Write { value, .. } | Self::CompareAndSet { new: value, .. } => {
+                Some(Strength::of_write(value.as_ref()))
+            }
+            Self::Increment(_) => Some(Strength::NoKeyExclusive),
+            Self::Batch { writes } => among(writes),
+            Self::Commit(commit) => among(&commit.writes),
+            _ => self.locks().then_some(Strength::Exclusive),
         }
     }
 
@@ -541,27 +644,29 @@ fn covering<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> KeySpan {
 }
 
 impl RecordOp {
-    /// Returns the transaction whose record the operation addresses.
+    /// Returns the transactions whose records the operation addresses. Only `Collect` can have more than one.
     #[must_use]
-    pub const fn meta(&self) -> &TxnMeta {
-        match self {
+    pub fn metas(&self) -> &[TxnMeta] {
+        std::slice::from_ref(match self {
             Self::End(end) => &end.meta,
-            Self::Heartbeat { meta, .. } | Self::Recover { meta, .. } | Self::Collect { meta } => meta,
+            Self::Heartbeat { meta, .. } | Self::Recover { meta, .. } => meta,
             Self::Push(push) => &push.pushee,
             Self::Query(query) => &query.meta,
-        }
+            Self::Collect { metas } => return metas,
+        })
     }
-}
 
-impl RecordOp {
-    /// Returns the smallest span that covers the anchor and any keys that are resolved in the same request.
+    /// Returns the first of [`Self::metas`].
+    #[must_use]
+    pub fn meta(&self) -> &TxnMeta {
+        &self.metas()[0]
+    }
+
+    /// Returns the smallest span that covers the anchors and any keys that are resolved in the same request.
     #[must_use]
     pub fn span(&self) -> KeySpan {
-        let anchor = &self.meta().anchor;
         let local = if let Self::End(end) = self { &end.local[..] } else { &[] };
-        let keys = || local.iter().chain([anchor]);
-        let (first, last) = (keys().min().unwrap_or(anchor), keys().max().unwrap_or(anchor));
-        KeySpan { start: first.clone(), end: last.next() }
+        covering(self.metas().iter().map(|meta| &meta.anchor).chain(local))
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
-use flotilla_types::Key;
+use flotilla_types::{Key, TxnMeta};
 use futures::future::{Either, select};
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
@@ -27,8 +27,8 @@ pub(crate) struct Heartbeat {
     sent: AtomicBool,
     /// The keys that the transaction has, or may have, locked.
     locks: Mutex<BTreeSet<Key>>,
-    /// The key of the transaction record. Set when the heartbeats start.
-    anchor: OnceLock<Key>,
+    /// Locates the transaction record. Set when the heartbeats start.
+    meta: OnceLock<TxnMeta>,
 }
 
 impl Heartbeat {
@@ -77,12 +77,16 @@ impl Heartbeat {
 
     /// Returns the key of the transaction record, or `None` before the heartbeats have started.
     pub(crate) fn anchor(&self) -> Option<Key> {
-        self.anchor.get().cloned()
+        self.meta().map(|meta| meta.anchor.clone())
     }
 
-    /// Records the key of the transaction record.
-    pub(crate) fn set_anchor(&self, anchor: &Key) {
-        self.anchor.get_or_init(|| anchor.clone());
+    /// Returns the transaction's metadata, or `None` before the heartbeats have started.
+    pub(crate) fn meta(&self) -> Option<&TxnMeta> {
+        self.meta.get()
+    }
+
+    pub(crate) fn set_meta(&self, meta: &TxnMeta) {
+        self.meta.get_or_init(|| meta.clone());
     }
 
     /// Records that a heartbeat is about to be sent.

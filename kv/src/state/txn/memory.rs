@@ -7,9 +7,7 @@ use super::buffer::WriteBuffer;
 use crate::TxnConfig;
 
 /// Approximate memory that the coordinator needs for one lock in addition to its key, in bytes.
-const LOCK_OVERHEAD_BYTES: usize = 128;
-/// Approximate memory of one read span in addition to its keys, in bytes.
-const SPAN_OVERHEAD_BYTES: usize = 192;
+const LOCK_OVERHEAD_BYTES: usize = 160;
 /// The limit for locks divided by this is the limit for read spans.
 const READS_DIVISOR: usize = 4;
 /// Memory is reserved in multiples of this, rounded down, so that a small transaction is never rejected.
@@ -71,13 +69,16 @@ impl LockMemory {
         self.key_bytes_max = self.key_bytes_max.max(bytes);
     }
 
-    /// Sets the memory for reads to that of `count` spans with `key_bytes` in total. Releases it if that fails.
-    pub(crate) fn cover_reads(&mut self, count: usize, key_bytes: usize) -> Result<(), Exhausted> {
-        let needed = count * SPAN_OVERHEAD_BYTES + key_bytes;
-        let bytes = needed - needed % GRANULE_BYTES;
-        let grown = self.reads.try_grow(bytes.saturating_sub(self.reads.amount()));
-        self.reads.resize(if grown.is_ok() { bytes } else { 0 });
-        grown
+    /// Sets the memory for reads to `bytes`. Changes nothing if that fails.
+    pub(crate) fn cover_reads(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        self.reads.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(self.reads.amount()))?;
+        self.charge_reads(bytes);
+        Ok(())
+    }
+
+    /// Sets the memory for reads to `bytes`, even if that exceeds the user's share.
+    pub(crate) fn charge_reads(&mut self, bytes: usize) {
+        self.reads.resize(bytes - bytes % GRANULE_BYTES);
     }
 
     /// Reserves memory for `count` locks. `written_bytes` is the size of all locked keys and written values.

@@ -2,6 +2,7 @@
 //! waits.
 
 pub(crate) mod buffer;
+pub(crate) mod collect;
 pub(crate) mod heartbeat;
 pub(crate) mod limiter;
 pub(crate) mod memory;

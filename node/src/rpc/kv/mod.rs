@@ -9,7 +9,7 @@ mod txn;
 use std::pin::pin;
 
 use bytes::Bytes;
-use flotilla_kv::ScanRequest;
+use flotilla_kv::{ScanMeter, ScanRequest};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, kv_server::Kv};
 use futures::stream::{BoxStream, TryStreamExt as _};
@@ -118,7 +118,8 @@ impl Kv for KvService {
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
         let timeout = admitted.deadline.saturating_sub(admitted.router.clock().mono());
         let memory = admitted.memory.reservation();
-        let scan = Scan { unauthorized, request: scan, next: Some(first), timeout, memory };
+        let scan =
+            Scan { unauthorized, request: scan, next: Some(first), timeout, memory, meter: ScanMeter::default() };
         Ok(response(scan.into_stream(), Reserved::UntilDropped))
     }
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{ScanChunk, ScanRequest};
+use flotilla_kv::{ScanChunk, ScanMeter, ScanRequest};
 use flotilla_proto::v1;
 use flotilla_types::{Key, keys};
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -30,6 +30,8 @@ pub(super) struct Scan {
     pub(super) timeout: Duration,
     /// Covers the largest chunk so far, because tonic keeps its encoding buffer.
     pub(super) memory: Reservation,
+    /// Counts the chunks so far, to decide the priority of the next.
+    pub(super) meter: ScanMeter,
 }
 
 impl Scan {
@@ -51,10 +53,11 @@ impl Scan {
         let (clock, held) = (admitted.router.clock(), self.memory.bytes());
         let (deadline, bytes_max) =
             (clock.mono() + self.timeout, self.memory.reserve_chunk(next.bytes_max, next.rows_max));
+        let router = &admitted.router.in_class(self.meter.class());
         let read = || {
             let request = ScanRequest { bytes_max, ..next.clone() };
             async move {
-                let scan = pin!(admitted.router.scan(request, deadline));
+                let scan = pin!(router.scan(request, deadline));
                 let chunk = admitted.traced(Method::Scan.name()).run(scan).await.map_err(|error| kv_status(&error))?;
                 let (resume, at, response) = (chunk.resume.clone(), chunk.timestamp, scan_response(chunk)?);
                 Ok((response.encoded_len(), response, resume, at))
@@ -64,6 +67,7 @@ impl Scan {
         let (bytes, response, resume, at) = self.memory.read(time_left, |(bytes, ..)| *bytes, read).await?;
         self.memory.resize(held.max(bytes));
         let rows = response.rows.len() as u64;
+        self.meter.add(rows, bytes as u64);
         if let Some(key) = resume.filter(|_| next.rows_max == 0 || rows < next.rows_max) {
             let bound = if next.reverse { &mut next.span.end } else { &mut next.span.start };
             *bound = key;

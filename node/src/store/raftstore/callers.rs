@@ -4,18 +4,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use flotilla_range::event::CallerId;
+use flotilla_types::RangeId;
 use flotilla_types::budget::Reservation;
-use flotilla_types::{RangeError, RangeId, RangeReply};
 use slab::Slab;
-use tokio::sync::oneshot;
 
+use super::responses::Responder;
 use crate::store::range_memory::ResultOwner;
-
-pub(crate) type RangeResult = Result<RangeReply, RangeError>;
 
 /// A request in flight.
 pub(crate) struct Caller {
-    pub(crate) sender: oneshot::Sender<RangeResult>,
+    pub(crate) responder: Responder,
     pub(crate) owner: ResultOwner,
     /// Covers the request, unless that is small.
     pub(crate) _memory: Option<Reservation>,
@@ -57,10 +55,10 @@ pub(crate) struct WriteSample {
 mod tests {
     use super::*;
 
-    #[test]
-    fn caller_id_is_unique_until_removed() {
+    #[tokio::test]
+    async fn caller_id_is_unique_until_removed() {
         let mut callers = Callers::default();
-        let caller = || Caller { sender: oneshot::channel().0, owner: ResultOwner::default(), _memory: None };
+        let caller = || Caller { responder: Responder::channel().0, owner: ResultOwner::default(), _memory: None };
         let (a, b) = (callers.insert(caller()), callers.insert(caller()));
         assert_ne!(a, b);
         assert!(callers.remove(a).is_some());

@@ -33,10 +33,10 @@ use metrics::{Counter, Histogram};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::callers::{Caller, Callers, RangeResult, WriteSample};
+use super::callers::{Caller, Callers, WriteSample};
 use super::leaderless::{Leaderless, LeaderlessTracker};
 use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
-use super::responses::ResponseDispatcher;
+use super::responses::{RangeResult, ResponseDispatcher};
 use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
@@ -269,7 +269,7 @@ impl RaftStoreLoop {
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
             let reason = self.clock.unready_reason().to_owned();
-            let _ = queued.sender.send(Err(RangeError::StoreNotServing { store: self.store, reason }));
+            queued.responder.reject(RangeError::StoreNotServing { store: self.store, reason });
         }
         for query in batch.queries.drain(..) {
             // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
@@ -279,11 +279,11 @@ impl RaftStoreLoop {
 
     /// Returns the event for a request, or rejects the request if its user has no memory for it.
     fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Option<Event> {
-        let QueuedRequest { mut request, gateway, sender, queued_at } = queued;
+        let QueuedRequest { mut request, gateway, responder, queued_at } = queued;
         let memory = match self.memory.reserve_request(&request) {
             Ok(memory) => memory,
             Err(error) => {
-                let _ = sender.send(Err(error));
+                responder.reject(error);
                 return None;
             }
         };
@@ -291,7 +291,7 @@ impl RaftStoreLoop {
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
-        let caller = state.callers.insert(Caller { sender, owner: ResultOwner::of(&request), _memory: memory });
+        let caller = state.callers.insert(Caller { responder, owner: ResultOwner::of(&request), _memory: memory });
         if is_write && state.sample.is_none() {
             let range = request.range;
             state.sample = Some(WriteSample {
@@ -324,6 +324,8 @@ impl RaftStoreLoop {
                 state.syncing_verdicts.push(sender);
             }
             Query::Drain(sender) => return Some(sender),
+            #[cfg(test)]
+            Query::Read(task) => self.background.reads.submit(task),
         }
         None
     }
@@ -421,11 +423,10 @@ impl RaftStoreLoop {
         })
     }
 
-    fn reply(&self, state: &mut LoopState) {
+    fn reply(&mut self, state: &mut LoopState) {
         if state.replies.is_empty() {
             return;
         }
-        let mut responses = Vec::with_capacity(state.replies.len());
         for (caller, result) in state.replies.drain(..) {
             if let Some(sample) = state.sample.take_if(|sample| sample.caller == caller)
                 && result.is_ok()
@@ -438,11 +439,11 @@ impl RaftStoreLoop {
                 self.metrics.quorum.record(durable.elapsed());
                 self.metrics.write.record(sample.queued_at.elapsed());
             }
-            if let Some(Caller { sender, owner, .. }) = state.callers.remove(caller) {
-                responses.push((sender, result.and_then(|reply| self.memory.charge_result(owner, reply))));
+            if let Some(Caller { responder, owner, .. }) = state.callers.remove(caller) {
+                self.responses.push(responder, result.and_then(|reply| self.memory.charge_result(owner, reply)));
             }
         }
-        self.responses.dispatch(responses);
+        self.responses.flush();
     }
 
     /// Runs periodic work: updates gauges, schedules space reclamation, and completes drains.

@@ -15,11 +15,13 @@ use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    RangeSettings, ReportCursor, StoreId,
+    Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeRequest, RangeSettings,
+    ReportCursor, StoreId,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
+
+use super::responses::Responder;
 
 /// Maximum number of queued requests.
 const REQUESTS_MAX: usize = 16 << 10;
@@ -34,7 +36,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
     pub(crate) gateway: StoreId,
-    pub(crate) sender: oneshot::Sender<Result<RangeReply, RangeError>>,
+    pub(crate) responder: Responder,
     pub(crate) queued_at: Instant,
 }
 
@@ -51,6 +53,9 @@ pub(crate) enum Query {
     SyncVerdicts(oneshot::Sender<()>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
+    /// Submits a task to the read pool.
+    #[cfg(test)]
+    Read(flotilla_range::event::ReadTask),
 }
 
 /// The contents of the mailbox. The fields are listed in the order in which the raftstore processes them.

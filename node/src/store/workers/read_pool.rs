@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!                 ┌─► queue ─► read-point threads ──────┐
-//!  Effect::Read ──┼─► queue ─► read-scan threads, nice ─┼─► Event::ReadFinished
+//!  Effect::Read ──┼─► queue ─► read-scan threads ───────┼─► Event::ReadFinished
+//!                 ├─► queue ─► read-bulk threads, nice ─┤
 //!                 └─► queue ─► read-background thread ──┘
 //! ```
 //!
-//! Each [`ReadClass`] has its own queue and threads, so a point read never waits for a scan, and scans cannot starve
-//! garbage collection. A full queue rejects a task. A class starts no further tasks while its results that the
-//! raftstore has not handled yet exceed a limit.
+//! Each [`ReadClass`] has its own queue and threads, so a point read never waits for a scan, a short scan never waits
+//! for a backup, and scans cannot starve garbage collection. A full queue rejects a task. A class starts no further
+//! tasks while its results that the raftstore has not handled yet exceed a limit.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -26,19 +27,19 @@ use crate::store::raftstore::mailbox::Mailbox;
 
 /// Maximum number of queued tasks per class. Each holds an engine snapshot.
 const QUEUE_MAX: usize = 4096;
-/// By how much scan threads raise their nice value. On a busy CPU, Linux then gives each about a tenth of the time of
+/// By how much bulk threads raise their nice value. On a busy CPU, Linux then gives each about a tenth of the time of
 /// an ordinary thread.
-const SCAN_NICE: i32 = 10;
+const BULK_NICE: i32 = 10;
 
 /// The size of the read pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadPoolConfig {
     /// Number of threads for reads of individual keys that miss the caches.
     pub point_threads: NonZeroUsize,
-    /// Number of threads for scans.
+    /// Number of threads for scans in the foreground. Those in the background have as many again.
     pub scan_threads: NonZeroUsize,
-    /// Limit on the results that wait for the raftstore, in bytes. Point reads and scans get half each, and each thread
-    /// may exceed it by one result.
+    /// Limit on the results that wait for the raftstore, in bytes. Point reads, scans and bulk scans get a third each,
+    /// and each thread may exceed it by one result.
     pub result_bytes: usize,
 }
 
@@ -58,6 +59,7 @@ pub(crate) struct ReadPool {
     mailbox: Arc<Mailbox>,
     point: Arc<Queue>,
     scan: Arc<Queue>,
+    bulk: Arc<Queue>,
     background: Arc<Queue>,
 }
 
@@ -69,19 +71,20 @@ impl ReadPool {
         mailbox: Arc<Mailbox>,
         workers: &mut Workers,
     ) -> Result<Self, StartError> {
-        let [point, scan, background] =
-            ["point", "scan", "background"].map(|class| Arc::new(Queue::new(class, config.result_bytes / 2)));
-        let pool = Self { engine, mailbox, point, scan, background };
+        let [point, scan, bulk, background] =
+            ["point", "scan", "bulk", "background"].map(|class| Arc::new(Queue::new(class, config.result_bytes / 3)));
+        let pool = Self { engine, mailbox, point, scan, bulk, background };
         let threads = [
             (ReadClass::Point, "read-point", config.point_threads.get()),
             (ReadClass::Scan, "read-scan", config.scan_threads.get()),
+            (ReadClass::Bulk, "read-bulk", config.scan_threads.get()),
             (ReadClass::Background, "read-background", 1),
         ];
         for (class, name, count) in threads {
             for _ in 0..count {
                 let (queue, mailbox) = (Arc::clone(pool.queue(class)), Arc::clone(&pool.mailbox));
                 workers.spawn(name, move || {
-                    if class == ReadClass::Scan {
+                    if class == ReadClass::Bulk {
                         lower_priority();
                     }
                     queue.serve(&mailbox);
@@ -95,6 +98,7 @@ impl ReadPool {
         match class {
             ReadClass::Point => &self.point,
             ReadClass::Scan => &self.scan,
+            ReadClass::Bulk => &self.bulk,
             ReadClass::Background => &self.background,
         }
     }
@@ -117,7 +121,7 @@ impl ReadPool {
 
 impl Drop for ReadPool {
     fn drop(&mut self) {
-        for queue in [&self.point, &self.scan, &self.background] {
+        for queue in [&self.point, &self.scan, &self.bulk, &self.background] {
             queue.state.lock().closed = true;
             queue.changed.notify_all();
         }
@@ -126,8 +130,8 @@ impl Drop for ReadPool {
 
 /// Lowers the calling thread's CPU priority. On Linux, nice values are per thread.
 fn lower_priority() {
-    if let Err(error) = rustix::process::nice(SCAN_NICE) {
-        tracing::warn!(%error, "cannot lower the priority of a scan thread; scans may slow down other requests");
+    if let Err(error) = rustix::process::nice(BULK_NICE) {
+        tracing::warn!(%error, "cannot lower the priority of a bulk thread; large scans may slow down other requests");
     }
 }
 
@@ -249,7 +253,7 @@ mod tests {
         fn new() -> Self {
             let (engine, mut workers) = (MemoryEngine::new(), Workers::new(OnFailure::default()));
             let (point_threads, scan_threads) = (NonZeroUsize::MIN, NonZeroUsize::MIN);
-            let config = ReadPoolConfig { point_threads, scan_threads, result_bytes: 2 * RESULT_BYTES };
+            let config = ReadPoolConfig { point_threads, scan_threads, result_bytes: 3 * RESULT_BYTES };
             let mailbox = Arc::new(Mailbox::new(StoreId(1), 1 << 20));
             let pool = ReadPool::start(config, Arc::new(engine.clone()), mailbox, &mut workers).unwrap();
             Self { pool, engine, workers }
@@ -300,7 +304,7 @@ mod tests {
         let mut batch = WriteBatch::default();
         batch.put(b"k".to_vec(), "v");
         case.engine.write(&batch).unwrap();
-        for class in [ReadClass::Point, ReadClass::Background] {
+        for class in [ReadClass::Point, ReadClass::Bulk, ReadClass::Background] {
             assert_eq!(case.wait(&case.submit(class, count)).0, Ok(1));
         }
         assert!(!scan.is_finished());
@@ -339,12 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn only_scan_threads_have_a_lower_priority() {
+    fn only_bulk_threads_have_a_lower_priority() {
         let case = Case::new();
         // Nice values range from -20 to 19.
         let niceness = || usize::try_from(rustix::process::getpriority_process(None).unwrap() + 20).unwrap();
         let of = |class| case.wait(&case.submit(class, move |_| niceness())).0.unwrap();
-        assert_eq!([of(ReadClass::Point), of(ReadClass::Scan)], [niceness(), (niceness() + 10).min(39)]);
+        assert_eq!([of(ReadClass::Point), of(ReadClass::Scan)], [niceness(); 2]);
+        assert_eq!(of(ReadClass::Bulk), (niceness() + 10).min(39));
         case.stop();
     }
 }

@@ -45,7 +45,7 @@ impl PushedTxns {
 }
 
 fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
-    Blocker { key: key.clone(), txn: lock.txn.clone(), acquired_at: lock.acquired_at, kind }
+    Blocker { key: key.clone(), txn: lock.txn.clone(), strength: lock.strength(), acquired_at: lock.acquired_at, kind }
 }
 
 /// Returns the blocker if `lock` blocks a non-locking read in `window`. Only intents at or below the uncertainty limit
@@ -64,17 +64,16 @@ pub(crate) fn blocking_read(
         PushKind::Uncertainty { limit: window.limit }
     };
     let blocks = Some(lock.txn.id) != reader
-        && lock.strength == Strength::Intent
+        && lock.is_intent()
         && lock.ts <= window.limit
         && locks.may_block_reads(lock)
         && !pushed_txns.allow(lock.txn.id, kind);
     blocks.then(|| blocker(key, lock, kind))
 }
 
-/// Returns the blocker if `lock` blocks a request that writes or locks `key`. Any lock of another transaction does,
-/// unless both locks are shared.
-pub(crate) fn blocking_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, shared: bool) -> Option<Blocker> {
-    let blocks = Some(lock.txn.id) != writer && !(shared && lock.strength == Strength::Shared);
+/// Returns the blocker if `lock` blocks a request of `writer` that writes or locks `key` with the strength `wanted`.
+pub(crate) fn blocking_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, wanted: Strength) -> Option<Blocker> {
+    let blocks = Some(lock.txn.id) != writer && wanted.conflicts_with(lock.strength());
     blocks.then(|| blocker(key, lock, PushKind::End))
 }
 
@@ -113,17 +112,19 @@ pub(crate) fn in_span(
 /// Returns the locks that block a non-transactional write of all keys in `span`. Every lock does, so the first ones
 /// found are enough and truncating the search cannot hide a conflict.
 pub(crate) fn for_span_write(locks: LockView<'_>, span: &KeySpan) -> Result<Vec<Blocker>, EngineError> {
-    in_span(locks, span, false, &mut ScanResult::default(), |key, lock| blocking_lock(key, lock, None, false))
+    let conflict = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, Strength::Exclusive);
+    in_span(locks, span, false, &mut ScanResult::default(), conflict)
 }
 
 /// Returns the locks that block a non-transactional write.
 pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
-    let conflict = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, false);
+    let conflict = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, Strength::Exclusive);
     match write {
         Write::Put { key, .. }
         | Write::Delete { key }
         | Write::CompareAndSwap { key, .. }
         | Write::Increment(Increment { key, .. })
+        | Write::Sequence { key, .. }
         | Write::PutMeta { key, .. } => on_key(locks, key, conflict),
         Write::DeleteRange { span, .. } => for_span_write(locks, span),
         Write::ConditionalTxn(conditional) => {
@@ -131,7 +132,7 @@ pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocke
             for (key, writes) in conditional.accessed_keys() {
                 // On a key that is only read, only intents block.
                 blockers.extend(on_key(locks, key, |key, lock| {
-                    conflict(key, lock).filter(|_| writes || lock.strength == Strength::Intent)
+                    conflict(key, lock).filter(|_| writes || lock.is_intent())
                 })?);
                 if blockers.len() >= BLOCKERS_MAX {
                     break;

@@ -10,6 +10,7 @@ use flotilla_types::{
 use super::conflicts::BLOCKERS_MAX;
 use super::ops::Evaluation;
 use crate::codec::command::Command;
+use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
 
 impl Evaluation<'_> {
@@ -64,11 +65,12 @@ impl Evaluation<'_> {
             return Err(newest);
         }
         let reply = self.reply(TxnOpResult::Rows(found), highest);
-        if unreplicated.is_empty() {
-            return Ok(Evaluated::edit(edits, reply));
+        if edits.is_empty() && !unreplicated.is_empty() {
+            return Ok(Evaluated::UnreplicatedLocks(unreplicated, reply));
         }
-        assert!(edits.is_empty(), "a batch replicates {} edits, but not all of its locks", edits.len());
-        Ok(Evaluated::UnreplicatedLocks(unreplicated, reply))
+        // The upgrade of a replicated lock needs a command anyway, which then carries the other locks too.
+        edits.extend(unreplicated.iter().map(|(key, lock)| Edit::put_lock(key, lock)));
+        Ok(Evaluated::edit(edits, reply))
     }
 }
 

@@ -1,21 +1,23 @@
 //! A combined view of a range's replicated locks and of the unreplicated locks in its leader's memory.
 //!
-//! The lock of a SERIALIZABLE transaction's locking read needs no round of consensus, and may be lost with the lease.
-//! The transaction refreshes its reads before it commits at a later timestamp, and that detects the loss
-//! (docs/design/transactions.md, "Lost locks").
+//! The lock of a locking read needs no round of consensus. The leader replicates it before a split or a transfer, but
+//! it is lost in a crash, which its owner detects before it commits (docs/design/transactions.md, "Lost locks").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
-use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Strength, Timestamp, TxnId, TxnMeta};
+use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, TxnMeta};
 
 /// Maximum number of unreplicated locks per range, a few megabytes. Further locks are replicated.
 const UNREPLICATED_MAX: usize = 16 << 10;
 /// Maximum size of their keys and anchors, in bytes.
 const UNREPLICATED_KEY_BYTES_MAX: usize = 4 << 20;
+/// Approximate memory of one unreplicated lock without those keys, in bytes: its record and its entries in both maps.
+const LOCK_OVERHEAD_BYTES: usize = size_of::<LockRecord>() + 256;
 /// Maximum number of aborted transactions that a leader remembers per range.
 const ABORTED_MAX: usize = 4096;
 
@@ -27,6 +29,16 @@ pub(crate) struct UnreplicatedLocks {
     by_txn: BTreeSet<(TxnId, Key)>,
     /// The total of [`key_bytes`].
     key_bytes: usize,
+    /// The memory of the unreplicated locks of all ranges of the store, and its limit, in bytes.
+    store: Option<(Arc<AtomicUsize>, usize)>,
+    /// This range's part of that memory.
+    charged: usize,
+}
+
+impl Drop for UnreplicatedLocks {
+    fn drop(&mut self) {
+        self.charge(0);
+    }
 }
 
 /// Returns the size of a lock's key and of its transaction's anchor.
@@ -35,14 +47,36 @@ fn key_bytes(key: &Key, lock: &LockRecord) -> usize {
 }
 
 impl UnreplicatedLocks {
-    pub(crate) const NONE: Self = Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new(), key_bytes: 0 };
+    pub(crate) const NONE: Self =
+        Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new(), key_bytes: 0, store: None, charged: 0 };
+
+    /// Creates an empty table that counts its memory in `store_bytes`, and is full once that reaches `bytes_max`.
+    pub(crate) fn of_store(store_bytes: Arc<AtomicUsize>, bytes_max: usize) -> Self {
+        let store = Some((store_bytes, bytes_max));
+        Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new(), key_bytes: 0, store, charged: 0 }
+    }
+
+    /// Sets this range's part of the store's memory for locks to `bytes`.
+    fn charge(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.charged, bytes);
+        if let Some((store_bytes, _)) = &self.store {
+            store_bytes.fetch_add(bytes, Ordering::Relaxed);
+            store_bytes.fetch_sub(before, Ordering::Relaxed);
+        }
+    }
+
+    fn update_charge(&mut self) {
+        self.charge(self.by_txn.len() * LOCK_OVERHEAD_BYTES + self.key_bytes);
+    }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.by_txn.is_empty()
     }
 
+    /// Returns whether the range or the store has reached its limit, so that further locks must be replicated.
     pub(crate) fn is_full(&self) -> bool {
-        self.by_txn.len() >= UNREPLICATED_MAX || self.key_bytes >= UNREPLICATED_KEY_BYTES_MAX
+        let is_store_full = self.store.as_ref().is_some_and(|(bytes, max)| bytes.load(Ordering::Relaxed) >= *max);
+        is_store_full || self.by_txn.len() >= UNREPLICATED_MAX || self.key_bytes >= UNREPLICATED_KEY_BYTES_MAX
     }
 
     /// Adds a lock, replacing the transaction's previous lock on `key`.
@@ -52,14 +86,12 @@ impl UnreplicatedLocks {
         let key = key.detached();
         lock.txn.anchor = lock.txn.anchor.detached();
         self.key_bytes += key_bytes(&key, &lock);
-        let locks = self.by_key.entry(key.clone()).or_default();
-        // Several existing locks are all shared, so one comparison is enough.
-        if let Some(other) = locks.first() {
-            let are_shared = lock.strength == Strength::Shared && other.strength == Strength::Shared;
-            assert!(are_shared, "two transactions hold conflicting locks on {key}: {other:?} and {lock:?}");
-        }
+        let locks = self.by_key.entry(key.clone()).or_insert_with(|| Vec::with_capacity(1));
+        let conflict = locks.iter().find(|other| other.strength().conflicts_with(lock.strength()));
+        assert!(conflict.is_none(), "two transactions hold conflicting locks on {key}: {conflict:?} and {lock:?}");
         self.by_txn.insert((lock.txn.id, key));
         locks.push(lock);
+        self.update_charge();
     }
 
     /// Removes the lock of `txn` on `key`. Returns whether it existed.
@@ -74,6 +106,7 @@ impl UnreplicatedLocks {
         if locks.is_empty() {
             self.by_key.remove(key);
         }
+        self.update_charge();
         true
     }
 
@@ -83,12 +116,24 @@ impl UnreplicatedLocks {
         of_txn.take_while(|(id, key)| *id == txn && *key < span.end).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Drops the locks outside `span`, after a split.
+    /// Returns the lock of `txn` on `key`.
+    pub(crate) fn get(&self, txn: TxnId, key: &Key) -> Option<&LockRecord> {
+        self.by_key.get(key)?.iter().find(|lock| lock.txn.id == txn)
+    }
+
+    /// Returns the locks in `span`, in key order.
+    pub(crate) fn in_span(&self, span: &KeySpan) -> impl Iterator<Item = (&Key, &LockRecord)> {
+        let by_key = self.by_key.range(span.start.clone()..span.end.clone());
+        by_key.flat_map(|(key, locks)| locks.iter().map(move |lock| (key, lock)))
+    }
+
+    /// Drops the locks outside `span`, which a split has replicated.
     pub(crate) fn retain_span(&mut self, span: &KeySpan) {
         self.by_key.retain(|key, _| span.contains(key));
         self.by_txn.retain(|(_, key)| span.contains(key));
         let sizes = self.by_key.iter().flat_map(|(key, locks)| locks.iter().map(move |lock| key_bytes(key, lock)));
         self.key_bytes = sizes.sum();
+        self.update_charge();
     }
 
     /// Examines the first `max` locks, oldest transaction first, and returns those acquired before `time`, grouped by
@@ -96,8 +141,7 @@ impl UnreplicatedLocks {
     pub(crate) fn acquired_before(&self, time: Timestamp, max: usize) -> BTreeMap<TxnId, (TxnMeta, Vec<Key>)> {
         let mut old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)> = BTreeMap::new();
         for (txn, key) in self.by_txn.iter().take(max) {
-            let lock = self.by_key.get(key).and_then(|locks| locks.iter().find(|lock| lock.txn.id == *txn));
-            if let Some(lock) = lock.filter(|lock| lock.acquired_at < time) {
+            if let Some(lock) = self.get(*txn, key).filter(|lock| lock.acquired_at < time) {
                 old.entry(*txn).or_insert_with(|| (lock.txn.clone(), Vec::new())).1.push(key.clone());
             }
         }

@@ -1,8 +1,9 @@
 //! Evaluation of transactional requests on the leaseholder (docs/design/transactions.md).
 //!
 //! ```text
-//!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops, get_many
+//!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops, locking_read, get_many
 //!   end, heartbeat, push, query ──► transaction record          record, deadlock
+//!   last write in the anchor's range ──► intents and record     staging
 //!   known outcome ──► versions replace intents                  resolve
 //!   one-shot within one range ──► versions                      conditional
 //!   buffered writes and commit within one range ──► versions    one_phase
@@ -15,7 +16,9 @@ pub(crate) mod conflicts;
 pub(crate) mod deadlock;
 mod get_many;
 pub(crate) mod lock_view;
+mod locking_read;
 pub(crate) mod one_phase;
 pub(crate) mod ops;
 pub(crate) mod record;
 pub(crate) mod resolve;
+pub(crate) mod staging;

@@ -5,19 +5,19 @@
 //!
 //! 1. The record must allow a commit. If the transaction has ended, the response is its outcome, so a duplicate of the
 //!    request writes nothing.
-//! 2. No other transaction may hold a lock on a written key.
+//! 2. No other transaction may hold a conflicting lock on a written key.
 //! 3. The commit timestamp is the lowest one at which all writes, and the commit itself, are allowed.
 //! 4. If that is above the read timestamp of a SERIALIZABLE transaction, its reads are refreshed here, under the same
 //!    latches. Readers therefore cannot keep pushing the commit timestamp, as they could if the coordinator had to
 //!    retry.
 //!
-//! The weaker isolation levels buffer a write only if they hold a replicated exclusive lock on its key, so their writes
-//! need no check for newer versions.
+//! The weaker isolation levels buffer a write only under a lock, which the caller validates, so their writes need no
+//! check for newer versions.
 
 use flotilla_storage::mvcc::{self, Changed, ReadWindow};
 use flotilla_types::{
-    Key, KeySpan, LockRecord, OnePhaseCommit, Outcome, RangeError, RangeReply, Reply, ScanResult, Timestamp, TxnHeader,
-    TxnRejection,
+    Key, KeySpan, LockRecord, OnePhaseCommit, Outcome, RangeError, RangeReply, Reply, ScanResult, Strength, Timestamp,
+    TxnHeader, TxnRejection,
 };
 
 use super::conflicts::{self, BLOCKERS_MAX, PushedTxns};
@@ -51,12 +51,12 @@ pub(crate) fn evaluate(
         OnePhaseState::Ended(outcome) => return Ok(Evaluated::Respond(reply(outcome))),
     };
     let mut blockers = Vec::new();
-    for (key, _) in &commit.writes {
+    for (key, value) in &commit.writes {
         for lock in locks.on_key(key)? {
             if lock.txn.id == meta.id && lock.seq > header.seq {
                 return Err(RangeError::Txn(TxnRejection::StaleWrite { key: key.clone() }).into());
             }
-            blockers.extend(conflicts::blocking_lock(key, &lock, Some(meta.id), false));
+            blockers.extend(conflicts::blocking_lock(key, &lock, Some(meta.id), Strength::of_write(value.as_ref())));
         }
         if blockers.len() >= BLOCKERS_MAX {
             break;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds, Version};
 use flotilla_types::{
-    HISTORY_MAX, Increment, Key, KeySpan, LockRecord, OwnValue, RangeError, RangeReply, Reply, Row, ScanResult, Seq,
-    Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, is_ignored,
+    HISTORY_MAX, Increment, Key, KeySpan, LockRecord, OwnValue, RangeError, RangeReply, RefreshSpan, Reply, Row,
+    ScanResult, Seq, Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Wait, is_ignored,
 };
 
 use super::conflicts::{self, PushedTxns};
@@ -57,11 +57,11 @@ struct KeyLocks {
     blockers: Vec<Blocker>,
 }
 
-fn reject<T>(rejection: TxnRejection) -> Result<T, EvalError> {
+pub(super) fn reject<T>(rejection: TxnRejection) -> Result<T, EvalError> {
     Err(EvalError::Rejected(RangeError::Txn(rejection)))
 }
 
-fn from_mvcc(error: MvccError, read: Timestamp) -> EvalError {
+pub(super) fn from_mvcc(error: MvccError, read: Timestamp) -> EvalError {
     match error {
         MvccError::Uncertain { key, existing } => EvalError::Rejected(RangeError::Uncertain { key, read, existing }),
         MvccError::Engine(error) => error.into(),
@@ -84,12 +84,13 @@ impl Evaluation<'_> {
             TxnOp::CompareAndSet { key, expected, new } => self.compare_and_set(key, expected.as_ref(), new.clone()),
             TxnOp::Increment(increment) => self.increment(increment),
             TxnOp::DeleteRange { span, keys_max } => self.delete_range(span, *keys_max),
-            TxnOp::Refresh { span, from, to } => self.refresh(span, *from, *to),
+            TxnOp::Refresh { spans, to } => self.refresh(spans, *to),
+            TxnOp::Locks { .. } => unreachable!("an operation on locks is evaluated together with the leader's state"),
             TxnOp::Commit(_) => unreachable!("a one-phase commit is evaluated together with the transaction's record"),
         }
     }
 
-    fn window(&self) -> ReadWindow {
+    pub(super) fn window(&self) -> ReadWindow {
         ReadWindow { at: self.read, limit: self.header.limit.max(self.read) }
     }
 
@@ -104,13 +105,13 @@ impl Evaluation<'_> {
     }
 
     /// Returns this transaction's lock among `found`.
-    fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
+    pub(super) fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
         found.iter().find(|lock| lock.txn.id == self.header.meta.id).cloned()
     }
 
     /// Returns the row as seen through the transaction's own lock, or `Some(None)` if it deleted the key. `None` means
     /// that the lock has no visible value, so the MVCC versions apply.
-    fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Option<Option<Row>> {
+    pub(super) fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Option<Option<Row>> {
         let lock = own?;
         match lock.own_value(self.visible_seq(), &self.header.ignored) {
             OwnValue::NotWritten => None,
@@ -140,7 +141,7 @@ impl Evaluation<'_> {
         Ok(Evaluated::Respond(self.reply(TxnOpResult::Rows(found), None)))
     }
 
-    fn blocks_read(&self, key: &Key, lock: &LockRecord, window: ReadWindow) -> Option<Blocker> {
+    pub(super) fn blocks_read(&self, key: &Key, lock: &LockRecord, window: ReadWindow) -> Option<Blocker> {
         conflicts::blocking_read(self.locks, key, lock, window, Some(self.header.meta.id), self.pushed_txns)
     }
 
@@ -185,8 +186,8 @@ impl Evaluation<'_> {
     /// Finds the own lock and the blockers on a key that is to be locked with `strength`.
     fn locks_on(&self, key: &Key, strength: Strength) -> Result<KeyLocks, EvalError> {
         let found = self.locks.on_key(key)?;
-        let (me, shared) = (Some(self.header.meta.id), strength == Strength::Shared);
-        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, shared)).collect();
+        let me = Some(self.header.meta.id);
+        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, strength)).collect();
         Ok(KeyLocks { own: self.own(&found), blockers })
     }
 
@@ -202,82 +203,23 @@ impl Evaluation<'_> {
         }
     }
 
-    pub(super) fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
-        if strength == Strength::Intent {
-            let message = format!("a read of {key} cannot acquire an intent: request a shared or exclusive lock");
-            return Err(RangeError::Invalid { message }.into());
-        }
-        let existing = self.locks_on(key, strength)?;
-        if !existing.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(existing.blockers));
-        }
-        let newest = self.newest_within(key)?;
-        let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest));
-        let result = TxnOpResult::Row(row);
-        // An unreplicated lock does not satisfy a request for a replicated one. It may come from a delayed duplicate,
-        // after the original was lost and another transaction has held the key.
-        let own = if self.header.durable { self.own(&self.locks.replicated_on_key(key)?) } else { existing.own };
-        match own {
-            Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(result, Some(own.ts)))),
-            _ if self.header.is_serializable() && !self.header.durable && !self.locks.unreplicated.is_full() => {
-                let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
-                let (txn, acquired_at) = (self.header.meta.clone(), self.now);
-                let lock = LockRecord { txn, ts, acquired_at, seq, strength, value: None, history };
-                Ok(Evaluated::UnreplicatedLocks(vec![(key.clone(), lock)], self.reply(result, Some(ts))))
-            }
-            own => {
-                // The floor is at or above the commit of every earlier holder, including those whose locks were lost.
-                let (edits, ts) = self.acquire(key, own, strength, None, self.read.max(self.floor))?;
-                Ok(Evaluated::edit(edits, self.reply(result, Some(ts))))
-            }
-        }
-    }
-
-    /// Returns the edits that acquire a lock, and the lock's timestamp. An existing own lock moves into the history.
-    fn acquire(
-        &self,
-        key: &Key,
-        own: Option<LockRecord>,
-        strength: Strength,
-        value: Option<Bytes>,
-        at: Timestamp,
-    ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
-        let mut edits = Vec::new();
-        let ts = at.max(own.as_ref().map_or(Timestamp::ZERO, |own| own.ts));
-        let mut history = Vec::new();
-        if let Some(own) = own {
-            if own.strength == Strength::Shared && strength != Strength::Shared {
-                edits.push(Edit::release(key, &own));
-            }
-            history = own.history;
-            history.push((own.seq, own.strength, own.value));
-            self.trim_history(&mut history);
-            let bytes: usize = history.iter().filter_map(|(.., value)| value.as_ref()).map(Bytes::len).sum();
-            if history.len() > HISTORY_MAX || bytes > HISTORY_BYTES {
-                let message = format!(
-                    "savepoints retain too many earlier values of {key} ({} values, {bytes} bytes): release savepoints",
-                    history.len()
-                );
-                return Err(EvalError::Rejected(RangeError::Invalid { message }));
-            }
-        }
-        let (txn, acquired_at, seq) = (self.header.meta.clone(), self.now, self.header.seq);
-        // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
-        let floor = self.floor;
-        assert!(ts >= floor, "a replicated lock on {key} at {ts} is below the minimum {floor}");
-        let lock = LockRecord { txn, ts, acquired_at, seq, strength, value, history };
-        edits.push(Edit::put_lock(key, &lock));
-        Ok((edits, ts))
-    }
-
-    /// Drops history that no rollback can reach: rolled-back writes, and all but the newest write before the oldest
-    /// savepoint.
-    fn trim_history(&self, history: &mut Vec<(Seq, Strength, Option<Bytes>)>) {
-        history.retain(|(seq, ..)| !is_ignored(&self.header.ignored, *seq));
-        let old = history.iter().rposition(|(seq, ..)| *seq < self.header.keep_from);
+    /// Drops the values that no rollback can reach: rolled-back writes, and all but the newest write before the oldest
+    /// savepoint. Fails if too many remain.
+    fn trim_history(&self, key: &Key, history: &mut Vec<(Seq, Option<Bytes>)>) -> Result<(), EvalError> {
+        history.retain(|(seq, _)| !is_ignored(&self.header.ignored, *seq));
+        let old = history.iter().rposition(|(seq, _)| *seq < self.header.keep_from);
         if let Some(newest_old) = old {
             history.drain(..newest_old);
         }
+        let bytes: usize = history.iter().filter_map(|(_, value)| value.as_ref()).map(Bytes::len).sum();
+        if history.len() > HISTORY_MAX || bytes > HISTORY_BYTES {
+            let message = format!(
+                "savepoints retain too many earlier values of {key} ({} values, {bytes} bytes): release savepoints",
+                history.len()
+            );
+            return Err(EvalError::Rejected(RangeError::Invalid { message }));
+        }
+        Ok(())
     }
 
     /// Returns the lock's timestamp if the write with this sequence number was already applied, or fails with
@@ -288,7 +230,7 @@ impl Evaluation<'_> {
     fn written_before(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Timestamp>, EvalError> {
         let Some(own) = own else { return Ok(None) };
         let seq = self.header.seq;
-        if own.seq == seq || own.history.iter().any(|(at, ..)| *at == seq) {
+        if own.writes.iter().any(|(at, _)| *at == seq) {
             return Ok(Some(own.ts));
         }
         if own.seq > seq { reject(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
@@ -310,8 +252,8 @@ impl Evaluation<'_> {
     /// Evaluates puts and deletes. `were_read` is set if the transaction has read the keys before.
     fn write(&self, writes: &[(Key, Option<Bytes>)], were_read: bool) -> Result<Evaluated, EvalError> {
         let (mut existing, mut blockers) = (Vec::with_capacity(writes.len()), Vec::new());
-        for (key, _) in writes {
-            let found = self.locks_on(key, Strength::Intent)?;
+        for (key, value) in writes {
+            let found = self.locks_on(key, Strength::of_write(value.as_ref()))?;
             blockers.extend(found.blockers);
             existing.push(found.own);
         }
@@ -321,7 +263,7 @@ impl Evaluation<'_> {
         let (mut edits, mut highest) = (Vec::new(), Timestamp::ZERO);
         for ((key, value), own) in writes.iter().zip(existing) {
             // A blind write goes above any newer version. The refresh before the commit validates the reads.
-            let is_blind = self.header.is_serializable() && !were_read;
+            let is_blind = (self.header.is_serializable() && !were_read) || self.header.locking.newest;
             if let Some(ts) = self.written_before(key, own.as_ref())? {
                 if !is_blind {
                     self.newest_within(key)?;
@@ -356,13 +298,24 @@ impl Evaluation<'_> {
     ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
         let above = newest.map_or(Timestamp::ZERO, |version| version.timestamp.next());
         let at = self.header.write.max(self.read).max(self.floor).max(above);
-        self.acquire(key, own, Strength::Intent, value, at)
+        let (header, was_shared) = (self.header, own.as_ref().is_some_and(|own| own.strength().is_shared()));
+        let strength = Strength::of_write(value.as_ref());
+        let mut lock = own.unwrap_or_else(|| LockRecord::new(header.meta.clone(), at, header.seq, strength));
+        let ts = if lock.is_intent() { at.max(lock.ts) } else { at };
+        // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
+        let floor = self.floor;
+        assert!(ts >= floor, "an intent on {key} at {ts} is below the minimum {floor}");
+        self.trim_history(key, &mut lock.writes)?;
+        lock.writes.push((header.seq, value));
+        lock.grants.insert(strength, header.seq, &header.ignored);
+        (lock.ts, lock.acquired_at, lock.seq) = (ts, self.now, header.seq);
+        Ok((replace_lock(key, was_shared, &lock), ts))
     }
 
     /// Writes `new` if the value that the transaction sees equals `expected`. A retry of an applied write succeeds
     /// without comparing again.
     fn compare_and_set(&self, key: &Key, expected: Option<&Bytes>, new: Option<Bytes>) -> Result<Evaluated, EvalError> {
-        let existing = self.locks_on(key, Strength::Intent)?;
+        let existing = self.locks_on(key, Strength::of_write(new.as_ref()))?;
         if !existing.blockers.is_empty() {
             return Ok(Evaluated::Blocked(existing.blockers));
         }
@@ -384,7 +337,7 @@ impl Evaluation<'_> {
     }
 
     fn increment(&self, Increment { key, by }: &Increment) -> Result<Evaluated, EvalError> {
-        let existing = self.locks_on(key, Strength::Intent)?;
+        let existing = self.locks_on(key, Strength::NoKeyExclusive)?;
         if !existing.blockers.is_empty() {
             return Ok(Evaluated::Blocked(existing.blockers));
         }
@@ -422,7 +375,7 @@ impl Evaluation<'_> {
         };
         let me = Some(self.header.meta.id);
         let (blockers, mut rows, own) =
-            self.scan_chunk(span, bounds, |key, lock| conflicts::blocking_lock(key, lock, me, false))?;
+            self.scan_chunk(span, bounds, |key, lock| conflicts::blocking_lock(key, lock, me, Strength::Exclusive))?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
@@ -450,27 +403,45 @@ impl Evaluation<'_> {
         Ok(Evaluated::edit(edits, reply))
     }
 
-    /// Checks that no other transaction has committed a write to `span` between `from` and `to`, or has an intent there
-    /// at or below `to`.
-    fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, EvalError> {
-        let mut checked = match mvcc::changed_in(self.reader, span, from, to)? {
-            Changed::First(key, version) => {
-                return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
-            }
-            Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
-        };
+    /// Checks that no other transaction has written the spans after their `from` and up to `to`. Stops in the first
+    /// span that is too large for one request.
+    ///
+    /// An intent at or below `to` blocks the refresh like a read if the wait policy is `Block`, and fails it otherwise.
+    fn refresh(&self, spans: &[RefreshSpan], to: Timestamp) -> Result<Evaluated, EvalError> {
         let conflict = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
-        let blockers = conflicts::in_span(self.locks, span, false, &mut checked, conflict)?;
-        if let Some(first) = blockers.into_iter().next() {
-            return reject(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
+        let (mut blockers, mut result) = (Vec::new(), TxnOpResult::Refreshed { done: spans.len(), resume: None });
+        for (done, read) in spans.iter().enumerate() {
+            let mut checked = match mvcc::changed_in(self.reader, &read.span, read.from, to)? {
+                Changed::First(key, version) => {
+                    return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
+                }
+                Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
+            };
+            blockers.extend(conflicts::in_span(self.locks, &read.span, false, &mut checked, conflict)?);
+            if checked.resume.is_some() || blockers.len() >= conflicts::BLOCKERS_MAX {
+                result = TxnOpResult::Refreshed { done, resume: checked.resume };
+                break;
+            }
         }
-        Ok(Evaluated::Respond(self.reply(TxnOpResult::Refreshed { resume: checked.resume }, None)))
+        match blockers.first() {
+            None => Ok(Evaluated::Respond(self.reply(result, None))),
+            Some(_) if self.header.wait == Wait::Block => Ok(Evaluated::Blocked(blockers)),
+            Some(first) => reject(TxnRejection::RefreshFailed { key: first.key.clone(), other: Some(first.txn.id) }),
+        }
     }
 }
 
 /// Returns whether `lock` is the intent of write `seq`, at or below timestamp `at`.
 fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
-    lock.strength == Strength::Intent && lock.seq == seq && lock.ts <= at
+    lock.writes.last().is_some_and(|(written, _)| *written == seq) && lock.ts <= at
+}
+
+/// Returns the edits that store `lock` in place of its transaction's earlier lock on `key`, if there was one. Shared
+/// and exclusive locks have different engine keys.
+pub(super) fn replace_lock(key: &Key, was_shared: bool, lock: &LockRecord) -> Vec<Edit> {
+    let is_upgrade = was_shared && !lock.strength().is_shared();
+    let release = is_upgrade.then(|| Edit::Release { key: key.clone(), txn: lock.txn.id, shared: true });
+    release.into_iter().chain([Edit::put_lock(key, lock)]).collect()
 }
 
 /// Returns the writer of a version: the transaction id for an interactive transaction, and the request id otherwise.
@@ -478,12 +449,15 @@ pub(super) fn writer(version: &Version) -> Option<TxnId> {
     version.request.map(TxnId::from)
 }
 
-fn visible(key: &Key, version: Option<Version>) -> Option<Row> {
+pub(super) fn visible(key: &Key, version: Option<Version>) -> Option<Row> {
     version?.into_row(key.clone())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicUsize;
+
     use flotilla_storage::engine::{Engine, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_types::{Isolation, Priority, RequestId, TxnMeta};
@@ -506,7 +480,7 @@ mod tests {
 
     fn intent(txn: TxnMeta, value: Option<&'static str>) -> LockRecord {
         let (at, value) = (txn.min_ts, value.map(Bytes::from));
-        LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength: Strength::Intent, value, history: Vec::new() }
+        LockRecord::intent(txn, at, Seq(1), value)
     }
 
     /// A range in which every key has an old value and a lock, read by transaction 1.
@@ -585,9 +559,23 @@ mod tests {
     }
 
     #[test]
+    fn ranges_share_the_memory_of_their_store_for_unreplicated_locks() {
+        let store_bytes = Arc::new(AtomicUsize::new(0));
+        let [mut first, mut second] = [(); 2].map(|()| UnreplicatedLocks::of_store(Arc::clone(&store_bytes), 1));
+        let lock = LockRecord { writes: Vec::new(), ..intent(txn(1), None) };
+        first.insert(&key(1), lock.clone());
+        assert!(second.is_full());
+        assert!(first.release(txn(1).id, &key(1)) && !second.is_full());
+        second.insert(&key(2), lock);
+        assert!(first.is_full());
+        drop(second);
+        assert!(!first.is_full());
+    }
+
+    #[test]
     fn long_keys_limit_the_unreplicated_locks() {
         let long = |n: u32| Key::new(format!("{n:016384}"));
-        let lock = LockRecord { strength: Strength::Exclusive, ..intent(txn(1), None) };
+        let lock = LockRecord { writes: Vec::new(), ..intent(txn(1), None) };
         let mut locks = UnreplicatedLocks::default();
         for n in (0..255).chain(0..256) {
             assert!(!locks.is_full());
@@ -601,26 +589,6 @@ mod tests {
     }
 
     #[test]
-    fn read_that_requests_an_intent_is_invalid() {
-        let case = Case::new(|_| intent(txn(1), Some("mine")));
-        // This key has no lock, so the read would have to acquire one.
-        let unlocked = key(MANY);
-        for strength in [Strength::Shared, Strength::Exclusive, Strength::Intent] {
-            let get = TxnOp::Get { key: unlocked.clone(), lock: Some(strength) };
-            let get_many = TxnOp::GetMany { keys: vec![unlocked.clone()], lock: Some(strength), bytes_max: u64::MAX };
-            for op in [get, get_many] {
-                let result = case.evaluation().run(&op);
-                if strength == Strength::Intent {
-                    let is_invalid = matches!(result, Err(EvalError::Rejected(RangeError::Invalid { .. })));
-                    assert!(is_invalid, "{op:?}: {result:?}");
-                } else {
-                    assert!(result.is_ok(), "{op:?}: {result:?}");
-                }
-            }
-        }
-    }
-
-    #[test]
     fn foreign_lock_blocks_only_the_chunk_that_contains_it() {
         let (half, me) = (MANY / 2, 1);
         let mut case = Case::new(|n| intent(txn(if n == half { 2 } else { me }), Some("new")));
@@ -629,7 +597,7 @@ mod tests {
             assert_eq!((chunks, existing), (2, Some(key(half))), "{} rows, reverse: {reverse}", rows.len());
         }
         // An unreplicated lock blocks the deletion only if its key is within the row limit.
-        let unreplicated = LockRecord { strength: Strength::Exclusive, ..intent(txn(2), None) };
+        let unreplicated = LockRecord { writes: Vec::new(), ..intent(txn(2), None) };
         case.unreplicated.insert(&key(7), unreplicated);
         for (keys_max, is_blocked) in [(7, false), (8, true)] {
             let deleted = case.evaluation().delete_range(&KeySpan::ALL, keys_max).unwrap();

@@ -49,6 +49,8 @@ pub(crate) struct RecordContext {
     pub(crate) floor_ms: u64,
     /// The transaction must commit strictly above this timestamp.
     pub(crate) min_commit_ts: Timestamp,
+    /// Whether a commit was rejected as too low, so that the coordinator is now refreshing for its next attempt.
+    pub(crate) is_retrying_commit: bool,
 }
 
 /// The result of an operation on a transaction record.
@@ -109,12 +111,13 @@ impl RecordContext {
     }
 
     pub(crate) fn decide(&self, reader: &dyn Reader, op: &RecordOp) -> Result<Decision, EvalError> {
-        let records = self.load(reader, op.meta())?;
+        let load = || self.load(reader, op.meta());
         match op {
-            RecordOp::End(end) => self.end(reader, end, records),
-            RecordOp::Heartbeat { meta, lock_spans } => self.heartbeat(meta, lock_spans, records),
-            RecordOp::Push(push) => self.push(push, records),
+            RecordOp::End(end) => self.end(reader, end, load()?),
+            RecordOp::Heartbeat { meta, lock_spans } => self.heartbeat(meta, lock_spans, load()?),
+            RecordOp::Push(push) => self.push(push, load()?),
             RecordOp::Query(query) => {
+                let records = load()?;
                 let state = self.state(&query.meta, &records);
                 match state {
                     Some(TxnState::Open { .. }) if query.abort_if_open => {
@@ -125,8 +128,8 @@ impl RecordContext {
                     status => self.respond(Reply::Queried { status, waits_for: Vec::new() }),
                 }
             }
-            RecordOp::Recover { meta, at, all_intents_found } => self.recover(meta, *at, *all_intents_found, records),
-            RecordOp::Collect { meta } => self.retire(meta, records),
+            RecordOp::Recover { meta, at, all_intents_found } => self.recover(meta, *at, *all_intents_found, load()?),
+            RecordOp::Collect { metas } => self.collect(reader, metas),
         }
     }
 
@@ -202,8 +205,10 @@ impl RecordContext {
 
     fn end(&self, reader: &dyn Reader, end: &EndTxn, records: Records) -> Result<Decision, EvalError> {
         let meta = &end.meta;
-        if let Some((outcome, ..)) = self.ended(meta, &records) {
-            return self.respond(Reply::Ended(outcome));
+        if let Some((outcome, ignored, _)) = self.ended(meta, &records) {
+            // A recovery may have committed the record, and the coordinator relies on this request for the local locks.
+            let local = if matches!(outcome, Outcome::Committed { .. }) { &end.local[..] } else { &[] };
+            return self.propose(resolve::keys(reader, meta.id, outcome, &ignored, local)?, Reply::Ended(outcome));
         }
         let creatable = records.open.is_some() || self.creatable(meta);
         let mut commit_at = match &end.kind {
@@ -212,11 +217,7 @@ impl RecordContext {
             EndKind::Abort if !creatable => {
                 return Err(EvalError::Rejected(RangeError::TooOld { range: self.range, floor: self.floor() }));
             }
-            EndKind::Abort => {
-                let mut edits = resolve::keys(reader, meta.id, Outcome::Aborted, &[], &end.local)?;
-                edits.extend(self.abort(meta, &records, None));
-                return self.propose(edits, Reply::Ended(Outcome::Aborted));
-            }
+            EndKind::Abort => return self.propose(self.abort(meta, &records, None), Reply::Ended(Outcome::Aborted)),
         };
         if let Some(rejection) = Self::committed_by_another(meta, &records) {
             return Err(EvalError::Rejected(RangeError::Txn(rejection)));
@@ -290,8 +291,8 @@ impl RecordContext {
         Edit::Record { anchor: meta.anchor.clone(), txn: meta.id, record: record.encode() }
     }
 
-    /// Commits at `at`. If all locks are in this range, the same command resolves them and leaves only a dedup record.
-    /// Otherwise a COMMITTED record remains until `retire`.
+    /// Commits at `at`, and resolves the local locks in the same command. If there are no others, that leaves only a
+    /// dedup record. Otherwise a COMMITTED record remains until `collect`.
     fn commit(
         &self,
         reader: &dyn Reader,
@@ -306,7 +307,7 @@ impl RecordContext {
         let was_staged = records.open.as_ref().and_then(staged).is_some_and(|staged| staged.at == at);
         assert!(was_staged || at >= minimum, "{txn} commits at {at}, but was pushed to {minimum}");
         let mut edits = resolve::keys(reader, meta.id, outcome, &end.ignored, &end.local)?;
-        let all_local = !end.local.is_empty() || end.lock_spans.is_empty();
+        let all_local = end.lock_spans.is_empty();
         if all_local {
             // As in a one-phase commit, only this edit makes the leader drop a one-shot's unreplicated locks.
             if records.open.is_some() || (meta.is_one_shot() && !end.local.is_empty()) {
@@ -355,7 +356,8 @@ impl RecordContext {
         let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
         let last_active = last_active.max(pushee.anchored_at).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.force;
-        let yields = pushee.isolation != Isolation::Serializable || wins;
+        // A stream of readers would overtake every attempt to commit, so they wait for the second one.
+        let yields = !self.is_retrying_commit || push.force;
         let expired = self.now.since(last_active) > EXPIRY;
         if let Some(staged) = staged {
             // A staged transaction may already be implicitly committed, at the staged timestamp or above.
@@ -425,16 +427,19 @@ impl RecordContext {
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    /// Replaces a COMMITTED record with a dedup record, once all of the transaction's locks are resolved.
-    fn retire(&self, meta: &TxnMeta, records: Records) -> Result<Decision, EvalError> {
-        let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = records.open else {
-            return self.respond(Reply::Collected);
-        };
-        let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
-        // A one-shot transaction wrote its dedup record when it committed.
-        let finish = (!meta.is_one_shot())
-            .then(|| self.dedup_edit(meta, meta.commit_id, Outcome::Committed { at }, &ignored, None));
-        self.propose(finish.into_iter().chain([drop]).collect(), Reply::Collected)
+    /// Replaces COMMITTED records with dedup records, once all locks of their transactions are resolved.
+    fn collect(&self, reader: &dyn Reader, metas: &[TxnMeta]) -> Result<Decision, EvalError> {
+        let mut edits = Vec::new();
+        for meta in metas {
+            let open = self.load(reader, meta)?.open;
+            let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = open else { continue };
+            // A one-shot transaction wrote its dedup record when it committed.
+            if !meta.is_one_shot() {
+                edits.push(self.dedup_edit(meta, meta.commit_id, Outcome::Committed { at }, &ignored, None));
+            }
+            edits.push(Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id });
+        }
+        self.propose(edits, Reply::Collected)
     }
 }
 
@@ -450,7 +455,23 @@ fn staged(record: &TxnRecord) -> Option<&Staged> {
 pub(crate) struct MinCommitTs {
     /// The bound that applies to every transaction.
     low_water: Timestamp,
-    by_txn: std::collections::BTreeMap<TxnId, Timestamp>,
+    by_txn: std::collections::BTreeMap<TxnId, Pushes>,
+}
+
+/// The effect of the successful pushes of one transaction.
+#[derive(Debug, Default)]
+struct Pushes {
+    above: Timestamp,
+    /// The highest uncertainty limit of the readers. A commit at or below it would make them refresh when they read the
+    /// same keys again, and fail. It counts only once the clock has passed it, so that no commit has to wait for it.
+    limit: Timestamp,
+    is_retrying_commit: bool,
+}
+
+impl Pushes {
+    fn bound(&self, now: Timestamp) -> Timestamp {
+        if self.limit <= now { self.above.max(self.limit) } else { self.above }
+    }
 }
 
 /// Maximum number of transactions tracked per range.
@@ -459,22 +480,41 @@ const TRACKED_TXNS_MAX: usize = 16 << 10;
 impl MinCommitTs {
     pub(crate) const NONE: Self = Self { low_water: Timestamp::ZERO, by_txn: std::collections::BTreeMap::new() };
 
-    pub(crate) fn get(&self, txn: TxnId) -> Timestamp {
-        self.by_txn.get(&txn).copied().unwrap_or_default().max(self.low_water)
+    /// Returns the timestamp above which `txn` must commit.
+    pub(crate) fn get(&self, txn: TxnId, now: Timestamp) -> Timestamp {
+        self.by_txn.get(&txn).map_or(Timestamp::ZERO, |pushes| pushes.bound(now)).max(self.low_water)
     }
 
-    pub(crate) fn raise(&mut self, txn: TxnId, to: Timestamp) {
+    /// Records a push above the timestamp `to`, by a reader with the uncertainty limit `limit`.
+    pub(crate) fn raise(&mut self, txn: TxnId, to: Timestamp, limit: Timestamp, now: Timestamp) {
         if to <= self.low_water {
             return;
         }
+        let pushes = self.entry(txn, now);
+        pushes.above = pushes.bound(now).max(to);
+        if !pushes.is_retrying_commit {
+            pushes.limit = pushes.limit.max(limit);
+        }
+    }
+
+    /// Records that a commit of `txn` was rejected as too low. From now on, only forced pushes raise its bound.
+    pub(crate) fn on_commit_rejected(&mut self, txn: TxnId, now: Timestamp) {
+        let pushes = self.entry(txn, now);
+        *pushes = Pushes { above: pushes.bound(now), limit: Timestamp::ZERO, is_retrying_commit: true };
+    }
+
+    pub(crate) fn is_retrying_commit(&self, txn: TxnId) -> bool {
+        self.by_txn.get(&txn).is_some_and(|pushes| pushes.is_retrying_commit)
+    }
+
+    fn entry(&mut self, txn: TxnId, now: Timestamp) -> &mut Pushes {
         if self.by_txn.len() >= TRACKED_TXNS_MAX {
             // Ids begin with their issue time, so this evicts the oldest transaction.
             if let Some((_, evicted)) = self.by_txn.pop_first() {
-                self.low_water = self.low_water.max(evicted);
+                self.low_water = self.low_water.max(evicted.bound(now));
             }
         }
-        let min_commit_ts = self.by_txn.entry(txn).or_default();
-        *min_commit_ts = to.max(*min_commit_ts);
+        self.by_txn.entry(txn).or_default()
     }
 
     /// Returns the bound that applies to every transaction.

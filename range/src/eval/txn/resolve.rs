@@ -14,7 +14,7 @@ use crate::eval::outcome::{EvalError, Evaluated};
 /// Maximum number of locks that one command resolves.
 pub(crate) const BATCH: usize = 512;
 /// Size in bytes at which a command stops taking more locks. A command must fit into one message to the followers.
-pub(super) const BATCH_BYTES: usize = 8 << 20;
+pub(crate) const BATCH_BYTES: usize = 8 << 20;
 /// Maximum number of locks, of any transaction, that one command scans.
 const SCANNED_MAX: usize = 8 * BATCH;
 
@@ -59,7 +59,7 @@ fn of_key(
 }
 
 /// Estimates the encoded size of `edits` in bytes.
-pub(super) fn estimated_bytes(edits: &[Edit]) -> usize {
+pub(crate) fn estimated_bytes(edits: &[Edit]) -> usize {
     let content = |edit: &Edit| match edit {
         Edit::PutLock { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
         _ => 0,
@@ -117,15 +117,7 @@ mod tests {
         let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
         let (id, commit_id) = (TxnId(id), RequestId(id));
         let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
-        LockRecord {
-            txn,
-            ts: at,
-            acquired_at: at,
-            seq: Seq(1),
-            strength: Strength::Shared,
-            value: None,
-            history: Vec::new(),
-        }
+        LockRecord::new(txn, at, Seq(1), Strength::Shared)
     }
 
     #[test]

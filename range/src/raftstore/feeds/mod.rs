@@ -11,7 +11,8 @@
 //! 3. The result stays below the range's writes in flight and its intents, which its [`ChangeTracker`] knows.
 //!
 //! The target is the subscription's newest change, or a timestamp that the gateway has requested. Once a second it also
-//! advances by itself. It is never ahead of this store's clock.
+//! advances by itself. It is never ahead of this store's clock, and stays `WRITER_LAG` behind it where step 2 would
+//! make transactions fail.
 //!
 //! # Idle segments
 //!
@@ -52,7 +53,10 @@ use crate::util::hash::RangeMap;
 const PERIOD: Duration = Duration::from_secs(1);
 /// How far the periodic target trails the clock, so that it does not move the timestamps of short transactions.
 const PERIODIC_LAG: Duration = Duration::from_millis(250);
-/// The delay before another attempt to reach a timestamp that was ahead of the clock or of a lease.
+/// How far every target trails the clock if transactions write to the span whose refresh can fail. The watch does not
+/// move the timestamp of a transaction that takes less than this.
+const WRITER_LAG: Duration = Duration::from_millis(125);
+/// The delay before another attempt to reach a timestamp that was too recent, or ahead of a lease.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A segment ends when its lease has been expired for this long. A shorter lapse only delays it.
 const LEASE_LAPSE_MAX: Duration = Duration::from_secs(1);
@@ -82,6 +86,8 @@ struct Subscription {
     target: Timestamp,
     /// The highest resolved timestamp that was sent since the last segment started.
     sent: Timestamp,
+    /// Targets trail the clock by `WRITER_LAG` until this time.
+    lags_until: Timestamp,
 }
 
 /// The segments in one range.
@@ -334,8 +340,18 @@ impl Feeds {
 
     /// Resolves a subscription as far towards its target as is possible now, and queues the result if it is new.
     fn resolve(&mut self, ctx: &Ctx<'_>, key: SubscriptionKey, replicas: &mut ReplicaTable, effects: &mut Vec<Effect>) {
-        let Some(subscription) = self.subscriptions.get(&key) else { return };
-        let target = subscription.wanted.max(self.periodic_target).min(ctx.now);
+        let Some(subscription) = self.subscriptions.get_mut(&key) else { return };
+        // A range that has evaluated a write since the last call has no idle segments.
+        for id in &subscription.active {
+            let Segment { range, span } = &self.segments[&(key, *id)];
+            let until = replicas.get_mut(*range).map(|replica| replica.refreshing_writers_until(span));
+            subscription.lags_until = subscription.lags_until.max(until.unwrap_or_default());
+        }
+        let latest = if ctx.now < subscription.lags_until { ctx.now.minus(WRITER_LAG) } else { ctx.now };
+        if subscription.wanted > latest && latest < ctx.now {
+            effects.push(Effect::Count("flotilla_watch_delayed_resolves_total", 1));
+        }
+        let target = subscription.wanted.max(self.periodic_target).min(latest);
         let leases_until = self.check_leases(ctx, key, target, replicas);
         let target = target.min(leases_until.prev());
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return };

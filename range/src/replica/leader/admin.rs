@@ -8,18 +8,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, ConfTarget, Generation, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor, ReplicaId,
-    ReplicaKind, Reply, StoreId, Term, stable_hash,
+    Admin, ConfTarget, Generation, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor,
+    ReplicaId, ReplicaKind, Reply, StoreId, Term, stable_hash,
 };
 use raft::eraftpb::ConfChangeV2;
 
 use super::sequencer::Sequencer;
+use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::event::{CallerId, Effect};
 use crate::raft::{AfterEnd, CAUGHT_UP_LAG, Ctx, ProposeError};
-use crate::replica::core::ReplicaCore;
+use crate::replica::core::{ReplicaCore, internal};
 use crate::replica::membership::{self, Step};
 use crate::replica::sleep::is_live;
 use crate::util::max_by_replica::MaxByReplica;
@@ -32,14 +34,30 @@ pub(super) const MEMBERSHIP_QUEUE: &str = "the range's membership changes (anoth
 const TRANSFER_QUEUE: &str = "the range's membership changes (leadership must move first)";
 const PROPOSAL_QUEUE: &str = "the range's queue of uncommitted proposals";
 
+/// What the end of a lease passes on to the next leader: the unproposed requests and the unreplicated locks.
+type Handover<'a> = (&'a mut Sequencer, &'a TxnState);
+
 /// Returns the error for an admin command that should be sent again shortly.
 pub(super) fn retry_later(queue: &'static str) -> RangeError {
     RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
 }
 
+/// Encodes an entry that replicates the unreplicated locks in `span` and then runs `command`, which takes the span
+/// from this lease.
+pub(super) fn encode_with_locks(core: &ReplicaCore, txns: &TxnState, span: &KeySpan, command: &Command) -> Bytes {
+    let locks = txns.handover(span).filter(|_| core.group.hands_over_locks());
+    core.encode_entry(locks.iter().chain([command]).map(internal).collect())
+}
+
 /// Proposes `command` in an entry of its own.
 pub(super) fn propose(core: &mut ReplicaCore, ctx: &Ctx<'_>, command: &Command) -> Result<LogPos, RangeError> {
-    core.group.propose(ctx, core.encode_command(command)).map_err(|rejection| match rejection {
+    let data = core.encode_command(command);
+    propose_entry(core, ctx, data)
+}
+
+/// Proposes an encoded entry.
+pub(super) fn propose_entry(core: &mut ReplicaCore, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, RangeError> {
+    core.group.propose(ctx, data).map_err(|rejection| match rejection {
         ProposeError::Full => retry_later(PROPOSAL_QUEUE),
         _ => core.not_leaseholder(),
     })
@@ -95,7 +113,7 @@ impl RangeAdmin {
     pub(super) fn run(
         &mut self,
         core: &mut ReplicaCore,
-        sequencer: &mut Sequencer,
+        handover: Handover<'_>,
         ctx: &Ctx<'_>,
         caller: CallerId,
         admin: &Admin,
@@ -107,9 +125,9 @@ impl RangeAdmin {
         }
         let proposed = match admin {
             Admin::Split { .. } => unreachable!("a split is sequenced like a write"),
-            Admin::TransferLeader { to } => self.transfer(core, sequencer, ctx, *to)?,
+            Admin::TransferLeader { to } => self.transfer(core, handover, ctx, *to)?,
             Admin::ChangeReplicas { generation, target } => {
-                self.change_replicas(core, sequencer, ctx, *generation, target)?
+                self.change_replicas(core, handover, ctx, *generation, target)?
             }
             Admin::Check { check } => Some(propose(core, ctx, &Command::Check { check: *check })?),
             Admin::SetSuccessors { stores } => self.set_successors(core, ctx, stores)?,
@@ -165,7 +183,7 @@ impl RangeAdmin {
     fn change_replicas(
         &mut self,
         core: &mut ReplicaCore,
-        sequencer: &mut Sequencer,
+        handover: Handover<'_>,
         ctx: &Ctx<'_>,
         generation: Generation,
         target: &ConfTarget,
@@ -177,7 +195,7 @@ impl RangeAdmin {
         // This replica was elected in a joint configuration that demotes it. Only a voter of the new configuration can
         // finish the change (docs/design/leases.md, 5.6).
         if current.is_joint() && !current.voters_incoming().any(|voter| voter.replica == me) {
-            self.transfer_away(core, sequencer, ctx);
+            self.transfer_away(core, handover, ctx);
             return Err(retry_later(TRANSFER_QUEUE));
         }
         let can_promote =
@@ -187,7 +205,7 @@ impl RangeAdmin {
             Step::Done => Ok(None),
             Step::Wait => Err(retry_later("the range's membership changes (a new replica is still catching up)")),
             Step::TransferLeader(candidates) => {
-                self.transfer_to_any(core, sequencer, ctx, &candidates);
+                self.transfer_to_any(core, handover, ctx, &candidates);
                 Err(retry_later(TRANSFER_QUEUE))
             }
             Step::Invalid(message) => Err(RangeError::Invalid { message: message.to_owned() }),
@@ -223,7 +241,7 @@ impl RangeAdmin {
     fn transfer(
         &mut self,
         core: &mut ReplicaCore,
-        sequencer: &mut Sequencer,
+        handover: Handover<'_>,
         ctx: &Ctx<'_>,
         to: StoreId,
     ) -> Result<Option<LogPos>, RangeError> {
@@ -236,7 +254,7 @@ impl RangeAdmin {
             return Err(RangeError::Invalid { message });
         };
         let proposed = if self.is_ready_to_lead(core, transferee) {
-            self.end_lease(core, sequencer, ctx, AfterEnd::Transfer(transferee))
+            self.end_lease(core, handover, ctx, AfterEnd::Transfer(transferee))
         } else {
             Err(ProposeError::IneligibleTransferee)
         };
@@ -250,22 +268,22 @@ impl RangeAdmin {
     }
 
     /// Starts a transfer to the first other voter in the election order that is ready to lead.
-    pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+    pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, handover: Handover<'_>, ctx: &Ctx<'_>) {
         if core.group.usable() {
             let voters = core.state.descriptor.voters_incoming().map(|voter| voter.replica);
             let candidates: Vec<_> = voters.filter(|voter| *voter != core.group.me()).collect();
-            self.transfer_to_any(core, sequencer, ctx, &candidates);
+            self.transfer_to_any(core, handover, ctx, &candidates);
         }
     }
 
     /// Starts a transfer to the listed successor that should have won the failover that elected this leader, once it
     /// has caught up. Raft cannot elect it if its log is even one entry shorter (docs/design/leases.md, 8.5).
-    pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+    pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, handover: Handover<'_>, ctx: &Ctx<'_>) {
         if core.group.usable()
             && let Some((voter, store)) = core.group.passed_over_voter(ctx)
             && core.state.successors.contains(&store)
         {
-            self.transfer_to_any(core, sequencer, ctx, &[voter]);
+            self.transfer_to_any(core, handover, ctx, &[voter]);
         }
     }
 
@@ -273,7 +291,7 @@ impl RangeAdmin {
     fn transfer_to_any(
         &mut self,
         core: &mut ReplicaCore,
-        sequencer: &mut Sequencer,
+        handover: Handover<'_>,
         ctx: &Ctx<'_>,
         candidates: &[ReplicaId],
     ) {
@@ -288,7 +306,7 @@ impl RangeAdmin {
         let is_ready = |id: &ReplicaId| self.is_ready_to_lead(core, *id) && core.group.can_transfer(ctx, *id).is_ok();
         let transferee = voters.filter(|id| candidates.contains(id)).find(is_ready);
         if let Some(transferee) = transferee
-            && let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::Transfer(transferee))
+            && let Err(error) = self.end_lease(core, handover, ctx, AfterEnd::Transfer(transferee))
         {
             tracing::debug!(range = %core.range(), %error, "could not start a leadership transfer");
         }
@@ -296,8 +314,8 @@ impl RangeAdmin {
 
     /// Ends the lease and campaigns in a higher term. A follower whose term is ahead of the leader's rejects its
     /// messages until then.
-    pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
-        if let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::SelfTransfer) {
+    pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, handover: Handover<'_>, ctx: &Ctx<'_>) {
+        if let Err(error) = self.end_lease(core, handover, ctx, AfterEnd::SelfTransfer) {
             tracing::debug!(range = %core.range(), %error, "could not end the lease to start a new term");
         }
     }
@@ -315,11 +333,11 @@ impl RangeAdmin {
     fn end_lease(
         &mut self,
         core: &mut ReplicaCore,
-        sequencer: &mut Sequencer,
+        (sequencer, txns): Handover<'_>,
         ctx: &Ctx<'_>,
         then: AfterEnd,
     ) -> Result<LogPos, ProposeError> {
-        let data = core.encode_command(&Command::EndLease { floor: core.max_served() });
+        let data = encode_with_locks(core, txns, core.span(), &Command::EndLease { floor: core.max_served() });
         let pos = core.group.propose_end(ctx, data, then)?;
         if let AfterEnd::Transfer(transferee) = then {
             self.transferee = core.state.descriptor.replica(transferee).map(|replica| replica.store);

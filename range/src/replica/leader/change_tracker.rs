@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Change, Key, KeySpan, LockRecord, LogIndex, Priority, PushKind, PushTxn, RequestId, Strength,
+    CLOSED_TIMESTAMP_LAG, Change, Key, KeySpan, LockRecord, LogIndex, Priority, PushKind, PushTxn, RequestId,
     Timestamp, TxnId, TxnMeta,
 };
 
@@ -59,7 +59,7 @@ struct Intents {
 
 impl Intents {
     fn insert(&mut self, key: Key, lock: LockRecord) {
-        if lock.strength != Strength::Intent {
+        if !lock.is_intent() {
             return;
         }
         let txn = self.by_txn.entry(lock.txn.id).or_insert_with(|| TxnIntents {
@@ -219,7 +219,9 @@ impl ChangeTracker {
             }
             Edit::PutLock { key, shared: false, lock, .. } => match LockRecord::decode(&lock) {
                 Ok(lock) => {
-                    let lock = LockRecord { value: None, history: Vec::new(), ..lock };
+                    // Keep only the fact that the lock is an intent, and not its values.
+                    let writes = if lock.is_intent() { vec![(lock.seq, None)] } else { Vec::new() };
+                    let lock = LockRecord { writes, ..lock };
                     self.on_lock_edit(LockEdit::Put(key, Box::new(lock)));
                 }
                 Err(_) => self.intents = IntentState::Failed,

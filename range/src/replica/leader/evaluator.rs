@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalOp, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn,
-    QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp,
-    TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalOp, EndKind, Isolation, Key, KeySpan, Outcome, PushKind, PushResult,
+    PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget,
+    Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -30,16 +30,18 @@ use super::gc::{self, GarbageTracker};
 use super::lock_waits::LockWaits;
 use super::metered_reader::MeteredReader;
 use super::offline;
+use super::refreshing_writers::RefreshingWriters;
 use super::txn_state::TxnState;
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
 use crate::concurrency::timestamp_cache::TimestampCache;
 use crate::eval::recent_writes::{RecentWrites, WriteHint};
 use crate::eval::request_index::RequestIndex;
+use crate::eval::sequence::{SequenceCounters, SequenceRequest};
 use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::{Decision, RecordContext};
-use crate::eval::txn::resolve;
+use crate::eval::txn::{resolve, staging};
 use crate::eval::{self, EvalError, Evaluated, reads};
 use crate::event::Effect;
 use crate::raft::Ctx;
@@ -59,7 +61,9 @@ pub(super) struct LeaseCaches {
     pub(super) reads: TimestampCache,
     pub(super) writes: RecentWrites,
     pub(super) requests: RequestIndex,
+    pub(super) sequences: SequenceCounters,
     pub(super) txns: TxnState,
+    pub(super) refreshing_writers: RefreshingWriters,
 }
 
 impl LeaseCaches {
@@ -93,6 +97,7 @@ impl LeaseCaches {
     pub(super) fn shrink(&mut self) {
         self.writes.shrink();
         self.reads.shrink();
+        self.txns.shrink();
         self.requests = RequestIndex::default();
     }
 }
@@ -140,7 +145,15 @@ impl Evaluator<'_> {
                 self.read(&span, *at, read, window, proof, pushed_txns)
             }
             RangeCommand::Write { id, write } => self.write(&span, *id, write, proof, &mut pool.sample),
+            RangeCommand::Txn { header, op: TxnOp::Locks { keys, op } } => {
+                self.lock_op(header, keys, *op, proof, effects)
+            }
             RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => self.one_phase_commit(header, commit, proof),
+            RangeCommand::Txn { header, op } if header.staging.is_some() => {
+                let (record, engine) = (self.record_context(header.meta.id), self.engine);
+                let write = || self.txn_op(&op.span(), header, op, proof, pushed_txns, None);
+                staging::evaluate(&record, engine, header, write)
+            }
             RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
             RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
@@ -281,7 +294,12 @@ impl Evaluator<'_> {
             hint
         };
         let engine = MeteredReader::new(self.engine);
-        let evaluated = eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?;
+        let evaluated = if let Write::Sequence { key, op } = write {
+            let request = SequenceRequest { reader: &engine, requests: &self.caches.requests, id, key, floor, hint };
+            self.caches.sequences.evaluate(&request, *op, ctx.mono)?
+        } else {
+            eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?
+        };
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
             assert!(versions.timestamp >= floor, "{id} writes at {}, below the minimum {floor}", versions.timestamp);
             if let Some(window) = self.record_reads_of(write, versions, proof) {
@@ -368,6 +386,9 @@ impl Evaluator<'_> {
         if self.caches.txns.aborted().contains(txn) && !is_query_intent {
             return Err(RangeError::Txn(TxnRejection::Aborted).into());
         }
+        if op.locks() && self.caches.txns.precedes_release(header) {
+            return Err(RangeError::Txn(TxnRejection::StaleWrite { key: span.start.clone() }).into());
+        }
         let mut read = header.read;
         if header.historical && header.can_forward && state.check_gc_threshold(read).is_err() {
             // Move a bounded-staleness read up to the closed timestamp, which is also well above the GC thresholds of
@@ -375,13 +396,15 @@ impl Evaluator<'_> {
             read = self.closed.next();
         }
         let (oldest, latest) = match op {
-            TxnOp::Refresh { from, to, .. } => (*from, *to),
+            TxnOp::Refresh { spans, to } => (spans.iter().map(|read| read.from).min().unwrap_or(*to), *to),
             // QueryIntent reads no versions, so the GC threshold does not apply.
             TxnOp::QueryIntent { at, .. } => (Timestamp::MAX, *at),
             _ => (read, read),
         };
         state.check_gc_threshold(oldest)?;
-        if header.may_have_lost_locks(state.lease.start) {
+        let refreshed = if let TxnOp::Refresh { spans, .. } = op { &spans[..] } else { &[] };
+        let start = state.lease.start;
+        if header.may_have_lost_locks(start) || refreshed.iter().any(|read| read.may_have_lost_locks(start)) {
             return Err(RangeError::Txn(TxnRejection::LocksLost).into());
         }
         if op.locks() && header.meta.is_one_shot() {
@@ -389,12 +412,18 @@ impl Evaluator<'_> {
             gc::check_request_age(state, header.meta.commit_id)?;
         }
         self.check_not_in_future(latest)?;
+        if let TxnOp::Batch { writes } = op {
+            self.check_held(header, writes.iter().map(|(key, _)| key))?;
+        }
         if let Some(uncertain) = uncertain {
             read = read.max(self.above_uncertain(uncertain, header.limit));
         }
-        let points = op.batch_keys().map(|keys| keys.into_iter().cloned().map(KeySpan::point).collect::<Vec<_>>());
-        let spans = points.as_deref().unwrap_or(std::slice::from_ref(span));
+        let batch = op.batch_spans();
+        let spans = batch.as_deref().unwrap_or(std::slice::from_ref(span));
         let floor = spans.iter().map(|span| self.min_txn_write_timestamp(span, txn)).max().unwrap_or_default();
+        if op.locks() {
+            spans.iter().for_each(|span| self.caches.refreshing_writers.record(header, &span.start, ctx.now));
+        }
         let short = reads::if_short(self.engine);
         let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
         let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
@@ -425,6 +454,16 @@ impl Evaluator<'_> {
                 Err(EvalError::WouldBlock) => Ok(Evaluated::NeedsPool(window)),
                 result => result,
             };
+            if let Ok(Evaluated::Respond(reply) | Evaluated::UnreplicatedLocks(_, reply)) = &result
+                && let Reply::Txn { locked: Some(granted_at), .. } = reply.reply
+                && !header.is_serializable()
+            {
+                // Every later lease must start above the lock, so that `check_held` can tell it from a later one.
+                if !self.core.can_serve(ctx, ReadWindow::exactly(granted_at), proof) {
+                    return Ok(Evaluated::NeedsReadIndex(ReadWindow::exactly(granted_at)));
+                }
+                self.core.record_served(granted_at);
+            }
             if counts_as_read && !matches!(result, Ok(Evaluated::Blocked(_))) {
                 // A failed read is recorded too, because its error reveals something about the keys. An intent that
                 // QueryIntent found missing must never be written later, not even by its own transaction.
@@ -452,7 +491,8 @@ impl Evaluator<'_> {
             range: self.core.range(),
             now: self.ctx.now,
             floor_ms: self.core.state.thresholds.dedup_floor_ms,
-            min_commit_ts: self.caches.txns.min_commit_ts.get(txn),
+            min_commit_ts: self.caches.txns.min_commit_ts.get(txn, self.ctx.now),
+            is_retrying_commit: self.caches.txns.min_commit_ts.is_retrying_commit(txn),
         }
     }
 
@@ -466,14 +506,21 @@ impl Evaluator<'_> {
         let rules = self.record_context(op.meta().id);
         let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
         let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
-        match rules.decide(self.engine, op)? {
+        let decision = rules.decide(self.engine, op);
+        // Only an explicit commit is sure to have all its intents, so that its retry waits for no idle transaction.
+        if matches!(decision, Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Pushed { .. }))))
+            && matches!(op, RecordOp::End(end) if matches!(end.kind, EndKind::Commit(_)))
+        {
+            txns.min_commit_ts.on_commit_rejected(meta.id, ctx.now);
+        }
+        match decision? {
             Decision::Pass { min_commit_ts, up_to } => {
                 // The minimum commit timestamp is kept only in memory, so like a read it must be covered by the lease.
                 let window = ReadWindow { at: min_commit_ts, limit: up_to.max(min_commit_ts) };
                 if !self.core.can_serve(ctx, window, proof) {
                     return Ok(Evaluated::NeedsReadIndex(window));
                 }
-                txns.min_commit_ts.raise(meta.id, min_commit_ts);
+                txns.min_commit_ts.raise(meta.id, min_commit_ts, up_to, ctx.now);
                 self.core.record_served(min_commit_ts);
                 Ok(pushed(PushResult::Passed))
             }

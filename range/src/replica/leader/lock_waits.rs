@@ -10,6 +10,9 @@
 //! new arrivals, wait until those have released their latches. This keeps locking fair, and a contended key costs one
 //! evaluation per iteration instead of one per waiter.
 //!
+//! Two kinds of request *overtake* the queue if no holder of the key blocks them: the upgrade of a lock, because the
+//! queue is waiting for its transaction, and a row lock of SQL, because PostgreSQL would not make it wait.
+//!
 //! A waiter pushes the transactions that block it, with growing pauses. A push finds out whether the holder has ended
 //! without resolving its locks, whether its coordinator has died, or whether there is a deadlock. While a key keeps
 //! getting new holders, none of that is likely, and the pushes of its queue are postponed.
@@ -18,15 +21,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command as RangeCommand, Key, KeySpan, LockedBy, Priority, PushKind, PushResult, PushTxn, RangeError, RangeId,
-    RangeReply, Read, Reply, RequestId, Strength, Timestamp, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
-    nanoseconds,
+    Command as RangeCommand, Key, KeySpan, LockIf, LockedBy, Priority, PushKind, PushResult, PushTxn, RangeError,
+    RangeId, RangeReply, Read, Reply, RequestId, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult,
+    TxnRejection, Wait, nanoseconds,
 };
 
 use crate::concurrency::latches::LatchId;
 use crate::eval::Blocker;
 use crate::eval::txn::lock_view::{AbortedTxns, LockView};
 use crate::event::Effect;
+use crate::raft::Ctx;
 use crate::replica::request::{MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
 
 /// Pauses before successive pushes, in milliseconds; the last one repeats. A transaction that holds other locks may be
@@ -39,7 +43,7 @@ const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for the result of a push before it is repeated.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// A historical read forces its push once both its timestamp and the intent are this old. Shorter transactions are
-/// never pushed, and a pushed one has this long to refresh and commit before another forced push can overtake it.
+/// never aborted, and a pushed one has this long to refresh and commit before another forced push can overtake it.
 const FORCE_PUSH_AGE: Duration = Duration::from_secs(1);
 
 /// When one attempt of a request times out, the gateway sends another. Its queue position is kept for this long.
@@ -66,7 +70,19 @@ impl Waiter {
         let (key, own_txn) = (self.pending.lock_wait.queue.as_ref(), txn_of(&self.pending).map(|txn| txn.id));
         let holders = key.and_then(|key| queues.get(key)).map_or(&[][..], |queue| &queue.holders);
         let on_other_keys = self.blockers.iter().filter(move |blocker| Some(&blocker.key) != key);
-        holders.iter().filter(move |holder| Some(holder.txn.id) != own_txn).chain(on_other_keys)
+        let strength = key.and_then(|key| self.overtaking_strength(key, holders));
+        let blocks = move |holder: &&Blocker| {
+            Some(holder.txn.id) != own_txn && strength.is_none_or(|strength| strength.conflicts_with(holder.strength))
+        };
+        holders.iter().filter(blocks).chain(on_other_keys)
+    }
+
+    /// Returns the strength that the waiter needs on `key` if it may overtake the queue. Otherwise it waits for all
+    /// `holders`, directly or through the requests before it.
+    fn overtaking_strength(&self, key: &Key, holders: &[Blocker]) -> Option<Strength> {
+        let RangeCommand::Txn { header, op } = &self.pending.request.command else { return None };
+        let overtakes = is_row_lock(&self.pending) || holders.iter().any(|holder| holder.txn.id == header.meta.id);
+        if overtakes { op.strength_on(key) } else { None }
     }
 }
 
@@ -108,6 +124,8 @@ pub(super) struct LockWaits {
     queues: BTreeMap<Key, KeyQueue>,
     /// Keys whose queue may advance.
     ready: BTreeSet<Key>,
+    /// The queued waiters that the latest holders of their keys do not block, and that may overtake.
+    overtaking: BTreeSet<Arrival>,
     /// The active requests of all queues, by their latches.
     active: BTreeMap<LatchId, Vec<(Key, Arrival)>>,
     /// The positions of requests that timed out in a queue, with the time at which each position expires.
@@ -125,7 +143,7 @@ impl LockWaits {
 
     /// Returns whether `take_queue_heads` has a queue to advance.
     pub(super) fn has_work(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || !self.overtaking.is_empty()
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -155,11 +173,13 @@ impl LockWaits {
         if !has_earlier || queue.active.contains(&arrival) {
             return None;
         }
-        // The lock's holder skips the queue, since the queue is waiting for it. If the locks cannot be read, the
-        // request goes on to its evaluation, which fails in the same way.
-        let holds_lock =
-            |txn: &TxnMeta| locks.on_key(&key).map_or(true, |locks| locks.iter().any(|lock| lock.txn.id == txn.id));
-        (!txn_of(pending).is_some_and(holds_lock)).then_some(key)
+        // A request that may overtake is evaluated, and joins the queue only if a holder blocks it. If the locks cannot
+        // be read, the evaluation fails in the same way.
+        let overtakes = |txn: &TxnMeta| {
+            let Ok(found) = locks.on_key(&key) else { return true };
+            found.iter().any(|lock| lock.txn.id == txn.id || is_row_lock(pending))
+        };
+        (!txn_of(pending).is_some_and(overtakes)).then_some(key)
     }
 
     /// Adds a request to the queue that `must_queue_for` returned, or rejects it if too many requests are waiting.
@@ -179,13 +199,23 @@ impl LockWaits {
     pub(super) fn wait_for_locks(
         &mut self,
         pending: PendingRequest,
-        blockers: Vec<Blocker>,
-        mono: Duration,
+        mut blockers: Vec<Blocker>,
+        ctx: &Ctx<'_>,
         effects: &mut Vec<Effect>,
     ) {
+        let mono = ctx.mono;
         let Some(mut pending) = self.admit(pending, effects) else { return };
         effects.push(Effect::Count("flotilla_txn_lock_waits_total", 1));
-        if uses_queue(&pending)
+        // A locking read that only has to push the owners of compatible intents waits like a reader.
+        let has_conflict = blockers.iter().any(|blocker| blocker.kind == PushKind::End);
+        blockers.retain(|blocker| blocker.kind == PushKind::End || !has_conflict);
+        pending.lock_wait.queue.take_if(|_| !has_conflict);
+        // A reader's push succeeds, so its pause only gives a short transaction time to finish. An old one has had it.
+        let pause = push_pause(&pending);
+        pending.lock_wait.push_immediately |=
+            !has_conflict && blockers.iter().any(|blocker| ctx.now.since(blocker.acquired_at) >= pause);
+        if has_conflict
+            && uses_queue(&pending)
             && let Some(key) = blockers.first().map(|blocker| &blocker.key)
         {
             self.join_queue(&mut pending, key, mono);
@@ -250,10 +280,21 @@ impl LockWaits {
     fn set_holders(&mut self, key: &Key, holders: Vec<Blocker>, mono: Duration) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         let previous = std::mem::replace(&mut queue.holders, holders);
-        if previous.iter().map(|holder| holder.txn.id).eq(queue.holders.iter().map(|holder| holder.txn.id)) {
+        let identity = |holder: &Blocker| (holder.txn.id, holder.strength);
+        if previous.iter().map(identity).eq(queue.holders.iter().map(identity)) {
             return;
         }
         queue.holders_since = mono;
+        let holders = &queue.holders;
+        let is_unblocked = |waiter: &Waiter| {
+            let (Some(txn), Some(strength)) = (txn_of(&waiter.pending), waiter.overtaking_strength(key, holders))
+            else {
+                return false;
+            };
+            holders.iter().all(|holder| holder.txn.id == txn.id || !strength.conflicts_with(holder.strength))
+        };
+        let waiters = &self.waiters;
+        self.overtaking.extend(queue.waiting.iter().filter(|arrival| waiters.get(*arrival).is_some_and(is_unblocked)));
         for arrival in std::mem::take(&mut queue.backed_off) {
             let Some(waiter) = self.waiters.get_mut(&arrival) else { continue };
             waiter.pending.lock_wait.pushes = 0;
@@ -297,9 +338,14 @@ impl LockWaits {
     }
 
     /// Removes the head of every ready queue: one exclusive request, a run of shared requests, or a run of
-    /// non-transactional writes.
+    /// non-transactional writes. Also removes the waiters that overtake.
     pub(super) fn take_queue_heads(&mut self) -> Vec<PendingRequest> {
         let mut heads = Vec::new();
+        for arrival in std::mem::take(&mut self.overtaking) {
+            let Some(mut pending) = self.remove(arrival) else { continue };
+            pending.lock_wait.queue = None;
+            heads.push(pending);
+        }
         for key in std::mem::take(&mut self.ready) {
             let Some(queue) = self.queues.get_mut(&key).filter(|queue| queue.active.is_empty()) else { continue };
             if queue.waiting.is_empty() {
@@ -342,6 +388,27 @@ impl LockWaits {
             self.pushers.remove(push_id);
         }
         Some(waiter.pending)
+    }
+
+    /// Rejects the waiting requests that the transaction of `header` has sent before it, and has since given up.
+    pub(super) fn withdraw(&mut self, header: &TxnHeader, effects: &mut Vec<Effect>) {
+        let is_stale = |waiter: &Waiter| {
+            matches!(&waiter.pending.request.command, RangeCommand::Txn { header: sent, .. }
+                if sent.meta.id == header.meta.id && sent.seq < header.seq)
+        };
+        let stale = self.waiters.iter().filter(|(_, waiter)| is_stale(waiter));
+        let stale: Vec<Arrival> = stale.map(|(arrival, _)| *arrival).collect();
+        for pending in stale.into_iter().filter_map(|arrival| self.remove(arrival)) {
+            let key = pending.request.command.span().map(|span| span.start).unwrap_or_default();
+            effects.push(pending.reject(RangeError::Txn(TxnRejection::StaleWrite { key })));
+        }
+    }
+
+    /// Returns whether a request of `txn` is waiting for the lock of `holder` on `key`.
+    pub(super) fn is_waiting(&self, txn: TxnId, key: &Key, holder: TxnId) -> bool {
+        let is_of_txn = |waiter: &&Waiter| txn_of(&waiter.pending).is_some_and(|meta| meta.id == txn);
+        let mut blockers = self.waiters.values().filter(is_of_txn).flat_map(|waiter| waiter.blockers(&self.queues));
+        blockers.any(|blocker| blocker.txn.id == holder && blocker.key == *key)
     }
 
     /// Lets the queue on `key` advance at the next `take_queue_heads`.
@@ -604,7 +671,12 @@ const fn is_write(pending: &PendingRequest) -> bool {
 
 fn is_shared(pending: &PendingRequest) -> bool {
     let RangeCommand::Txn { op, .. } = &pending.request.command else { return false };
-    matches!(op, TxnOp::Get { lock, .. } | TxnOp::GetMany { lock, .. } if *lock == Some(Strength::Shared))
+    matches!(op, TxnOp::Get { lock, .. } | TxnOp::GetMany { lock, .. } if lock.is_some_and(Strength::is_shared))
+}
+
+/// Returns whether the request is a locking read with a condition, as the row locks of SQL are.
+fn is_row_lock(pending: &PendingRequest) -> bool {
+    matches!(&pending.request.command, RangeCommand::Txn { header, .. } if header.locking.condition != LockIf::Always)
 }
 
 /// Returns whether the request joins the key's queue when it is blocked. Plain readers wait for the lock itself.

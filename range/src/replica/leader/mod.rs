@@ -20,7 +20,7 @@
 //!
 //! Nothing here has to survive the term. The timestamp cache is dropped with it, because the next lease starts above
 //! every timestamp that this one served, and the next leader's cache starts with that as its low-water mark.
-//! Unreplicated locks are dropped too. Their owners learn of that from the start of the next lease
+//! Unreplicated locks are replicated if the leader gives up its lease, and are otherwise lost
 //! (docs/design/transactions.md, "Lost locks").
 
 mod abandoned_locks;
@@ -31,6 +31,7 @@ mod dedup_gc;
 mod evaluator;
 mod gc;
 mod invariants;
+mod lock_ops;
 mod lock_waits;
 mod metered_reader;
 mod offline;
@@ -38,6 +39,7 @@ mod one_phase;
 mod pool_tasks;
 mod proposals;
 mod read_waits;
+mod refreshing_writers;
 mod sequencer;
 mod split;
 mod txn_state;
@@ -52,8 +54,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeError, RangeId, RangeReply,
-    ReplicaId, StoreId, Term, Timestamp,
+    Admin, Command as RangeCommand, KeySpan, LogIndex, Origin, Protections, PushResult, RangeError, RangeId,
+    RangeReply, RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -74,6 +76,7 @@ use super::sleep::{self, SleepOffer};
 use crate::codec::command::Command;
 use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::{Access, LatchId};
+use crate::eval::txn::lock_view::UnreplicatedLocks;
 use crate::eval::{EvalError, Evaluated, RETRY_WINDOW};
 use crate::event::{CallerId, Effect, Readers, Waiter};
 use crate::gc::GcConfig;
@@ -114,13 +117,15 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(term: Term, mono: Duration) -> Self {
+    pub(super) fn new(core: &ReplicaCore, term: Term, mono: Duration) -> Self {
+        let (mut caches, (lock_bytes, lock_bytes_max)) = (LeaseCaches::default(), core.group.lock_memory());
+        caches.txns.unreplicated = UnreplicatedLocks::of_store(lock_bytes, lock_bytes_max);
         Self {
             term,
             sequencer: Sequencer::default(),
             proposals: Proposals::default(),
             admin: RangeAdmin::default(),
-            caches: LeaseCaches::default(),
+            caches,
             closed: ClosedTimestampState::new(mono),
             garbage: GarbageTracker::new(mono),
             dedup: DedupGc::new(mono),
@@ -352,7 +357,7 @@ impl Leader {
                 locks.into_iter().for_each(|(key, lock)| self.caches.txns.unreplicated.insert(&key, lock));
                 core.reply(ctx, pending.caller, reply, pending.deadline, effects);
             }
-            Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx.mono, effects),
+            Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx, effects),
             Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
             Ok(Evaluated::NeedsPool(window)) => {
                 let request = DetachedRequest::new(core, &self.caches.txns, ctx.now, &pending);
@@ -404,7 +409,7 @@ impl Leader {
                 if blockers.is_empty() {
                     self.submit(core, ctx, pending, effects);
                 } else {
-                    self.sequencer.lock_waits.wait_for_locks(pending, blockers, ctx.mono, effects);
+                    self.sequencer.lock_waits.wait_for_locks(pending, blockers, ctx, effects);
                 }
             }
             Ok(other) => unreachable!("a non-locking read evaluated to {other:?}"),
@@ -449,6 +454,7 @@ impl Leader {
         let PendingRequest { caller, request, deadline, .. } = *pending;
         let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
         self.caches.record_writes(id, &command, ctx.mono);
+        self.caches.txns.on_evaluated(&command);
         self.garbage.record_commit(&command);
         group.record(id, &command);
         if let Some(changes) = &mut self.changes {
@@ -462,12 +468,14 @@ impl Leader {
         let (mut commands, proposals) = entry.take();
         commands.extend(self.closed.unproposed());
         let proposed = core.group.propose(ctx, core.encode_entry(commands));
+        self.caches.txns.on_proposed(proposed.is_ok());
         if let Some(changes) = &mut self.changes {
             changes.on_proposed(proposed.as_ref().ok().map(|pos| pos.index));
         }
         match proposed {
             Ok(pos) => {
                 self.closed.mark_proposed();
+                effects.push(Effect::Count("flotilla_proposed_commands_total", proposals.len() as u64));
                 self.proposals.insert(pos, ctx.mono, proposals);
                 effects.push(Effect::Count("flotilla_proposals_total", 1));
             }
@@ -497,7 +505,7 @@ impl Leader {
         let RangeCommand::Admin(admin) = &pending.request.command else {
             unreachable!("the caller checked the command")
         };
-        match self.admin.check_lease(core).and_then(|()| split::propose(core, ctx, admin)) {
+        match self.admin.check_lease(core).and_then(|()| split::propose(core, &mut self.caches.txns, ctx, admin)) {
             Ok((pos, reply)) => {
                 let proposal = Proposal { caller: Some(pending.caller), latch, reply, deadline: pending.deadline };
                 self.proposals.insert(pos, ctx.mono, vec![proposal]);
@@ -553,7 +561,6 @@ impl Leader {
         if applied.split.is_some() {
             self.stats = LeaderStats::new(ctx.mono);
             self.changes = None;
-            self.caches.txns.unreplicated.retain_span(core.span());
             // Some waiters now belong to the right-hand side, and admission redirects them.
             let waiting = self.sequencer.lock_waits.take_all();
             self.end_lock_waits(core, ctx, waiting, replies);
@@ -611,6 +618,24 @@ impl Leader {
         self.sequencer.lock_waits.poll(range, ctx.now, ctx.mono, effects);
     }
 
+    /// Gives back the values that idle sequences have reserved. A request that fails only leaves a gap.
+    pub(super) fn poll_sequences(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        let served = self.caches.sequences.take_served();
+        if served > 0 {
+            effects.push(Effect::Count("flotilla_sequence_requests_from_memory_total", served));
+        }
+        // These requests bypass the store's admission, which a suspended store would fail.
+        if !is_active(core) || !ctx.may_campaign {
+            return;
+        }
+        for (key, op) in self.caches.sequences.take_idle(ctx.mono) {
+            let id = RequestId::new(ctx.now.wall / 1_000_000, 0, 0);
+            let (command, origin) = (RangeCommand::Write { id, write: Write::Sequence { key, op } }, Origin::default());
+            let request = RangeRequest { range: core.range(), timeout: BREAKER_TIMEOUT, origin, command };
+            self.submit(core, ctx, PendingRequest::new(CallerId::NONE, request, ctx.mono), effects);
+        }
+    }
+
     /// Resubmits requests that have left the lock wait queues.
     fn end_lock_waits(
         &mut self,
@@ -663,6 +688,10 @@ impl Leader {
         self.changes.get_or_insert_with(|| Box::new(ChangeTracker::start(core, effects)));
     }
 
+    pub(super) fn refreshing_writers_until(&self, span: &KeySpan) -> Timestamp {
+        self.caches.refreshing_writers.expected_until(span)
+    }
+
     pub(super) fn record_read(&mut self, span: &KeySpan, timestamp: Timestamp) {
         self.caches.reads.read(span, timestamp, None);
     }
@@ -679,22 +708,23 @@ impl Leader {
         admin: &Admin,
         effects: &mut Vec<Effect>,
     ) {
-        if let Some(result) = self.admin.run(core, &mut self.sequencer, ctx, caller, admin).transpose() {
+        let (sequencer, txns) = (&mut self.sequencer, &self.caches.txns);
+        if let Some(result) = self.admin.run(core, (sequencer, txns), ctx, caller, admin).transpose() {
             effects.push(Effect::Reply { caller, result });
         }
     }
 
     pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
-        self.admin.transfer_away(core, &mut self.sequencer, ctx);
+        self.admin.transfer_away(core, (&mut self.sequencer, &self.caches.txns), ctx);
     }
 
     pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
-        self.admin.transfer_to_successor(core, &mut self.sequencer, ctx);
+        self.admin.transfer_to_successor(core, (&mut self.sequencer, &self.caches.txns), ctx);
     }
 
     /// Ends the lease and campaigns in a higher term, because a follower's term is ahead of this leader's.
     pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
-        self.admin.end_lease_and_campaign(core, &mut self.sequencer, ctx);
+        self.admin.end_lease_and_campaign(core, (&mut self.sequencer, &self.caches.txns), ctx);
     }
 
     pub(super) fn leave_joint(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
@@ -772,14 +802,15 @@ impl Leader {
         self.sleep.offer()
     }
 
-    /// Returns whether nothing is in flight. A range with replicated locks is not idle, because the leader must clean
-    /// up abandoned ones.
+    /// Returns whether nothing is in flight. A range with locks is not idle, because the leader must clean up abandoned
+    /// ones.
     fn is_idle(&self, core: &ReplicaCore) -> bool {
         self.sequencer.is_empty() && self.is_idle_except_for_queued_requests(core)
     }
 
     fn is_idle_except_for_queued_requests(&self, core: &ReplicaCore) -> bool {
-        self.proposals.is_empty() && self.admin.is_idle() && !core.has_commit_waits() && core.has_no_replicated_locks()
+        let has_no_locks = core.has_no_replicated_locks() && self.caches.txns.unreplicated.is_empty();
+        self.proposals.is_empty() && self.admin.is_idle() && !core.has_commit_waits() && has_no_locks
     }
 
     /// Offers sleep to the followers if the range has been idle for `idle_after`, and withdraws the offer otherwise.

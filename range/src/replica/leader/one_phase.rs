@@ -26,6 +26,7 @@ impl Evaluator<'_> {
         if !commit.read_spans().is_empty() {
             self.core.state.check_gc_threshold(header.read)?;
         }
+        commit.writes.iter().for_each(|(key, _)| self.caches.refreshing_writers.record(header, key, ctx.now));
         let written = commit.writes.iter().map(|(key, _)| KeySpan::point(key.clone()));
         let floor = written.map(|span| self.min_txn_write_timestamp(&span, txn)).max().unwrap_or_default();
         let (engine, may_have_locks) = (MeteredReader::new(self.engine), self.core.may_have_locks(ctx, self.engine)?);
@@ -35,13 +36,17 @@ impl Evaluator<'_> {
             return Ok(evaluated);
         };
         let Reply::Ended(Outcome::Committed { at }) = reply else { unreachable!("a commit was proposed as {reply:?}") };
-        let minimum = floor.max(self.caches.txns.min_commit_ts.get(txn).next());
+        let minimum = floor.max(self.caches.txns.min_commit_ts.get(txn, ctx.now).next());
         assert!(*at >= minimum, "{txn} commits in one phase at {at}, below the minimum {minimum}");
         if *at > header.read && header.may_have_lost_locks(self.core.state.lease.start) {
             // The coordinator's refresh acquires the locks again.
             return Err(RangeError::Txn(TxnRejection::Pushed { above: *at }).into());
         }
-        let (refreshed, window) = (if *at > header.read { commit.read_spans() } else { &[] }, ReadWindow::exactly(*at));
+        self.check_held(header, commit.keys())?;
+        // An unreplicated lock leaves no edit, so the commit timestamp is recorded on its key like a refreshed read.
+        let held = commit.locks.iter().filter(|key| header.held.contains_key(*key)).cloned().map(KeySpan::point);
+        let reads = if *at > header.read { commit.read_spans() } else { &[] };
+        let (refreshed, window) = (held.chain(reads.iter().cloned()).collect::<Vec<_>>(), ReadWindow::exactly(*at));
         // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
         // to a quorum, so any later lease starts above it.
         if !refreshed.is_empty() && *at > ctx.now && !self.core.can_serve(ctx, window, proof) {

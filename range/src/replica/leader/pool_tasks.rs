@@ -20,9 +20,9 @@ use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::RecordContext;
-use crate::eval::txn::{one_phase, resolve};
+use crate::eval::txn::{one_phase, resolve, staging};
 use crate::eval::{self, Blocker, EvalError, Evaluated, reads, restore};
-use crate::event::{ReadHandle, ReadTask, Waiter};
+use crate::event::{ReadClass, ReadHandle, ReadTask, Waiter};
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{PendingRequest, read_class};
 
@@ -32,6 +32,7 @@ type EvalResult = Result<Evaluated, EvalError>;
 pub(super) struct DetachedRequest {
     range: RangeId,
     command: RangeCommand,
+    class: ReadClass,
     now: Timestamp,
     may_have_locks: bool,
     pushed_txns: PushedTxns,
@@ -45,6 +46,7 @@ impl DetachedRequest {
         Self {
             range: core.range(),
             command: pending.request.command.clone(),
+            class: read_class(&pending.request),
             now,
             may_have_locks: !core.has_no_replicated_locks(),
             pushed_txns: pending.lock_wait.pushed_txns.clone(),
@@ -55,7 +57,7 @@ impl DetachedRequest {
 
     /// Returns the task that evaluates this non-locking read in `window`.
     pub(super) fn into_read(self, waiter: Waiter, window: ReadWindow) -> (ReadTask, ReadHandle<EvalResult>) {
-        let (range, class) = (self.range, read_class(&self.command));
+        let (range, class) = (self.range, self.class);
         let size = |result: &EvalResult| {
             if let Ok(Evaluated::Respond(reply)) = result { reads::reply_bytes(reply) } else { 0 }
         };
@@ -65,7 +67,7 @@ impl DetachedRequest {
 
     /// Returns the task that prefetches the data of this request, which holds `latch`.
     pub(super) fn into_prefetch(self, latch: LatchId) -> (ReadTask, ReadHandle<()>) {
-        let (range, class) = (self.range, read_class(&self.command));
+        let (range, class) = (self.range, self.class);
         let (task, handle) = ReadTask::new(range, class, move |snapshot| self.dry_run(snapshot), |()| 0);
         (task.awaited_by(Waiter::Prefetch(latch)), handle)
     }
@@ -103,13 +105,20 @@ impl DetachedRequest {
     /// Reads what the evaluation of the request will read. Errors are ignored, because that evaluation meets them too.
     fn dry_run(&self, reader: &dyn Reader) {
         let now = self.now;
-        let rules = RecordContext { range: self.range, now, floor_ms: 0, min_commit_ts: Timestamp::ZERO };
+        let (range, min_commit_ts) = (self.range, Timestamp::ZERO);
+        let rules = RecordContext { range, now, floor_ms: 0, min_commit_ts, is_retrying_commit: false };
         match &self.command {
             RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
                 drop(one_phase::evaluate(&rules, self.locks(reader), header, commit, now));
             }
+            RangeCommand::Txn { op: TxnOp::Locks { keys, .. }, .. } => {
+                keys.iter().for_each(|key| drop(self.locks(reader).on_key(key)));
+            }
             // At an older timestamp, the dry run could stop at a version that the real evaluation moves above.
-            RangeCommand::Txn { header, op } => drop(self.evaluation(reader, header, now.max(header.limit)).run(op)),
+            RangeCommand::Txn { header, op } => {
+                let run = || self.evaluation(reader, header, now.max(header.limit)).run(op);
+                drop(staging::evaluate(&rules, reader, header, run));
+            }
             RangeCommand::Write { id, write } => {
                 drop(conflicts::for_write(self.locks(reader), write));
                 drop(eval::write(reader, &self.requests, *id, write, now, now, WriteHint::Unknown));

@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, RestoreOp, TxnMeta, TxnOp, Write,
+    Command, Command as RangeCommand, EndTxn, Key, KeySpan, QueryTxn, RecordOp, ResolveTarget, RestoreOp, TxnMeta,
+    TxnOp, Write,
 };
 
 use super::lock_waits::LockWaits;
@@ -269,11 +270,17 @@ impl Sequencer {
 /// Returns whether `command` can be part of a write group. That needs a write that reads and writes only the newest
 /// versions of the keys that it names.
 const fn can_share_latch(command: &RangeCommand) -> bool {
-    use Write::{Batch, CompareAndSwap, ConditionalTxn, Delete, Increment, Put};
+    use Write::{Batch, CompareAndSwap, ConditionalTxn, Delete, Increment, Put, Sequence};
     matches!(
         command,
         RangeCommand::Write {
-            write: Put { .. } | Delete { .. } | CompareAndSwap { .. } | Increment(_) | Batch { .. } | ConditionalTxn(_),
+            write: Put { .. }
+                | Delete { .. }
+                | CompareAndSwap { .. }
+                | Increment(_)
+                | Sequence { .. }
+                | Batch { .. }
+                | ConditionalTxn(_),
             ..
         }
     )
@@ -302,6 +309,11 @@ pub(super) fn split_spans(right: KeySpan) -> Vec<(KeySpan, Access)> {
     vec![(right, Access::Write), (records, Access::Write)]
 }
 
+/// Returns whether `op` only registers a wait. Its sender asks only whether the transaction has ended, which is final.
+const fn registers_wait(op: &RecordOp) -> bool {
+    matches!(op, RecordOp::Query(QueryTxn { abort_if_open: false, waits_for: Some(_), .. }))
+}
+
 /// Returns the latches that `command` needs. `span` covers all of its keys.
 pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan, Access)> {
     let access = |writes| if writes { Access::Write } else { Access::Read };
@@ -318,12 +330,22 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
             let reads = commit.read_spans().iter().map(|span| (span.clone(), Access::Read));
             commit.keys().map(write_latch).chain(reads).chain(record_latches(&header.meta)).collect()
         }
-        RangeCommand::Txn { op, .. } => match op.batch_keys() {
-            Some(keys) => keys.into_iter().map(|key| (KeySpan::point(key.clone()), access(op.locks()))).collect(),
+        RangeCommand::Txn { header, op } if header.staging.is_some() => {
+            let written = op.batch_spans().unwrap_or_else(|| vec![op.span()]);
+            written.into_iter().map(|span| (span, Access::Write)).chain(record_latches(&header.meta)).collect()
+        }
+        RangeCommand::Txn { op: TxnOp::Locks { keys, .. }, .. } => keys.iter().map(write_latch).collect(),
+        RangeCommand::Txn { op, .. } => match op.batch_spans() {
+            Some(spans) => spans.into_iter().map(|span| (span, access(op.locks()))).collect(),
             None => vec![(span, access(op.locks()))],
         },
+        // A wait is registered in memory, so it waits only for a split. The record's latch may be held for two rounds
+        // of consensus by the write that stages it, which would delay the waiter's push.
+        RangeCommand::Record(op) if registers_wait(op) => {
+            vec![(KeySpan::point(Key::new(vec![RECORD_PREFIX])), Access::Read)]
+        }
         RangeCommand::Record(op) => {
-            let mut spans: Vec<_> = record_latches(op.meta()).collect();
+            let mut spans: Vec<_> = op.metas().iter().flat_map(record_latches).collect();
             if let RecordOp::End(EndTxn { local, .. }) = &**op {
                 spans.extend(local.iter().map(write_latch));
             }

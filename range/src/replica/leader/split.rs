@@ -2,12 +2,13 @@
 //!
 //! A split latches the whole right-hand side and keeps the latch until it is applied. No read of those keys can
 //! therefore be served between the moment at which the split records the highest read timestamp and the first lease of
-//! the new range, which starts above that timestamp.
+//! the new range, which starts above that timestamp. The same entry replicates the unreplicated locks of those keys.
 
 use flotilla_storage::log::LogPos;
 use flotilla_types::{Admin, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, Reply, keys};
 
 use super::admin::{self, retry_later};
+use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::raft::Ctx;
 use crate::replica::core::ReplicaCore;
@@ -47,13 +48,18 @@ pub(super) fn plan(core: &ReplicaCore, admin: &Admin) -> Result<(RangeDescriptor
 /// Proposes a split whose latches are held. Returns its log position and the reply to send once it is applied.
 pub(super) fn propose(
     core: &mut ReplicaCore,
+    txns: &mut TxnState,
     ctx: &Ctx<'_>,
     admin: &Admin,
 ) -> Result<(LogPos, RangeReply), RangeError> {
     let (left, right) = plan(core, admin)?;
     let reply = RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![left.clone(), right.clone()]) };
     let floor = core.max_served().max(core.state.lease.start);
-    let pos = admin::propose(core, ctx, &Command::Split { left, right, floor })?;
+    let (kept, moved) = (left.span.clone(), right.span.clone());
+    let data = admin::encode_with_locks(core, txns, &moved, &Command::Split { left, right, floor });
+    let pos = admin::propose_entry(core, ctx, data)?;
+    // A transfer may follow before the split is applied, and must hand over only the locks that are left.
+    txns.unreplicated.retain_span(&kept);
     // If followers learned of the commit only with the next heartbeat, the new range would have no quorum until then.
     core.group.set_eager_commit_broadcast(true);
     Ok((pos, reply))

@@ -2,7 +2,7 @@
 
 use flotilla_kv::{ChangeScan, ScanRequest, WatchRequest};
 use flotilla_system::auth::{self, SpanSet};
-use flotilla_types::{Change, Key, KeySpan, Row};
+use flotilla_types::{Change, Key, KeySpan, Row, WorkClass};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -129,7 +129,7 @@ impl Exporter<'_> {
     }
 
     async fn read_page(&self, cursor: &mut Cursor) -> Result<Vec<Version>> {
-        let (router, start) = (&self.env.router, self.start.timestamp());
+        let (router, start) = (&self.env.router.in_class(WorkClass::Background), self.start.timestamp());
         match cursor {
             Cursor::Snapshot(rest) => {
                 let (span, bytes_max) = (rest.clone(), self.env.config.batch_bytes as u64);

@@ -78,6 +78,8 @@ impl JobUpdate {
 pub struct JobContext {
     pub(super) jobs: Jobs,
     pub(super) job: Job,
+    /// Scans in the background.
+    pub(super) router: Router,
 }
 
 impl JobContext {
@@ -87,10 +89,10 @@ impl JobContext {
         &self.job
     }
 
-    /// Returns the node's router, which also provides the clock.
+    /// Returns the node's router, which also provides the clock. Its scans have background priority.
     #[must_use]
     pub const fn router(&self) -> &Router {
-        &self.jobs.router
+        &self.router
     }
 
     /// Returns the node's event log.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_kv::Backoff;
 use flotilla_types::budget::{Budget, Consumer, Reservation};
-use flotilla_types::nanoseconds;
+use flotilla_types::{WorkClass, nanoseconds};
 use futures::future::select;
 use futures::{FutureExt, StreamExt, stream};
 use tracing::Instrument;
@@ -217,7 +217,8 @@ impl JobRunner {
     async fn run_while_owned(&self, mut job: Job) -> Result<(), SystemError> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         while job.lease.is_some() {
-            let context = JobContext { jobs: self.jobs.clone(), job };
+            let router = self.jobs.router.in_class(WorkClass::Background);
+            let context = JobContext { jobs: self.jobs.clone(), job, router };
             select(pin!(self.attempt(&context, &mut backoff)), pin!(self.keep_lease(&context.job))).await;
             // The job's code has stopped. Whatever the reason was, the stored record decides what happens next.
             let renew_or_release = |job: &mut Job| {

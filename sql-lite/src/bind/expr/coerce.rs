@@ -39,18 +39,20 @@ impl Binder<'_> {
         // The modifier is left to a cast, which knows whether it may truncate. Only an interval's modifier affects how
         // the text is read, as in `INTERVAL '1' DAY`.
         let plain = to.without_modifier();
+        let ty = if to.base == BaseType::Interval { to } else { plain };
         match expr.kind {
             ExprKind::Parameter(index) => self.parameters.infer(index, plain),
             ExprKind::Constant(Datum::Null) => Ok(Expr::constant(Datum::Null, to)),
             ExprKind::Constant(text) => {
-                let ty = if to.base == BaseType::Interval { to } else { plain };
-                self.parse_constant(text.as_str()?, ty)
+                self.check_current_time(text.as_str()?, ty);
+                Ok(Expr::constant(self.parse_constant(text.as_str()?, ty)?, ty))
             }
+            ExprKind::Literal(literal) => literal.convert(ty, |text| self.parse_constant(text, ty)),
             kind => Ok(Expr::new(kind, Type::TEXT)),
         }
     }
 
-    pub(super) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Expr> {
+    pub(super) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Datum> {
         let (view, key) = (self.relations.current_view(), || format!("{ty} {text}"));
         let value = match view.and_then(|view| view.literals.get(&key())) {
             Some(stored) => from_text(stored, ty, &DefaultFormat)?,
@@ -62,7 +64,7 @@ impl Binder<'_> {
             literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
         }
         self.limits.add_constant(&value)?;
-        Ok(Expr::constant(value, ty))
+        Ok(value)
     }
 
     /// Makes an unknown expression `text`, for a context that accepts any type.

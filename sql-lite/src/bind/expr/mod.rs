@@ -71,7 +71,7 @@ impl Binder<'_> {
 
     fn dispatch(&mut self, node: &NodeEnum) -> Result<Expr> {
         match node {
-            NodeEnum::AConst(constant) => self.constant(constant),
+            NodeEnum::AConst(node) => self.constant(node).map(|constant| self.literal_or(constant, node.location)),
             NodeEnum::ParamRef(parameter) => self.parameters.reference(parameter.number),
             NodeEnum::ColumnRef(column) => self.column(column),
             NodeEnum::AIndirection(path) => self.indirection(ast::child(&path.arg)?, &path.indirection),
@@ -103,7 +103,7 @@ impl Binder<'_> {
 
     /// Returns a cheap expression with the value of `expr`, which may be used many times within `lets`.
     fn share(&mut self, expr: Expr, lets: &mut Lets) -> Expr {
-        if matches!(expr.kind, ExprKind::Var(_) | ExprKind::Constant(_) | ExprKind::Parameter(_)) {
+        if expr.is_constant() || matches!(expr.kind, ExprKind::Var(_) | ExprKind::Parameter(_)) {
             return expr;
         }
         // Equal values get the same variable. Otherwise an expression would not equal its repetition in `GROUP BY`.
@@ -125,7 +125,7 @@ impl Binder<'_> {
             Some(a_const::Val::Ival(value)) => Expr::constant(value.ival, Type::INT4),
             Some(a_const::Val::Fval(number)) => match number.fval.parse::<i64>() {
                 Ok(value) => Expr::constant(value, if i32::try_from(value).is_ok() { Type::INT4 } else { Type::INT8 }),
-                Err(_) => self.parse_constant(&number.fval, Type::NUMERIC)?,
+                Err(_) => Expr::constant(self.parse_constant(&number.fval, Type::NUMERIC)?, Type::NUMERIC),
             },
             Some(a_const::Val::Bsval(_)) => return Err(SqlError::unsupported("a bit string")),
         })
@@ -174,7 +174,7 @@ impl Binder<'_> {
         let wants_null = test.nulltesttype() == NullTestType::IsNull;
         let check = |expr| if wants_null { is_null(expr) } else { is_null(expr).negate() };
         let mut expr = self.expr(ast::child(&test.arg)?)?;
-        if matches!(expr.kind, ExprKind::Constant(_)) {
+        if expr.is_constant() {
             expr = self.known(expr)?;
         }
         if self.vars.fields_of(&expr).is_none() {

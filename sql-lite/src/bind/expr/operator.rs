@@ -158,9 +158,8 @@ fn quantified(op: QuantifiedOp, all: bool, left: Expr, array: Expr) -> Expr {
 /// and which the scans that use it can share.
 fn list_array(items: Vec<Expr>, ty: Type) -> Expr {
     const CONSTANTS_MIN: usize = 1024;
-    let value = |item: &Expr| if let ExprKind::Constant(value) = &item.kind { Some(value.clone()) } else { None };
     if items.len() >= CONSTANTS_MIN
-        && let Some(values) = items.iter().map(value).collect::<Option<Vec<_>>>()
+        && let Some(values) = items.iter().map(Expr::constant_value).collect::<Option<Vec<_>>>()
     {
         return Expr::constant(Datum::array(values), ty);
     }

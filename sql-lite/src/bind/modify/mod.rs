@@ -12,14 +12,17 @@ use std::sync::Arc;
 use flotilla_types::{Strength, Wait};
 use pg_query::protobuf::{DeleteStmt, Node, RangeVar, ReturningClause, UpdateStmt};
 
+use self::assign::SetClause;
 use super::columns::compute;
 use super::query::{Query, cross_join, full_scan, table_item};
 use super::scope::{Clause, Item, unreachable_item};
 use super::{Binder, ast, bind_table};
 use crate::error::{Result, SqlError, SqlState, error};
+use crate::functions::Volatility;
 use crate::introspection::resolve_relation;
-use crate::plan::{self, Action, BoundTable, LockTarget, Modify, Plan, Var};
+use crate::plan::{self, Action, BoundTable, Expr, ExprKind, LockTarget, Modify, Plan, Var};
 use crate::schema::{Privilege, Relation, Table};
+use crate::value::Type;
 
 /// The table that a statement modifies.
 struct TargetTable<'n> {
@@ -39,20 +42,54 @@ impl TargetTable<'_> {
     fn item(&self, row: &[Var]) -> Result<Item> {
         table_item(self.table(), self.alias, row)
     }
+
+    /// Returns a plan that locks the rows that `input` yields in the variables `row`.
+    fn lock(&self, input: Plan, row: &[Var], strength: Strength, changes_key: Option<Expr>) -> Result<Plan> {
+        let (table, key) = (Arc::clone(self.table()), self.item(row)?.key);
+        let target = LockTarget { table, key, strength, changes_key, wait: Wait::Block };
+        Ok(Plan::Lock { input: Box::new(input), targets: vec![target] })
+    }
+}
+
+/// Returns the `strength` and `changes_key` of the lock of an `UPDATE` whose old rows are in the variables `old`.
+///
+/// As in PostgreSQL, assigning a key column its current value needs no stronger lock. The lock is not simply upgraded
+/// once the new row is known, because that can deadlock with a transaction that has inserted a child of the row.
+fn update_lock(table: &Table, old: &[Var], set: &SetClause) -> (Strength, Option<Expr>) {
+    let mut changes = Vec::new();
+    for (position, value) in &set.assignments {
+        if !table.key_positions().any(|key| key == *position) {
+            continue;
+        }
+        let node = plan::Node::Expr(value);
+        let used = node.free_vars();
+        if node.volatility() == Volatility::Volatile
+            || node.has_subquery()
+            || set.subqueries.iter().any(|(var, _)| used.contains(var))
+        {
+            return (Strength::Removal, None);
+        }
+        let (left, right) = (Box::new(value.clone()), Box::new(Expr::var(old[*position], value.ty)));
+        changes.push(Expr::new(ExprKind::IsDistinct { left, right }, Type::BOOL));
+    }
+    (Strength::NoKeyExclusive, (!changes.is_empty()).then(|| Expr::new(ExprKind::Or(changes), Type::BOOL)))
 }
 
 impl Binder<'_> {
     pub(super) fn update(&mut self, node: &UpdateStmt) -> Result<Query> {
         let target = self.target_table(&node.relation, Privilege::Update)?;
-        let (input, old) = self.locked_rows(&target, &node.from_clause, &node.where_clause)?;
+        let (input, old) = self.matching_rows(&target, &node.from_clause, &node.where_clause)?;
         let set = self.set_clause(&target, &node.target_list)?;
+        let (strength, changes_key) = update_lock(target.table(), &old, &set);
+        let input = target.lock(input, &old, strength, changes_key)?;
         let action = Action::Update { old, assignments: set.assignments };
         self.modification(target, compute(input, set.subqueries), action, &node.returning_clause)
     }
 
     pub(super) fn delete(&mut self, node: &DeleteStmt) -> Result<Query> {
         let target = self.target_table(&node.relation, Privilege::Delete)?;
-        let (input, old) = self.locked_rows(&target, &node.using_clause, &node.where_clause)?;
+        let (input, old) = self.matching_rows(&target, &node.using_clause, &node.where_clause)?;
+        let input = target.lock(input, &old, Strength::Removal, None)?;
         self.modification(target, input, Action::Delete { old }, &node.returning_clause)
     }
 
@@ -75,8 +112,8 @@ impl Binder<'_> {
         Ok(TargetTable { bound: Arc::new(bind_table(table, self.env)?), alias })
     }
 
-    /// Enters a level whose first item is the target. Returns the plan that locks its rows, and their variables.
-    fn locked_rows(
+    /// Enters a level whose first item is the target. Returns the plan that finds its rows, and their variables.
+    fn matching_rows(
         &mut self,
         target: &TargetTable<'_>,
         others: &[Node],
@@ -84,8 +121,6 @@ impl Binder<'_> {
     ) -> Result<(Plan, Vec<Var>)> {
         let (table, row) = (target.table(), self.row_vars(target.table()));
         let item = target.item(&row)?;
-        let (strength, wait) = (Strength::Exclusive, Wait::Block);
-        let lock = LockTarget { table: Arc::clone(table), key: item.key.clone(), strength, wait };
         self.scope.enter();
         self.scope.current().items.push(item);
         let mut plan = full_scan(table, target.name(), &row);
@@ -97,8 +132,7 @@ impl Binder<'_> {
             }
             plan = cross_join(plan, others);
         }
-        let plan = plan.filter(self.condition(Clause::Scalar("WHERE"), condition)?);
-        Ok((Plan::Lock { input: Box::new(plan), targets: vec![lock] }, row))
+        Ok((plan.filter(self.condition(Clause::Scalar("WHERE"), condition)?), row))
     }
 
     /// Binds `RETURNING` and leaves the statement's level, whose first item must be the target.

@@ -198,7 +198,7 @@ fn check_grouping_key(deferred: &Deferred, key: &Expr) -> Result<()> {
 fn replace_keys(expr: &mut Expr, keys: &[(Var, Expr)], env: &Environment) -> Result<()> {
     env.check_canceled()?;
     match keys.iter().find(|(_, key)| is_same(key, expr)) {
-        Some(_) if matches!(expr.kind, ExprKind::Constant(_) | ExprKind::Parameter(_)) => {}
+        Some(_) if expr.is_constant() || matches!(expr.kind, ExprKind::Parameter(_)) => {}
         Some((var, _)) => expr.kind = ExprKind::Var(*var),
         None => expr.operands_mut().into_iter().try_for_each(|operand| replace_keys(operand, keys, env))?,
     }

@@ -1,8 +1,7 @@
 //! Binds locking clauses (`FOR UPDATE`, `FOR SHARE`): determines the tables whose rows a query locks.
 //!
 //! Rows are locked by primary key. A clause also applies to the tables inside views and subqueries in `FROM`, whose
-//! primary key columns remain available to the outer query. The KV layer has only shared and exclusive locks, so
-//! `FOR NO KEY UPDATE` acts as `FOR UPDATE`, and `FOR KEY SHARE` as `FOR SHARE`.
+//! primary key columns remain available to the outer query.
 
 use std::sync::Arc;
 
@@ -105,12 +104,10 @@ impl Binder<'_> {
             for LockableTable { table, key, needs } in locked_tables(clause, keywords, select, level)? {
                 needs.into_iter().for_each(|access| self.relations.add(access));
                 let Some(target) = targets.iter_mut().find(|target| target.key == key) else {
-                    targets.push(LockTarget { table, key, strength, wait });
+                    targets.push(LockTarget { table, key, strength, changes_key: None, wait });
                     continue;
                 };
-                if strength == Strength::Exclusive {
-                    target.strength = strength;
-                }
+                target.strength = strength.max(target.strength);
                 if target.wait == Wait::Block || wait == Wait::Error {
                     target.wait = wait;
                 }
@@ -128,9 +125,9 @@ fn options(clause: &LockingClause) -> (&'static str, Strength, Wait) {
         _ => Wait::Block,
     };
     match clause.strength() {
-        LockClauseStrength::LcsForkeyshare => ("FOR KEY SHARE", Strength::Shared, wait),
+        LockClauseStrength::LcsForkeyshare => ("FOR KEY SHARE", Strength::KeyShared, wait),
         LockClauseStrength::LcsForshare => ("FOR SHARE", Strength::Shared, wait),
-        LockClauseStrength::LcsFornokeyupdate => ("FOR NO KEY UPDATE", Strength::Exclusive, wait),
+        LockClauseStrength::LcsFornokeyupdate => ("FOR NO KEY UPDATE", Strength::NoKeyExclusive, wait),
         _ => ("FOR UPDATE", Strength::Exclusive, wait),
     }
 }
@@ -170,22 +167,35 @@ fn locked_item<'a>(node: &RangeVar, keywords: &str, level: &'a Level) -> Result<
     item.ok_or_else(|| error!(UNDEFINED_TABLE, "relation \"{name}\" in {keywords} clause not found in FROM clause"))
 }
 
-pub(super) fn lock(mut input: Plan, targets: Vec<LockTarget>) -> Plan {
-    if targets.is_empty() {
-        return input;
+pub(super) fn lock(mut input: Plan, mut targets: Vec<LockTarget>) -> Plan {
+    if !targets.is_empty() {
+        push_into_subqueries(&mut input, &mut targets);
     }
-    set_wait(&mut input, &targets);
-    Plan::Lock { input: Box::new(input), targets }
+    if targets.is_empty() { input } else { Plan::Lock { input: Box::new(input), targets } }
 }
 
-/// Passes `NOWAIT` or `SKIP LOCKED` down to the scans of the locked tables. A scan could otherwise block on a write
-/// intent before the row reaches the `Lock` operator.
-fn set_wait(plan: &mut Plan, targets: &[LockTarget]) {
-    if let Plan::Scan(scan) = plan
-        && let Some(target) = targets.iter().find(|target| scan.columns.iter().any(|(_, var)| target.key.contains(var)))
-        && target.wait != Wait::Block
-    {
-        scan.wait = target.wait;
+/// Applies `targets` to the inside of `plan`, and removes those that it has locked there.
+///
+/// As in PostgreSQL, the tables of a subquery with `LIMIT` are locked below that, so a row that is skipped or fails its
+/// recheck does not count towards the limit. The scans of a table with `SKIP LOCKED` only find candidates.
+fn push_into_subqueries(plan: &mut Plan, targets: &mut Vec<LockTarget>) {
+    plan.inputs_mut().into_iter().for_each(|input| push_into_subqueries(input, targets));
+    match plan {
+        Plan::Scan(scan) => {
+            let is_scanned = |target: &LockTarget| scan.columns.iter().any(|(_, var)| target.key.contains(var));
+            if targets.iter().any(|target| target.wait == Wait::Skip && is_scanned(target)) {
+                scan.wait = Wait::Skip;
+            }
+        }
+        Plan::Limit { input, .. } => {
+            let vars = input.output_vars();
+            let own: Vec<_> =
+                targets.extract_if(.., |target| target.key.iter().any(|var| vars.contains(var))).collect();
+            if !own.is_empty() {
+                let rows = std::mem::replace(&mut **input, Plan::one_row());
+                **input = Plan::Lock { input: Box::new(rows), targets: own };
+            }
+        }
+        _ => {}
     }
-    plan.inputs_mut().into_iter().for_each(|input| set_wait(input, targets));
 }

@@ -62,6 +62,11 @@ impl Relations {
         }
     }
 
+    /// Returns the OIDs of the relations that have been found so far.
+    pub(crate) fn ids(&self) -> Vec<u32> {
+        self.accesses.iter().map(|access| access.relation.0).collect()
+    }
+
     pub(crate) fn into_accesses(self) -> Vec<Access> {
         self.accesses
     }

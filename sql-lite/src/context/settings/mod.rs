@@ -40,6 +40,7 @@ pub(crate) struct Settings {
     /// The memory budget of a statement, in bytes.
     pub(crate) statement_memory: usize,
     pub(crate) enable_optimizer: bool,
+    pub(crate) enable_plan_cache: bool,
     /// The name of a lock and the fencing token with which it must be held when a transaction commits.
     pub(crate) fence: Option<(Arc<str>, Timestamp)>,
     /// The least important notice that the client receives, or `None` if it receives none.
@@ -73,6 +74,7 @@ impl Default for Settings {
             idle_session_timeout: None,
             statement_memory: 64 << 20,
             enable_optimizer: true,
+            enable_plan_cache: true,
             fence: None,
             notice_level: Some(Severity::Notice),
             default_modes: TransactionModes::default(),

@@ -74,6 +74,12 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Bool(|s, value| s.enable_optimizer = value),
         "Whether plans are optimized. Turn it off to compare results.",
     ),
+    setting(
+        "enable_plan_cache",
+        "on",
+        Kind::Bool(|s, value| s.enable_plan_cache = value),
+        "Whether statements share plans. Turn it off to compare results.",
+    ),
     setting("escape_string_warning", "on", NO_EFFECT, "Has no effect, because strings conform to the standard."),
     setting(
         "extra_float_digits",

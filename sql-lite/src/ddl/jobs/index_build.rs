@@ -1,9 +1,16 @@
 //! The job that builds an index while the table is being written.
 //!
-//! `CREATE INDEX` commits the index as write-only: writers maintain it, but queries do not read it. A transaction that
-//! uses the table's old descriptor cannot commit above that change, so all later writes maintain the index. The job
-//! backfills the entries of older rows in small transactions that lock the rows, and then makes the index public. If
-//! the job fails or is cancelled, it removes the index.
+//! The index goes through the states of F1 (Rae et al., "Online, Asynchronous Schema Change in F1", VLDB 2013):
+//!
+//! ```text
+//!  CREATE INDEX ──► delete-only ──► wait ──► write-only ──► wait ──► backfill ──► public
+//! ```
+//!
+//! Each of the first two states begins a new epoch of the table's writers, beside which those of the previous state can
+//! go on. The job waits for these to finish, and ends their epoch, so that none that it has missed can still commit. No
+//! writer that ignores the index is thus concurrent with one that adds entries, and all writes from the start of the
+//! backfill on maintain the index. The backfill uses small transactions that lock the rows. If the job fails or is
+//! cancelled, it removes the index, and deletes the entries when their last writer has finished.
 //!
 //! In a unique index, rows with equal values have the same index key. The backfill fails with a unique violation when
 //! it finds a row's key taken by another row. For this to work, a writer deletes an entry of a write-only unique index
@@ -32,7 +39,7 @@ use super::{Checkpoint, Payload, begin, create, deadline, garbage, job_environme
 use crate::bind::bind_table;
 use crate::catalog::{Catalog, TxnCatalog};
 use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, Transaction};
+use crate::context::{Environment, TimeLimits, Transaction};
 use crate::ddl::{DdlServices, scan};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
@@ -52,6 +59,8 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Bounds of the interval at which `CREATE INDEX` checks whether its job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Time for which the removal of an index waits for other transactions before the statement is allowed to return.
+const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The job's payload: the index to build.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -60,6 +69,8 @@ struct Work {
     index: Oid,
     /// The index's storage id when the job was created. The clean-up needs it after the descriptor has lost the index.
     storage: StorageId,
+    /// The statement's `lock_timeout`, which limits the waits for open writers.
+    lock_timeout: Option<Duration>,
 }
 
 /// Returns the storage that `job` fills, if it builds an index.
@@ -79,6 +90,8 @@ struct Progress {
     /// Whether the index turned out to be public when the job tried to remove it. A concurrent `TRUNCATE` or table
     /// rewrite completes an index even if its build has failed.
     is_public: bool,
+    /// Whether the index has been removed, and the deletion of its entries is waiting for an open transaction.
+    is_removed: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -111,7 +124,11 @@ impl StartedBuild {
             // `Rejected` means that the job has already ended, and `remove` then finds out whether the index is public.
             Ok(_) | Err(SystemError::Rejected(_)) => {
                 let build = Build { catalog: &self.catalog, router, work: self.work };
-                retry(|| build.remove()).await
+                match retry(|| build.remove(Some(REMOVAL_LOCK_TIMEOUT))).await {
+                    // Another schema change has the table. The clean-up removes the index after it.
+                    Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => Ok(true),
+                    result => result,
+                }
             }
             Err(error) => Err(error.into()),
         };
@@ -122,7 +139,7 @@ impl StartedBuild {
     }
 }
 
-/// Creates a job for each write-only index that the transaction has added to a table.
+/// Creates a job for each unfinished index that the transaction has added to a table.
 pub(in crate::ddl) async fn start(
     services: &DdlServices,
     context: &ExecContext,
@@ -131,9 +148,10 @@ pub(in crate::ddl) async fn start(
 ) -> Result<Vec<StartedBuild>> {
     let mut builds = Vec::new();
     for index in &after.indexes {
-        if index.state == IndexState::WriteOnly && before.index(index.id).is_none() {
+        if index.state == IndexState::DeleteOnly && before.index(index.id).is_none() {
             let description = format!("build index {} of table {}", index.name, after.header.name);
-            let work = Work { table: after.header.id, index: index.id, storage: index.storage };
+            let lock_timeout = context.txn().limits().lock_timeout;
+            let work = Work { table: after.header.id, index: index.id, storage: index.storage, lock_timeout };
             let job = create(services, context, KIND, description, work).await?;
             builds.push(StartedBuild { job, catalog: context.catalog.catalog().clone(), work });
         }
@@ -147,7 +165,7 @@ async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
         router.clock().sleep(interval).await;
         interval = (interval * 3 / 2).min(POLL_INTERVAL_MAX);
         match jobs.get(id, deadline(router)).await {
-            Ok(job) if job.state.is_finished() => break job,
+            Ok(job) if job.state.is_finished() || has_failed_and_is_removed(&job) => break job,
             Ok(job) if job.is_paused_after_failures() => {
                 return Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "job {id}, which builds the index, was paused")
                     .with_detail("Several nodes have failed while they were running it.")
@@ -168,6 +186,11 @@ async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
         }
         (_, None) => Err(error!(SYSTEM_ERROR, "job {id} failed: {}", job.error.unwrap_or_default())),
     }
+}
+
+fn has_failed_and_is_removed(job: &Job) -> bool {
+    let checkpoint = job.checkpoint::<Checkpoint<Progress>>().ok().flatten();
+    checkpoint.is_some_and(|checkpoint| checkpoint.progress.is_removed && checkpoint.progress.failure.is_some())
 }
 
 /// Rewords a unique violation as PostgreSQL reports it when it builds an index.
@@ -199,7 +222,8 @@ impl JobKind for BuildIndex {
             let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
             // A build that needs too much memory would need it again in each attempt, on every node.
             let is_too_large = error.state == SqlState::OUT_OF_MEMORY;
-            let job_error = if is_too_large { SystemError::Rejected(error.to_string()) } else { job_error(&error) };
+            let is_final = is_too_large || (error.state == SqlState::LOCK_NOT_AVAILABLE && work.lock_timeout.is_some());
+            let job_error = if is_final { SystemError::Rejected(error.to_string()) } else { job_error(&error) };
             let error = as_build_error(error);
             if !job_error.is_transient() {
                 let (message, detail, constraint) =
@@ -217,9 +241,14 @@ impl JobKind for BuildIndex {
             let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
             let mut span = storage_span(work.table, work.storage);
             let build = Build { catalog: &self.catalog, router: context.router(), work };
-            if !retry(|| build.remove()).await.map_err(|error| job_error(&error))? {
+            if !retry(|| build.remove(None)).await.map_err(|error| job_error(&error))? {
                 checkpoint.progress.is_public = true;
                 return checkpoint.store(context).await;
+            }
+            if retry(|| build.end_earlier_epochs(Some(REMOVAL_LOCK_TIMEOUT))).await.is_err() {
+                checkpoint.progress.is_removed = true;
+                checkpoint.store(context).await?;
+                retry(|| build.end_earlier_epochs(None)).await.map_err(|error| job_error(&error))?;
             }
             while let Some(resume) = garbage::delete_step(context, span.clone()).await? {
                 span.start = resume;
@@ -236,7 +265,7 @@ impl JobKind for BuildIndex {
 fn job_error(error: &SqlError) -> SystemError {
     let message = error.clone().without_values().to_string();
     if error.is_transient() {
-        KvError::TxnAborted { message, other: None }.into()
+        KvError::TxnAborted { message, other: None, cause: None }.into()
     } else {
         SystemError::Rejected(message)
     }
@@ -296,6 +325,9 @@ impl Build<'_> {
         context: &JobContext,
         checkpoint: &mut Checkpoint<Progress>,
     ) -> Result<Result<()>, SystemError> {
+        if let Err(error) = self.make_write_only().await {
+            return Ok(Err(error));
+        }
         loop {
             let fraction = match self.advance(&mut checkpoint.progress).await {
                 Ok(fraction) => fraction,
@@ -316,6 +348,39 @@ impl Build<'_> {
             }
             checkpoint.store(context).await?;
         }
+    }
+
+    /// Returns when every writer that can still commit maintains the index.
+    async fn make_write_only(&self) -> Result<()> {
+        while retry(|| self.end_earlier_epochs(self.work.lock_timeout)).await? {}
+        Ok(())
+    }
+
+    /// Waits for the writers that use an earlier descriptor, and ends their epochs. If the index is delete-only, also
+    /// makes it write-only in a new epoch. Returns whether it did that.
+    async fn end_earlier_epochs(&self, lock_timeout: Option<Duration>) -> Result<bool> {
+        let (catalog, Some(mut table)) = self.begin_change(lock_timeout).await? else { return Ok(false) };
+        let epochs = &mut table.header.epochs;
+        let index = table.indexes.iter_mut().find(|it| it.id == self.work.index && it.state == IndexState::DeleteOnly);
+        let advances = index.is_some();
+        if !advances && epochs.writers_min == epochs.writers {
+            return Ok(false);
+        }
+        epochs.writers_min = epochs.writers;
+        if let Some(index) = index {
+            index.state = IndexState::WriteOnly;
+            epochs.writers += 1;
+        }
+        catalog.wait_for_earlier_writers(self.work.table).await?;
+        commit_change(&catalog, table).await.map(|()| advances)
+    }
+
+    /// Begins a transaction that changes the table's descriptor, and returns that unless the table has been dropped.
+    async fn begin_change(&self, lock_timeout: Option<Duration>) -> Result<(TxnCatalog, Option<Table>)> {
+        let catalog = self.begin_transaction().await?;
+        catalog.txn().set_limits(TimeLimits { deadline: None, lock_timeout });
+        let table = catalog.snapshot().table(self.work.table).map(|table| Table::clone(table));
+        Ok((catalog, table))
     }
 
     /// Does the work between two checkpoints, and returns the fraction of the table that is done. `progress.resume` is
@@ -374,7 +439,7 @@ impl Build<'_> {
         let position =
             table.indexes.iter().position(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
         let Some(position) = position else { return Ok(None) };
-        catalog.use_relation(self.work.table, writes).await?;
+        catalog.guard_relation(self.work.table, writes).await?;
         let env = job_environment(&catalog, &table.header);
         Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
     }
@@ -455,26 +520,31 @@ impl Build<'_> {
     }
 
     async fn publish(&self) -> Result<()> {
-        let Some(Step { catalog, target, position, .. }) = self.begin_step(false).await? else { return Ok(()) };
-        let mut table = Table::clone(&target.table);
-        table.indexes[position].state = IndexState::Public;
-        catalog.put(Descriptor::Table(Arc::new(table)));
-        catalog.commit().await.map(drop)
+        let (catalog, Some(mut table)) = self.begin_change(None).await? else { return Ok(()) };
+        let index = table.indexes.iter_mut().find(|it| it.id == self.work.index && it.state == IndexState::WriteOnly);
+        let Some(index) = index else { return Ok(()) };
+        index.state = IndexState::Public;
+        commit_change(&catalog, table).await
     }
 
-    /// Removes the index from the table's descriptor, but does not delete its entries. Returns true if the index no
-    /// longer exists, and false if it is public and therefore stays.
-    async fn remove(&self) -> Result<bool> {
-        let catalog = self.begin_transaction().await?;
-        let Some(mut table) = catalog.snapshot().table(self.work.table).map(|table| Table::clone(table)) else {
-            return Ok(true);
-        };
+    /// Removes the index from the table's descriptor, but does not delete its entries, to which open writers may still
+    /// add. Returns true if the index no longer exists, and false if it is public and therefore stays.
+    async fn remove(&self, lock_timeout: Option<Duration>) -> Result<bool> {
+        let (catalog, Some(mut table)) = self.begin_change(lock_timeout).await? else { return Ok(true) };
         match table.index(self.work.index) {
             None => return Ok(true),
             Some(index) if index.state == IndexState::Public => return Ok(false),
             Some(_) => table.indexes.retain(|index| index.id != self.work.index),
         }
-        catalog.put(Descriptor::Table(Arc::new(table)));
-        catalog.commit().await.map(|_| true)
+        table.header.epochs.writers += 1;
+        commit_change(&catalog, table).await.map(|()| true)
     }
+}
+
+async fn commit_change(catalog: &TxnCatalog, table: Table) -> Result<()> {
+    catalog.put(Descriptor::Table(Arc::new(table)));
+    catalog.lock_changes().await?;
+    // The timeout is for waits behind idle transactions, and not for the turn to commit.
+    catalog.txn().set_limits(TimeLimits::default());
+    catalog.commit().await.map(drop)
 }

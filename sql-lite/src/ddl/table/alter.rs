@@ -4,11 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
 
 use super::{column, constraint, index, rewrite};
 use crate::bind::{bind_standalone, bind_table, parse_stored};
+use crate::catalog::LockMode;
 use crate::ddl::drop::{self, Object};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
@@ -28,6 +30,8 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
     let Some(id) = editor.altered_relation(name, statement.objtype(), statement.missing_ok)? else { return Ok(tag) };
     let mut commands: Vec<_> = nodes!(statement.cmds, AlterTableCmd)?.into_iter().map(Box::as_ref).collect();
     commands.sort_by_key(|command| phase(command));
+    let mode = commands.iter().map(|command| lock_mode(command, editor.txn().isolation())).max();
+    editor.lock(id, mode.ok_or_else(tree::malformed)?).await?;
     let changes_type = |command: &AlterTableCmd| command.subtype() == AlterTableType::AtAlterColumnType;
     for group in commands.chunk_by(|a, b| changes_type(a) && changes_type(b)) {
         let command = group[0];
@@ -48,6 +52,20 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
         editor.env().work.yield_after_batch().await;
     }
     Ok(tag)
+}
+
+/// Returns the lock that a subcommand needs. Taking the strongest one first avoids upgrades, which can deadlock.
+fn lock_mode(command: &AlterTableCmd, isolation: Isolation) -> LockMode {
+    use AlterTableType as Kind;
+    match (command.subtype(), tree::child(&command.def).ok()) {
+        (Kind::AtChangeOwner | Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => LockMode::ShareUpdateExclusive,
+        (Kind::AtValidateConstraint, _) if isolation == Isolation::ReadCommitted => LockMode::ShareUpdateExclusive,
+        (Kind::AtValidateConstraint, _) => LockMode::ShareRowExclusive,
+        (Kind::AtAddConstraint, Some(NodeEnum::Constraint(added))) if added.pktable.is_some() => {
+            LockMode::ShareRowExclusive
+        }
+        _ => LockMode::AccessExclusive,
+    }
 }
 
 /// Orders the subcommands as PostgreSQL does: what is dropped goes first, and constraints can use new columns.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_types::Isolation;
 use pg_query::protobuf::{self, AtAlterConstraint, ColumnDef, ConstrType, Constraint};
 use pg_query::{Node, NodeEnum};
 
@@ -97,14 +98,13 @@ pub(super) async fn add(editor: &mut Editor<'_>, id: Oid, constraint: &Constrain
 
 /// Checks the existing rows against a check or a foreign key, and marks it as valid.
 pub(super) async fn validate(editor: &mut Editor<'_>, table: Oid, constraint: Oid) -> Result<()> {
+    let is_committed = !editor.context.catalog.has_changed(table);
+    let is_enforced = is_committed && editor.txn().isolation() == Isolation::ReadCommitted;
     let table = editor.edit_table(table, |table| {
         table.checks.iter_mut().for_each(|check| check.validated |= check.id == constraint);
         table.foreign_keys.iter_mut().for_each(|key| key.validated |= key.id == constraint);
     })?;
-    match table.foreign_keys.iter().find(|key| key.id == constraint) {
-        Some(key) => rewrite::validate_foreign_key(editor, &table, key).await,
-        None => rewrite::validate_rows(editor, &table).await,
-    }
+    rewrite::validate_constraint(editor, &table, constraint, is_enforced).await
 }
 
 /// Returns the name that the statement gives a check or a foreign key, or else a generated one.

@@ -6,6 +6,7 @@ use pg_query::protobuf::{IndexElem, IndexStmt, SortByDir, SortByNulls};
 
 use super::{column, rewrite};
 use crate::bind::bind_standalone;
+use crate::catalog::LockMode;
 use crate::codec::check_key_type;
 use crate::context::{Environment, Transaction};
 use crate::ddl::editor::Editor;
@@ -84,15 +85,22 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
     let table = editor.named_table(required(&statement.relation)?)?;
     editor.check_owner(table.header.id)?;
     editor.check_privilege(table.header.parent, Privilege::Create)?;
+    let is_online =
+        editor.position == TxnPosition::Only && (statement.concurrent || has_committed_rows(editor, &table).await?);
+    let mode = if is_online { LockMode::ShareUpdateExclusive } else { LockMode::ShareRowExclusive };
+    editor.lock(table.header.id, mode).await?;
     if let Err(error) = names::check_relation_unused(editor.snapshot(), table.header.parent, &statement.idxname) {
         return editor.skip_or_fail(statement.if_not_exists, error);
     }
     let (id, storage) = (editor.allocate_oid().await?, editor.allocate_storage(table.header.id).await?);
     let index = define(statement, &table, new_index(id, storage, Vec::new()), editor.env())?;
-    if editor.position == TxnPosition::Only && has_committed_rows(editor, &table).await? {
-        // The commit creates the job that builds the index.
-        let index = Index { state: IndexState::WriteOnly, ..index };
-        return editor.edit_table(table.header.id, |table| table.indexes.push(index)).map(drop);
+    if is_online {
+        // The commit creates the job that builds the index. Open writers go on in their epoch.
+        let edited = editor.edit_table(table.header.id, |table| {
+            table.indexes.push(Index { state: IndexState::DeleteOnly, ..index });
+            table.header.epochs.writers += 1;
+        });
+        return edited.map(drop);
     }
     rewrite::add_index(editor, table.header.id, index).await
 }

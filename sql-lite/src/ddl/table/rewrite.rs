@@ -1,7 +1,7 @@
 //! The steps of a schema change that read all rows: validation, index builds and table rewrites.
 //!
 //! Each step first locks the table against writers until the transaction ends, so that it sees every row that exists at
-//! the commit. Online index builds are in `ddl::jobs::index_build`.
+//! the commit. The exception is [`validate_constraint`]. Online index builds are in `ddl::jobs::index_build`.
 //!
 //! The *storage* of an index is the key span under its storage id, which is like PostgreSQL's `relfilenode`. New
 //! storage is filled by [`BulkLoader`] in separate transactions, and becomes visible when the descriptor commits.
@@ -24,13 +24,36 @@ async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option
     if editor.new_table == Some(table.header.id) {
         return Ok(None);
     }
-    editor.context.catalog.lock_table(table.header.id).await?;
+    editor.context.catalog.lock_for_scan(table.header.id).await?;
     Ok(Some(Scan::new(editor.txn(), table, &editor.context.memory)))
 }
 
 /// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.
 pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
-    let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    let Some(scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    check_rows(editor, table, scan).await
+}
+
+/// Checks the rows against the check or foreign key `id`.
+///
+/// If `is_enforced`, all writers already enforce the constraint, so one snapshot is enough and they can go on. The
+/// transaction must then be READ COMMITTED, because the other levels would refresh the scan at the commit.
+pub(super) async fn validate_constraint(
+    editor: &Editor<'_>,
+    table: &Arc<Table>,
+    id: Oid,
+    is_enforced: bool,
+) -> Result<()> {
+    let scan = || Scan::new(editor.txn(), table, &editor.context.memory);
+    match table.foreign_keys.iter().find(|key| key.id == id) {
+        Some(key) if is_enforced => check_parents(editor, table, key, scan()).await,
+        Some(key) => validate_foreign_key(editor, table, key).await,
+        None if is_enforced => check_rows(editor, table, scan()).await,
+        None => validate_rows(editor, table).await,
+    }
+}
+
+async fn check_rows(editor: &Editor<'_>, table: &Arc<Table>, mut scan: Scan<'_>) -> Result<()> {
     let target = bind_table(table, editor.env())?;
     while let Some(rows) = scan.next_rows().await? {
         for row in &rows {
@@ -62,9 +85,15 @@ fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Re
 }
 
 pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
-    let Some(mut scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    let Some(scan) = locked_scan(editor, table).await? else { return Ok(()) };
     // Other transactions may not enforce the foreign key until we commit, and could delete a referenced row.
-    editor.context.catalog.lock_table(key.referenced_table).await?;
+    editor.context.catalog.lock_for_scan(key.referenced_table).await?;
+    check_parents(editor, table, key, scan).await
+}
+
+async fn check_parents(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey, mut scan: Scan<'_>) -> Result<()> {
+    // A wait for the parent's lock moves the snapshot, which is harmless only before the first row.
+    editor.context.catalog.use_relation(key.referenced_table, false).await?;
     while let Some(rows) = scan.next_rows().await? {
         check_references(table, key, &rows, &editor.context).await?;
     }

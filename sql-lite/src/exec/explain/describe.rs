@@ -304,7 +304,12 @@ fn connect(conditions: Vec<String>, connective: &str) -> String {
 }
 
 fn lock_mode(strength: Strength, wait: Wait) -> String {
-    let strength = if strength == Strength::Shared { "FOR SHARE" } else { "FOR UPDATE" };
+    let strength = match strength {
+        Strength::KeyShared => "FOR KEY SHARE",
+        Strength::Shared => "FOR SHARE",
+        Strength::NoKeyExclusive => "FOR NO KEY UPDATE",
+        Strength::Exclusive | Strength::Removal => "FOR UPDATE",
+    };
     match wait {
         Wait::Block => strength.to_owned(),
         Wait::Error => format!("{strength} NOWAIT"),

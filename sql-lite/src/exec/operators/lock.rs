@@ -1,131 +1,299 @@
-//! Locks rows that have already been read, for `FOR UPDATE`, `FOR SHARE`, `UPDATE` and `DELETE`.
+//! Locks rows that have already been read, for `SELECT ... FOR`, `UPDATE` and `DELETE`, in the order of the input.
 //!
-//! The values need not be read again: if a row has changed since it was read, locking it fails with a retryable error.
-//! `SKIP LOCKED` is the exception, because the transaction does not validate its scans. Each locked row is compared
-//! with what the scan read. A difference is reported as a retryable error too.
+//! If a row has changed since it was read, the result depends on the isolation level:
+//!
+//! - READ COMMITTED locks the newest version, also under a new primary key (`moves`), and yields it if it still
+//!   qualifies (`recheck`). The statement's snapshot stays the same.
+//! - At the other levels, locking fails with a retryable error. The transaction does not validate the scans of
+//!   `SKIP LOCKED`, so those rows are compared here.
 
-use flotilla_types::{Key, Wait};
+use std::ops::Range;
 
+use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
+
+use super::recheck::Recheck;
 use super::rows::Buffer;
 use super::{Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder};
+use crate::context::{KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
-use crate::plan::{LockTarget, Node, Plan, Scan};
+use crate::exec::moves::Moves;
+use crate::exec::output::Mode;
+use crate::plan::{KeyRange, LockTarget, Node, Plan, Scan};
 use crate::value::Datum;
 
 pub(super) struct Lock<'p> {
     plan: &'p Plan,
+    source: &'p Plan,
     input: Buffer<'p>,
-    targets: &'p [LockTarget],
-    /// One element for each target.
-    rechecks: Vec<Option<Recheck<'p>>>,
+    /// The targets whose scans take no lock themselves.
+    targets: Vec<Target<'p>>,
+    is_read_committed: bool,
+    /// Built for the first row that has changed.
+    recheck: Option<Recheck<'p>>,
     demand: Demand,
+    /// The number of saved rows of `input` that have been locked or dropped.
+    position: usize,
+    /// The timestamp at which the saved rows were read.
+    snapshot: Timestamp,
+    /// Whether all rows are saved, and later statements of the transaction may have run since.
+    is_detached: bool,
     /// The rows of the current batch that are locked and have not been yielded.
-    locked: std::vec::IntoIter<usize>,
+    locked: std::vec::IntoIter<Candidate>,
+    /// The memory of their newer versions.
+    memory: Reservation,
     yielded: usize,
 }
 
-/// Compares a locked row with the values that an unvalidated scan has read from it.
-struct Recheck<'p> {
+struct Target<'p> {
+    lock: &'p LockTarget,
     scan: &'p Scan,
+    /// Decodes the columns of `scan` from the primary index.
     decoder: RowDecoder,
+    /// The statement's transaction, in which a locking read depends only on those columns.
+    txn: Transaction,
 }
 
-impl<'p> Recheck<'p> {
-    /// Returns `None` unless `input` reads the rows of `target` with `SKIP LOCKED`.
-    fn new(input: &'p Plan, target: &LockTarget) -> Result<Option<Self>> {
-        if target.wait != Wait::Skip {
-            return Ok(None);
-        }
+/// A saved row of the input.
+struct Candidate {
+    row: usize,
+    /// The locked table rows that may differ from what was read, each with the position of its target.
+    newer: Vec<(usize, Row)>,
+    is_dropped: bool,
+}
+
+/// A table row to lock, with the positions of its candidate and its target.
+struct Request {
+    candidate: usize,
+    target: usize,
+    key: Key,
+    strength: Strength,
+}
+
+impl<'p> Target<'p> {
+    fn new(lock: &'p LockTarget, input: &'p Plan, txn: &Transaction) -> Result<Self> {
         let scan = Node::Plan(input).descendants().find_map(|node| match node {
-            Node::Plan(Plan::Scan(scan)) if scan.columns.iter().any(|(_, var)| target.key.contains(var)) => Some(scan),
+            Node::Plan(Plan::Scan(scan)) if scan.columns.iter().any(|(_, var)| lock.key.contains(var)) => Some(&**scan),
             _ => None,
         });
         let scan = scan.ok_or_else(|| SqlError::internal("a locked table has no scan"))?;
         let positions: Vec<_> = scan.columns.iter().map(|(position, _)| *position).collect();
-        Ok(Some(Self { scan, decoder: IndexCodec::new(&scan.table, scan.table.primary_index()).decoder(&positions)? }))
+        let decoder = IndexCodec::new(&scan.table, scan.table.primary_index()).decoder(&positions)?;
+        let projection = (positions.len() < scan.table.columns.len()).then(|| decoder.projection()).transpose()?;
+        Ok(Self { lock, scan, decoder, txn: txn.projected(projection) })
     }
 
-    /// Returns whether an entry of the primary index has the values that are in the slots.
-    fn is_unchanged(&self, key: &Key, value: &[u8], runtime: &Runtime<'_>) -> Result<bool> {
-        let mut is_equal = true;
-        self.decoder
-            .decode(key, value, |column, value| is_equal &= *runtime.get(self.scan.columns[column].1) == value)?;
-        Ok(is_equal)
+    /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
+    async fn request(&self, runtime: &mut Runtime<'p>) -> Result<Option<(Key, Strength)>> {
+        let LockTarget { table, key, strength, changes_key, .. } = self.lock;
+        let values: Vec<Datum> = runtime.values(key).collect();
+        let Some(key) = IndexCodec::new(table, table.primary_index()).unique_key(&values)? else { return Ok(None) };
+        let changes_key = changes_key.is_some() && runtime.holds(changes_key.as_ref()).await?;
+        Ok(Some((key, if changes_key { Strength::Removal } else { *strength })))
+    }
+
+    /// Returns whether a row that has got another primary key could still qualify.
+    fn follows_moves(&self) -> bool {
+        let is_lookup = self.scan.early_lock.is_some() && !self.scan.ranges.iter().any(KeyRange::has_list);
+        self.lock.wait != Wait::Skip && self.lock.table.has_primary_key() && !is_lookup
+    }
+
+    /// Writes `row` to the slots. Returns whether that has changed any.
+    fn load(&self, row: &Row, runtime: &mut Runtime<'p>) -> Result<bool> {
+        let mut is_changed = false;
+        self.decoder.decode(&row.key, &row.value, |column, value| {
+            let var = self.scan.columns[column].1;
+            is_changed |= *runtime.get(var) != value;
+            runtime.set(var, value);
+        })?;
+        Ok(is_changed)
     }
 }
 
 impl<'p> Lock<'p> {
     pub(super) fn new(
         plan: &'p Plan,
-        input: &'p Plan,
-        targets: &'p [LockTarget],
+        source: &'p Plan,
+        locks: &'p [LockTarget],
         runtime: &Runtime<'p>,
     ) -> Result<Self> {
-        let rechecks = targets.iter().map(|target| Recheck::new(input, target)).collect::<Result<_>>()?;
-        let input = Buffer::new(input, runtime)?;
-        Ok(Self { plan, input, targets, rechecks, demand: Demand::All, locked: Vec::new().into_iter(), yielded: 0 })
+        let txn = runtime.context.txn();
+        let mut targets = locks.iter().map(|lock| Target::new(lock, source, txn)).collect::<Result<Vec<_>>>()?;
+        targets.retain(|target| target.scan.lock_at(txn.isolation()) < Some(target.lock.strength));
+        Ok(Self {
+            plan,
+            source,
+            input: Buffer::new(source, runtime)?,
+            targets,
+            is_read_committed: txn.isolation() == Isolation::ReadCommitted,
+            recheck: None,
+            demand: Demand::All,
+            position: 0,
+            snapshot: Timestamp::ZERO,
+            is_detached: false,
+            locked: Vec::new().into_iter(),
+            memory: runtime.memory().reserve(),
+            yielded: 0,
+        })
+    }
+
+    /// Reads the next rows to lock, and returns their positions in `input`. There are none at its end.
+    async fn read_batch(&mut self, runtime: &mut Runtime<'p>) -> Result<Range<usize>> {
+        if self.position == self.input.len() {
+            self.input.discard(runtime);
+            self.position = 0;
+        }
+        loop {
+            let detaches = runtime.is_ahead() && runtime.is_detached_by(self.plan);
+            while detaches && runtime.is_ahead() && self.input.pull(runtime).await? {}
+            let end = self.position + self.demand.lock_size(self.yielded).min(runtime.rows_to_lock(self.plan));
+            self.input.fill(end, runtime).await?;
+            if !self.is_detached {
+                self.snapshot = runtime.context.txn().read_timestamp().await.unwrap_or_default();
+            }
+            let rows = self.position..end.min(self.input.len());
+            if rows.is_empty() || !runtime.is_ahead() {
+                return Ok(rows);
+            }
+            self.is_detached = detaches && self.input.input.is_exhausted;
+            runtime.pause(if self.is_detached { Mode::Detached } else { Mode::Open }).await?;
+        }
     }
 
     /// Reads and locks the next batch. Returns false at the end of the input.
     async fn lock_batch(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        self.input.discard(runtime);
-        self.input.fill(self.demand.lock_size(self.yielded), runtime).await?;
-        let mut rows: Vec<usize> = (0..self.input.len()).collect();
-        for position in 0..self.targets.len() {
-            rows = self.lock(position, rows, runtime).await?;
+        self.memory.clear();
+        let rows = self.read_batch(runtime).await?;
+        if rows.is_empty() {
+            return Ok(false);
         }
-        self.locked = rows.into_iter();
-        Ok(self.input.len() > 0)
+        self.position = rows.end;
+        let mut candidates: Vec<_> = rows.map(|row| Candidate { row, newer: Vec::new(), is_dropped: false }).collect();
+        // Locks that wait are taken row by row. Otherwise the order of the tables matters, because a row that is
+        // skipped for one of them must not lock the next.
+        let count = self.targets.len();
+        let group_size = if self.targets.iter().all(|target| target.lock.wait == Wait::Block) { count } else { 1 };
+        for first in (0..count).step_by(group_size) {
+            self.lock(first..first + group_size, &mut candidates, runtime).await?;
+            candidates.retain(|candidate| !candidate.is_dropped);
+        }
+        self.locked = candidates.into_iter();
+        Ok(true)
     }
 
-    /// Locks the part of `rows` that belongs to the target at `position`, and returns those that were not skipped.
-    async fn lock(&mut self, position: usize, rows: Vec<usize>, runtime: &mut Runtime<'p>) -> Result<Vec<usize>> {
-        let target = &self.targets[position];
-        let codec = IndexCodec::new(&target.table, target.table.primary_index());
-        let mut keys = Vec::new();
-        for row in &rows {
+    /// Locks the table rows of `candidates` for the targets at the positions `group`, which have the same wait policy.
+    async fn lock(
+        &mut self,
+        group: Range<usize>,
+        candidates: &mut [Candidate],
+        runtime: &mut Runtime<'p>,
+    ) -> Result<()> {
+        let mut requests = Vec::new();
+        for (candidate, Candidate { row, .. }) in candidates.iter().enumerate() {
             self.input.load(*row, runtime);
-            let values: Vec<Datum> = runtime.values(&target.key).collect();
-            // An outer join may have found no row of this table.
-            keys.push(if values.iter().any(Datum::is_null) { None } else { codec.unique_key(&values)? });
-        }
-        let present = keys.iter().flatten().cloned().collect();
-        let request = runtime.context.txn().get_many(present, Some(target.strength), target.wait);
-        let mut values = runtime.request(self.plan, &target.table, Box::pin(request)).await?.into_iter();
-        let mut kept = Vec::new();
-        for (row, key) in rows.into_iter().zip(keys) {
-            if let Some(key) = key {
-                let Some(value) = values.next().flatten() else { continue };
-                if let Some(recheck) = &self.rechecks[position] {
-                    self.input.load(row, runtime);
-                    if !recheck.is_unchanged(&key, &value, runtime)? {
-                        return Err(error!(
-                            SERIALIZATION_FAILURE,
-                            "could not serialize access due to concurrent update"
-                        ));
-                    }
+            for target in group.clone() {
+                if let Some((key, strength)) = self.targets[target].request(runtime).await? {
+                    requests.push(Request { candidate, target, key, strength });
                 }
             }
-            kept.push(row);
         }
-        Ok(kept)
+
+        let (first, mut rows) = (&self.targets[group.start], Vec::with_capacity(requests.len()));
+        let (txn, wait) = (if group.len() == 1 { &first.txn } else { runtime.context.txn() }, first.lock.wait);
+        while let Some(Request { strength, .. }) = requests.get(rows.len()) {
+            let run = requests[rows.len()..].iter().take_while(|request| request.strength == *strength);
+            let keys = run.map(|request| request.key.clone()).collect();
+            let request = txn.lock_in_order(keys, KeyLock::Present(*strength), wait);
+            let found = runtime.request(self.plan, &first.lock.table, request).await?;
+            self.memory.grow(found.iter().flatten().map(|row| row.value.len()).sum())?;
+            rows.extend(found);
+        }
+        for target in group {
+            if self.is_read_committed && self.targets[target].follows_moves() {
+                self.follow_moves(target, &requests, &mut rows, runtime.context.txn()).await?;
+            }
+        }
+
+        for (Request { candidate, target, .. }, row) in requests.into_iter().zip(rows) {
+            let Some(row) = row else {
+                candidates[candidate].is_dropped = true;
+                continue;
+            };
+            if wait == Wait::Skip || self.is_detached || (self.is_read_committed && row.timestamp > self.snapshot) {
+                candidates[candidate].newer.push((target, row));
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces those `rows` of a target that have got another primary key. There is one for each request.
+    async fn follow_moves(
+        &mut self,
+        target: usize,
+        requests: &[Request],
+        rows: &mut [Option<Row>],
+        txn: &Transaction,
+    ) -> Result<()> {
+        let (lock, since) = (self.targets[target].lock, self.snapshot);
+        let is_changed =
+            |at: &usize| requests[*at].target == target && rows[*at].as_ref().is_none_or(|row| row.timestamp > since);
+        let changed: Vec<usize> = (0..requests.len()).filter(is_changed).collect();
+        let keys: Vec<Key> = changed.iter().map(|at| requests[*at].key.clone()).collect();
+        let moves = Moves { table: lock.table.header.id, since, txn };
+        if !moves.any(&keys).await? {
+            return Ok(());
+        }
+        for (at, key) in changed.into_iter().zip(keys) {
+            let row = moves.follow(key, rows[at].take(), requests[at].strength, lock.wait).await?;
+            self.memory.grow(row.as_ref().map_or(0, |row| row.value.len()))?;
+            rows[at] = row;
+        }
+        Ok(())
+    }
+
+    /// Writes the newer table rows of the input row in the slots. Returns whether it is still to be yielded.
+    async fn load_newer(&mut self, newer: Vec<(usize, Row)>, runtime: &mut Runtime<'p>) -> Result<bool> {
+        self.input.mark_overwritten();
+        let mut is_changed = false;
+        for (target, row) in &newer {
+            is_changed |= self.targets[*target].load(row, runtime)?;
+        }
+        if !is_changed {
+            return Ok(true);
+        }
+        if !self.is_read_committed {
+            let skips = self.targets.iter().any(|target| target.lock.wait == Wait::Skip);
+            let conflict = error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent update");
+            // Otherwise a later statement of this transaction has changed the row, which PostgreSQL then leaves out.
+            return if skips { Err(conflict) } else { Ok(false) };
+        }
+        metrics::counter!("flotilla_sql_rechecks_total").increment(1);
+        let recheck = self.recheck.get_or_insert_with(|| {
+            let columns = self.targets.iter().flat_map(|target| &target.scan.columns);
+            Recheck::new(self.source, columns.map(|(_, var)| *var).collect())
+        });
+        recheck.passes(runtime).await
     }
 }
 
 impl<'p> Operator<'p> for Lock<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
-        (self.demand, self.locked, self.yielded) = (demand, Vec::new().into_iter(), 0);
-        let skips = self.targets.iter().any(|target| target.wait == Wait::Skip);
-        self.input.open(runtime, if skips { demand.loosened() } else { demand });
+        (self.demand, self.locked, self.position, self.yielded) = (demand, Vec::new().into_iter(), 0, 0);
+        let drops_rows = self.is_read_committed || self.targets.iter().any(|target| target.lock.wait == Wait::Skip);
+        self.input.open(runtime, if drops_rows { demand.loosened() } else { demand });
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        if self.targets.is_empty() {
+            return self.input.input.next(runtime).await;
+        }
         loop {
-            if let Some(row) = self.locked.next() {
+            while let Some(Candidate { row, newer, .. }) = self.locked.next() {
                 self.input.load(row, runtime);
-                self.yielded += 1;
-                return Ok(true);
+                if newer.is_empty() || Box::pin(self.load_newer(newer, runtime)).await? {
+                    self.yielded += 1;
+                    return Ok(true);
+                }
             }
             if !Box::pin(self.lock_batch(runtime)).await? {
                 return Ok(false);

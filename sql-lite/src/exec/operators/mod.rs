@@ -9,9 +9,11 @@
 
 mod aggregate;
 mod cte;
+mod delivery;
 mod join;
 mod lock;
 mod modify;
+mod recheck;
 mod rows;
 mod runtime;
 mod scan;
@@ -24,10 +26,12 @@ mod window;
 
 use futures::future::BoxFuture;
 
+pub(super) use self::delivery::is_detachable;
 pub(super) use self::modify::modifies;
 pub(super) use self::rows::Rows;
 pub(super) use self::runtime::{Profile, Runtime, Statistics};
 pub(super) use self::spans::{describe_spans, evaluate_spans};
+use super::output::Mode;
 use crate::error::Result;
 use crate::plan::Plan;
 
@@ -153,6 +157,9 @@ impl<'p> Node<'p> {
             return Ok(false);
         }
         runtime.tick().await;
+        if runtime.step_ahead() {
+            runtime.pause(Mode::Open).await?;
+        }
         let start = runtime.start_timer();
         let has_row = self.operator.next_dyn(runtime).await?;
         runtime.check_memory()?;

@@ -1,5 +1,7 @@
 //! Computes the changes of `INSERT`, `UPDATE` and `DELETE`, and passes them to the statement's writes.
 
+use flotilla_types::Strength;
+
 use super::rows::Buffer;
 use super::{BATCH_ROWS, Demand, Operator, Runtime};
 use crate::error::Result;
@@ -34,13 +36,12 @@ impl<'p> ModifyTable<'p> {
             while rows.len() < BATCH_ROWS && self.input.pull(runtime).await? {
                 rows.push(runtime.values(new).collect());
             }
-            match rows.len() {
-                0 => return Ok(false),
-                1 => {}
-                _ => {
-                    Box::pin(runtime.writes().prefetch_conflicts(&self.modify.target, &conflict.arbiters, &rows))
-                        .await?
-                }
+            if rows.is_empty() {
+                return Ok(false);
+            }
+            if rows.len() > 1 {
+                let (target, lock) = (&self.modify.target, conflict_lock(self.modify, conflict));
+                Box::pin(runtime.writes().prefetch_conflicts(target, &conflict.arbiters, &rows, lock)).await?;
             }
         }
         self.input.load(self.position, runtime);
@@ -68,6 +69,18 @@ async fn apply<'p>(modify: &'p Modify, runtime: &mut Runtime<'p>) -> Result<Opti
     }
 }
 
+/// Returns the lock on a conflicting row, which `DO NOTHING` does not need. As in PostgreSQL, it depends on the columns
+/// that are assigned, and not on their values.
+fn conflict_lock(modify: &Modify, conflict: &OnConflict) -> Option<Strength> {
+    let assignments = &conflict.update.as_ref()?.assignments;
+    let is_assigned = |key: usize| assignments.iter().any(|(position, _)| *position == key);
+    Some(if modify.target.table.key_positions().any(is_assigned) {
+        Strength::Exclusive
+    } else {
+        Strength::NoKeyExclusive
+    })
+}
+
 async fn upsert<'p>(
     modify: &'p Modify,
     new: &[Var],
@@ -81,7 +94,8 @@ async fn upsert<'p>(
         runtime.set(new[*position], row[*position].clone());
     }
     let writes = runtime.writes();
-    let existing = writes.find_conflict(&modify.target, &conflict.arbiters, &row, conflict.update.is_some()).await?;
+    let existing =
+        writes.find_conflict(&modify.target, &conflict.arbiters, &row, conflict_lock(modify, conflict)).await?;
     let Some(existing) = existing else { return writes.insert(&modify.target, row).await.map(Some) };
     let Some(action) = &conflict.update else { return Ok(None) };
     runtime.load(&action.existing, &existing);

@@ -143,6 +143,11 @@ impl<'p> Buffer<'p> {
         runtime.load(&self.vars, self.rows.get(index));
     }
 
+    /// Records that the caller changes the slots of the saved row that it has loaded.
+    pub(super) const fn mark_overwritten(&mut self) {
+        self.is_overwritten = true;
+    }
+
     /// Forgets the saved rows. The input can then continue.
     pub(super) fn discard(&mut self, runtime: &mut Runtime<'p>) {
         self.restore(runtime);

@@ -6,12 +6,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::cte::{self, Ctes};
+use super::delivery::Delivery;
 use super::rows::Rows;
 use super::subquery::{self, Subqueries};
 use crate::context::{Environment, MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
+use crate::functions::Effect;
 use crate::plan::{Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
 use crate::schema::{Oid, Table};
 use crate::value::{Datum, check_row_size};
@@ -31,6 +33,8 @@ pub(in crate::exec) struct Runtime<'p> {
     /// The virtual tables that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
     writes: Option<StatementWrites>,
+    /// Set while rows go to the client as they are computed.
+    pub(super) delivery: Option<Delivery<'p>>,
     /// Set for `EXPLAIN ANALYZE`.
     pub(in crate::exec) profile: Option<Profile>,
 }
@@ -70,6 +74,7 @@ impl<'p> Runtime<'p> {
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
             writes: None,
+            delivery: None,
             profile: None,
         }
     }
@@ -207,8 +212,13 @@ impl<'p> Runtime<'p> {
         }
         match request.work {
             Work::Subquery(subquery) => Box::pin(subquery::evaluate(subquery, self)),
-            Work::Effect(effect, args) => self.context.effects.call(effect, args, self.context),
+            Work::Effect(effect, args) => Box::pin(self.call_effect(effect, args)),
         }
+    }
+
+    pub(super) async fn call_effect(&mut self, effect: Effect, args: Vec<Datum>) -> Result<Datum> {
+        self.before_effect().await?;
+        self.context.effects.call(effect, args, self.context).await
     }
 
     /// Updates the statistics of `plan`, if they are collected.

@@ -3,13 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use flotilla_kv::Projection;
 use flotilla_types::{Key, KeySpan, Wait};
 
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
 use super::{BATCH_ROWS, Demand, Operator, Rows, Runtime};
 use crate::catalog::sequence_state;
-use crate::codec::{IndexCodec, RowDecoder};
-use crate::context::Reservation;
+use crate::codec::{IndexCodec, RowDecoder, existence};
+use crate::context::{KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::introspection::VirtualTable;
 use crate::plan::{Plan, Scan, Var};
@@ -29,6 +30,8 @@ pub(super) struct IndexScan<'p> {
     scan: &'p Scan,
     is_covering: bool,
     decoder: RowDecoder,
+    /// The columns that `decoder` uses. `None` if it uses the whole row, which may then be written back.
+    projection: Option<Projection>,
     demand: Demand,
     /// What remains to be read, or `None` if the ranges have not been evaluated.
     spans: Option<VecDeque<KeySpan>>,
@@ -49,11 +52,14 @@ impl<'p> IndexScan<'p> {
         let positions: Vec<usize> = scan.columns.iter().map(|(position, _)| *position).collect();
         let is_covering = scan.is_covering();
         let decoded = if is_covering { index } else { table.primary_index() };
+        let decoder = IndexCodec::new(table, decoded).decoder(&positions)?;
+        let projection = (positions.len() < table.columns.len()).then(|| decoder.projection()).transpose()?;
         Ok(Self {
             plan,
             scan,
             is_covering,
-            decoder: IndexCodec::new(table, decoded).decoder(&positions)?,
+            decoder,
+            projection,
             demand: Demand::All,
             spans: None,
             fetched: BTreeSet::new(),
@@ -63,6 +69,11 @@ impl<'p> IndexScan<'p> {
             full_requests: 0,
             yielded: 0,
         })
+    }
+
+    /// Returns the handle with which to read the scanned index.
+    fn index_txn(&self, runtime: &Runtime<'p>) -> Transaction {
+        runtime.context.txn().projected(if self.is_covering { self.projection.clone() } else { Some(existence()) })
     }
 
     /// Evaluates the ranges on the current slots.
@@ -81,8 +92,16 @@ impl<'p> IndexScan<'p> {
 
     /// Reads unique keys of the index. Returns one element for each key.
     pub(super) async fn get(&mut self, keys: Vec<Key>, runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
-        let request = runtime.context.txn().get_many(keys.clone(), self.scan.lock, self.scan.wait);
-        let values = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
+        let txn = self.index_txn(runtime);
+        let values: Vec<Option<Bytes>> = if let Some(strength) = self.scan.lock_at(txn.isolation()) {
+            runtime.before_effect().await?;
+            let request = txn.lock_in_order(keys.clone(), KeyLock::Present(strength), self.scan.wait);
+            let rows = runtime.request(self.plan, &self.scan.table, request).await?;
+            rows.into_iter().map(|row| row.map(|row| row.value)).collect()
+        } else {
+            let request = txn.get_many(keys.clone(), None, self.scan.wait);
+            runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?
+        };
         let entries = keys.into_iter().zip(values).map(|(key, value)| Some((key, value?))).collect();
         self.fetch_rows(entries, runtime).await
     }
@@ -102,7 +121,8 @@ impl<'p> IndexScan<'p> {
         for (key, value) in entries.iter().flatten() {
             keys.push(codec.primary_key(key, value)?);
         }
-        let request = runtime.context.txn().get_many(keys.clone(), None, self.scan.wait);
+        let txn = runtime.context.txn().projected(self.projection.clone());
+        let request = txn.get_many(keys.clone(), None, self.scan.wait);
         let values = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
         if self.scan.wait != Wait::Skip && values.contains(&None) {
             return Err(error!(DATA_CORRUPTED, "index \"{}\" has an entry for a row that does not exist", index.name)
@@ -119,7 +139,7 @@ impl<'p> IndexScan<'p> {
     /// Reads the next entries, of which there may be none, and removes what it has read from `spans`.
     async fn read(&mut self, spans: &mut VecDeque<KeySpan>, runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
         let wanted = self.demand.read_size(self.full_requests);
-        let batch_size = match self.scan.lock {
+        let batch_size = match self.scan.lock_at(runtime.context.txn().isolation()) {
             Some(_) => self.demand.lock_size(self.yielded),
             None => wanted.unwrap_or(BATCH_ROWS).min(BATCH_ROWS),
         };
@@ -132,7 +152,8 @@ impl<'p> IndexScan<'p> {
 
         let Some(mut span) = spans.pop_front() else { return Ok(Vec::new()) };
         let rows_max = if self.is_covering { wanted.unwrap_or(0) } else { batch_size };
-        let request = runtime.context.txn().scan(span.clone(), self.scan.reverse, rows_max as u64, self.scan.wait);
+        let txn = self.index_txn(runtime);
+        let request = txn.scan(span.clone(), self.scan.reverse, rows_max as u64, self.scan.wait);
         let chunk = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
         self.full_requests += u32::from(chunk.rows.len() >= rows_max);
         if let Some(resume) = chunk.resume {

@@ -143,10 +143,7 @@ impl<'p> ProjectSet<'p> {
                     runtime.memory().track(&value)?;
                     Box::new(std::iter::once(Ok(value)))
                 }
-                Body::Effect(effect) => {
-                    let context = runtime.context;
-                    Box::new(std::iter::once(context.effects.call(effect, values.clone(), context).await))
-                }
+                Body::Effect(effect) => Box::new(std::iter::once(runtime.call_effect(effect, values.clone()).await)),
                 _ => return Err(SqlError::internal(format!("{} does not return a set", call.function.name))),
             };
             // A set that knows its length has computed its rows in advance, and they can be much larger than its

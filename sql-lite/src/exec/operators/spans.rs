@@ -22,7 +22,7 @@ pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Ru
     let mut spans = Vec::new();
     for range in &scan.ranges {
         let Some(values) = RangeValues::evaluate(range, runtime).await? else { continue };
-        if scan.lock.is_some() && values.prefix.len() < range.prefix.len() {
+        if scan.lock_at(runtime.context.txn().isolation()).is_some() && values.prefix.len() < range.prefix.len() {
             return Err(error!(
                 PROGRAM_LIMIT_EXCEEDED,
                 "cannot lock more than {COMBINATIONS_MAX} combinations of keys"

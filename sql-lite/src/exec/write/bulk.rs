@@ -58,7 +58,7 @@ impl BulkLoader {
         self.batch_bytes += element_bytes(&row);
         let change = Change { target: self.target.clone(), old: None, new: Some(row) };
         self.batch.add_to_indexes(change, self.indexes.iter().copied(), &self.context.env)?;
-        if self.batch.insertions().len() >= BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {
+        if self.batch.entry_count() >= BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {
             self.flush().await?;
             self.context.env.work.yield_after_batch().await;
         }
@@ -70,16 +70,16 @@ impl BulkLoader {
     /// it sees all entries and cannot commit below them.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.flush().await?;
-        match self.last_commit {
-            Some(at) => self.context.txn().forward_to(at).await,
-            None => Ok(()),
-        }
+        let (Some(at), txn) = (self.last_commit, self.context.txn()) else { return Ok(()) };
+        // The source has been read completely. Under READ COMMITTED, it may have changed since.
+        txn.renew_snapshot().await?;
+        txn.forward_to(at).await
     }
 
     async fn flush(&mut self) -> Result<()> {
         let mut batch = std::mem::replace(&mut self.batch, Batch::new(&self.context));
         self.batch_bytes = 0;
-        if !self.commits_each_batch || batch.insertions().is_empty() {
+        if !self.commits_each_batch || batch.entry_count() == 0 {
             return batch.write(&self.context).await;
         }
         let mut attempts = 1;
@@ -105,7 +105,7 @@ impl BulkLoader {
         let table = &self.target.table;
         let fence = load_fence(table.header.id, table.indexes[self.indexes[0]].storage);
         txn.guard(KeySpan::point(fence), outer.began()).await?;
-        batch.send(batch.insertions().to_vec(), &txn, &self.context.env).await?;
+        batch.send(&txn, &self.context.env).await?;
         txn.commit().await.map_err(SqlError::of_auxiliary_transaction)
     }
 }
@@ -129,6 +129,10 @@ impl RowInserter {
     /// With `bulk`, batches commit separately, and all indexes must meet the requirements of [`BulkLoader`].
     pub(crate) async fn new(table: Arc<Table>, columns: Vec<usize>, bulk: bool, context: ExecContext) -> Result<Self> {
         context.catalog.use_relation(table.header.id, true).await?;
+        // Once `COPY` has taken input, it cannot be repeated with the new descriptor of a parent.
+        for key in &table.foreign_keys {
+            context.catalog.use_relation(key.referenced_table, false).await?;
+        }
         let target = Arc::new(bind_table(&table, &context.env)?);
         let snapshot = context.catalog.snapshot();
         let is_omitted = |at: &usize| !columns.contains(at) && target.generated.iter().all(|(other, _)| other != at);

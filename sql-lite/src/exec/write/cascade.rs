@@ -10,7 +10,7 @@ use flotilla_types::{Purpose, Strength};
 
 use super::batch::{Batch, Change};
 use super::foreign_key::{Checks, first_with_child, without_parent};
-use super::reference::{Reference, Values};
+use super::reference::{Reference, SEARCHES_MAX, Values, children_keep_changing};
 use super::row::{complete_row, may_read};
 use super::{YIELD_ROWS, element_bytes};
 use crate::bind::bind_table;
@@ -103,7 +103,7 @@ impl Cascade<'_> {
             // The default may be the removed value. The child's reference is then unchanged, and would not be checked.
             ReferentialAction::SetDefault => {
                 self.change_children(reference, action, &removed).await?;
-                without_parent(reference, removed.keys().collect(), None, context).await?
+                without_parent(reference, removed.keys().collect(), false, context).await?
             }
         };
         let referenced = first_with_child(reference, &must_have_no_child, context).await?;
@@ -117,26 +117,16 @@ impl Cascade<'_> {
         removed: &Removed<'_>,
     ) -> Result<()> {
         let context = self.context;
-        let (wanted, mut memory) = (removed.keys().collect(), context.memory.reserve());
-        let children = reference.find_children(&wanted, usize::MAX, &mut memory, context).await?;
-        if children.is_empty() {
-            return Ok(());
-        }
-        let target = self.bind(&reference.child).await?;
-        let as_owner = ExecContext { env: context.env.as_owner_of(&reference.child.header), ..context.clone() };
-        // The user needs no privilege on the children, so an expression that fails must not quote them.
-        let is_readable = may_read(&reference.child, &context.env);
-        let hide = |error: SqlError| if is_readable { error } else { error.without_values() };
-        let mut batch = Batch::new(context);
-        for chunk in children.chunks(YIELD_ROWS) {
-            let keys = chunk.iter().map(|(key, _)| key.clone()).collect();
-            for old in reference.read_children(keys, Some(Strength::Exclusive), context).await? {
-                let values = reference.child_values(&old, &context.env)?;
-                let Some(parent) = values.and_then(|values| removed.get(&values)) else { continue };
-                let new = child_after(action, reference, &target, &old, *parent, &as_owner).await.map_err(hide)?;
-                batch.add(Change { target: target.clone(), old: Some(old), new }, &as_owner.env).map_err(hide)?;
+        let mut searches = 1;
+        let mut batch = loop {
+            match self.plan_action(reference, action, removed).await? {
+                Some(batch) => break batch,
+                None if searches < SEARCHES_MAX => searches += 1,
+                None => return Err(children_keep_changing()),
             }
-            context.env.work.yield_after_batch().await;
+        };
+        if batch.changes().is_empty() {
+            return Ok(());
         }
         if matches!(action, ReferentialAction::SetNull) && removed.values().all(Option::is_none) {
             // Clearing the references to deleted rows adds no data, and must not block the deletion on a full disk.
@@ -149,6 +139,44 @@ impl Cascade<'_> {
         }
         self.queue.push_back(batch);
         Ok(())
+    }
+
+    /// Locks the children of `removed`, and returns the changes that an action makes to them.
+    ///
+    /// Returns `None` if a child was gone when it was locked, which only READ COMMITTED allows. It may have got another
+    /// primary key, so the search must be repeated. No child can be added, so otherwise none is missing.
+    async fn plan_action(
+        &mut self,
+        reference: &Reference,
+        action: ReferentialAction,
+        removed: &Removed<'_>,
+    ) -> Result<Option<Batch>> {
+        let context = self.context;
+        let (wanted, mut memory) = (removed.keys().collect(), context.memory.reserve());
+        let children = reference.find_children(&wanted, usize::MAX, &mut memory, context).await?;
+        let mut batch = Batch::new(context);
+        if children.is_empty() {
+            return Ok(Some(batch));
+        }
+        let target = self.bind(&reference.child).await?;
+        let as_owner = ExecContext { env: context.env.as_owner_of(&reference.child.header), ..context.clone() };
+        // The user needs no privilege on the children, so an expression that fails must not quote them.
+        let is_readable = may_read(&reference.child, &context.env);
+        let hide = |error: SqlError| if is_readable { error } else { error.without_values() };
+        let deletes = matches!(action, ReferentialAction::Cascade) && removed.values().all(Option::is_none);
+        let changes_key = reference.child.key_positions().any(|key| reference.columns.iter().any(|it| it.child == key));
+        let strength = if deletes || changes_key { Strength::Removal } else { Strength::NoKeyExclusive };
+        for chunk in children.chunks(YIELD_ROWS) {
+            let keys = chunk.iter().map(|(key, _)| key.clone()).collect();
+            for old in reference.read_children(keys, Some(strength), context).await? {
+                let values = reference.child_values(&old, &context.env)?;
+                let Some(parent) = values.and_then(|values| removed.get(&values)) else { continue };
+                let new = child_after(action, reference, &target, &old, *parent, &as_owner).await.map_err(hide)?;
+                batch.add(Change { target: target.clone(), old: Some(old), new }, &as_owner.env).map_err(hide)?;
+            }
+            context.env.work.yield_after_batch().await;
+        }
+        Ok((batch.changes().len() == children.len()).then_some(batch))
     }
 
     /// Prepares a table for being written.

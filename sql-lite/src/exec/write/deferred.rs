@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_types::Isolation;
 use parking_lot::Mutex;
 use rpds::{ListSync, RedBlackTreeMapSync};
 
@@ -127,9 +126,7 @@ impl DeferredChecks {
         for (id, checks) in due {
             let Some((table, key)) = id.resolve(&snapshot) else { continue };
             // Nothing can repeat a commit, so the checks must not conflict with what earlier statements have read.
-            if context.txn().isolation() == Isolation::ReadCommitted {
-                context.txn().begin_statement().await?;
-            }
+            context.txn().renew_snapshot().await?;
             checks.run(&Reference::new(table, key, &snapshot)?, context).await?;
         }
         self.rollback_to(&after);

@@ -8,9 +8,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flotilla_types::{Key, Strength};
+use flotilla_types::{Isolation, Key, Strength};
 
-use super::reference::{Reference, Values};
+use super::reference::{Reference, SEARCHES_MAX, Values, children_keep_changing};
 use super::row::index_codec;
 use super::{YIELD_ROWS, element_bytes};
 use crate::context::{Environment, Reservation};
@@ -62,12 +62,12 @@ impl KeyChecks {
 
     pub(super) async fn run(&self, reference: &Reference, context: &ExecContext) -> Result<()> {
         // The transaction has deleted the entries of removed values, so it needs no further lock on them.
-        let removed = without_parent(reference, self.removed.iter().collect(), None, context).await?;
+        let removed = without_parent(reference, self.removed.iter().collect(), false, context).await?;
         if let Some(values) = first_with_child(reference, &removed, context).await? {
             return Err(reference.still_referenced(&values, &context.env));
         }
         let referenced = self.referenced.keys().collect();
-        let missing = without_parent(reference, referenced, Some(Strength::Shared), context).await?;
+        let missing = without_parent(reference, referenced, true, context).await?;
         let Some(&first) = missing.first() else { return Ok(()) };
         // Usually the child that caused the check is still there, which saves a search that may read the whole table.
         let child = self.referenced.get(first).cloned();
@@ -81,30 +81,44 @@ impl KeyChecks {
     }
 }
 
-/// Returns those of `values` that no parent has.
+/// Returns those of `values` that no parent has. With `locks`, keeps the others from being removed.
 pub(super) async fn without_parent<'a>(
     reference: &Reference,
     values: Vec<&'a Values>,
-    lock: Option<Strength>,
+    locks: bool,
     context: &ExecContext,
 ) -> Result<BTreeSet<&'a Values>> {
     let mut missing = BTreeSet::new();
     for chunk in values.chunks(YIELD_ROWS) {
-        let exists = reference.find_parents(chunk, lock, context).await?;
+        let exists = reference.find_parents(chunk, locks, context).await?;
         missing.extend(chunk.iter().zip(exists).filter_map(|(values, exists)| (!exists).then_some(*values)));
         context.env.work.yield_after_batch().await;
     }
     Ok(missing)
 }
 
-/// Returns one of `values` that a child refers to, if there is any.
+/// Returns one of `values` that a child refers to, if there is any. Under READ COMMITTED, waits for a transaction that
+/// is deleting the child, as PostgreSQL does.
 pub(super) async fn first_with_child(
     reference: &Reference,
     values: &BTreeSet<&Values>,
     context: &ExecContext,
 ) -> Result<Option<Values>> {
-    let mut found = reference.find_children(values, 1, &mut context.memory.reserve(), context).await?;
-    Ok(found.pop().map(|(_, values)| values))
+    let mut memory = context.memory.reserve();
+    for _ in 0..SEARCHES_MAX {
+        let Some((key, found)) = reference.find_children(values, 1, &mut memory, context).await?.pop() else {
+            return Ok(None);
+        };
+        if context.txn().isolation() != Isolation::ReadCommitted {
+            return Ok(Some(found));
+        }
+        if let Some(row) = reference.read_children(vec![key], Some(Strength::KeyShared), context).await?.pop()
+            && reference.child_values(&row, &context.env)?.as_ref() == Some(&found)
+        {
+            return Ok(Some(found));
+        }
+    }
+    Err(children_keep_changing())
 }
 
 /// The checks that the changes of one statement need.
@@ -148,7 +162,8 @@ fn required_parent(reference: &Reference, row: &[Datum], env: &Environment) -> R
     Ok(values)
 }
 
-/// Checks that complete rows of `table` satisfy a foreign key now, even if it is deferred.
+/// Checks that complete rows of `table` satisfy a foreign key in the statement's snapshot, even if it is deferred. The
+/// caller makes sure that no writer can violate the key afterwards.
 pub(crate) async fn check_references(
     table: &Arc<Table>,
     key: &ForeignKey,
@@ -158,6 +173,6 @@ pub(crate) async fn check_references(
     let reference = Reference::new(table, key, &context.catalog.snapshot())?;
     let required = rows.iter().filter_map(|row| required_parent(&reference, row, &context.env).transpose());
     let required = required.collect::<Result<BTreeSet<_>>>()?;
-    let missing = without_parent(&reference, required.iter().collect(), Some(Strength::Shared), context).await?;
+    let missing = without_parent(&reference, required.iter().collect(), false, context).await?;
     missing.first().map_or(Ok(()), |values| Err(reference.missing_parent(values, &context.env)))
 }

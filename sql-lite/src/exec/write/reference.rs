@@ -3,19 +3,20 @@
 //!
 //! # Concurrency
 //!
-//! A transaction that writes a child takes a shared lock on the parent's entry in the referenced unique index. A
-//! transaction that deletes the parent, or changes its referenced columns, removes that entry. If the removal comes
-//! first, the child's check fails. Otherwise the removal waits for the child's transaction, and commits at a later
-//! timestamp. Its search for children must then not miss the new child, although that is newer than its snapshot:
+//! A transaction that writes a child locks the parent row `FOR KEY SHARE`, and likewise its entry in the referenced
+//! index if that is not the primary one. A transaction that deletes the parent, or changes its referenced columns,
+//! removes that entry. If the removal comes first, the child's check fails. Otherwise the removal waits for the child's
+//! transaction, and commits at a later timestamp. Its search for children must then not miss the new child, although
+//! that is newer than its snapshot:
 //!
 //! - SERIALIZABLE refreshes all reads before it commits. The refresh finds the new child and forces a retry.
 //! - SNAPSHOT does not refresh its reads, so the search *guards* its spans: the commit fails with a retryable error if
 //!   another transaction has written to one of them since the snapshot (see `Transaction::guard`).
 //! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
 //!
-//! The child's transaction may lose its lock in a split or a leader change, if it is SERIALIZABLE. The KV layer then
-//! lets it commit only below the timestamp of the removal's lock, where the search sees the child. The full argument is
-//! in docs/design/sql.md, "Constraints".
+//! The child's transaction may lose its lock when a leader fails. The KV layer then lets it commit only below the
+//! timestamp of the removal's lock, where the search sees the child. The full argument is in docs/design/sql.md,
+//! "Constraints".
 
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
@@ -25,8 +26,8 @@ use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
 use super::{YIELD_ROWS, element_bytes};
-use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, Reservation};
+use crate::codec::{IndexCodec, existence, storage_span};
+use crate::context::{Environment, KeyLock, Reservation};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
@@ -35,6 +36,15 @@ use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
 /// Maximum number of spans that one search guards. Each can cost a request at commit. If there are more, neighbouring
 /// spans are merged with the gaps between them, so unrelated writes can then cause a retry.
 const GUARDS_MAX: usize = 64;
+
+/// Maximum number of searches for the same children. Under READ COMMITTED, a search is repeated if a child has changed
+/// before it was locked.
+pub(super) const SEARCHES_MAX: usize = 100;
+
+/// Returns the error for a statement that has used up [`SEARCHES_MAX`].
+pub(super) fn children_keep_changing() -> SqlError {
+    error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent updates of referencing rows")
+}
 
 /// The values of a foreign key's columns, none of them NULL, in the types of the parent.
 pub(super) type Values = Vec<Datum>;
@@ -85,17 +95,35 @@ impl Reference {
         values.collect::<Result<_>>().map(Some).map_err(hide)
     }
 
-    /// Returns for each element of `values` whether a parent row with those values exists. With `lock`, also locks the
-    /// parents' entries in the referenced index.
+    /// Returns for each element of `values` whether a parent row with those values exists. With `locks`, also keeps
+    /// other transactions from removing those values.
     pub(super) async fn find_parents(
         &self,
         values: &[&Values],
-        lock: Option<Strength>,
+        locks: bool,
         context: &ExecContext,
     ) -> Result<Vec<bool>> {
         context.catalog.use_relation(self.parent.header.id, false).await?;
         let keys = self.entry_keys(values)?;
-        Ok(context.txn().get_many(keys, lock, Wait::Block).await?.iter().map(Option::is_some).collect())
+        let txn = context.txn().projected(Some(existence()));
+        if !locks {
+            return Ok(txn.get_many(keys, None, Wait::Block).await?.iter().map(Option::is_some).collect());
+        }
+        // The lock on the entry protects the constraint. The row is locked so that `FOR UPDATE` keeps out new children,
+        // as in PostgreSQL. It comes first, because that is the order in which the parent's writers lock the two.
+        let secondary = self.parent.indexes[1..].iter().find(|index| index.id == self.key.referenced_index);
+        let entries =
+            if secondary.is_some() { txn.get_many(keys.clone(), None, Wait::Block).await? } else { Vec::new() };
+        let (mut locked, mut positions) = (Vec::new(), Vec::new());
+        for (at, key) in keys.into_iter().enumerate() {
+            if let (Some(index), Some(Some(entry))) = (secondary, entries.get(at)) {
+                locked.push(IndexCodec::new(&self.parent, index).primary_key(&key, entry)?);
+            }
+            positions.push(locked.len());
+            locked.push(key);
+        }
+        let rows = txn.lock_in_order(locked, KeyLock::Present(Strength::KeyShared), Wait::Block).await?;
+        Ok(positions.into_iter().map(|at| rows[at].is_some()).collect())
     }
 
     /// Returns for each element of `values` the key of its parent's entry in the referenced index.
@@ -118,7 +146,13 @@ impl Reference {
         lock: Option<Strength>,
         context: &ExecContext,
     ) -> Result<Vec<Vec<Datum>>> {
-        let values = context.txn().get_many(keys.clone(), lock, Wait::Block).await?;
+        let values: Vec<_> = match lock {
+            Some(strength) => {
+                let rows = context.txn().lock_in_order(keys.clone(), KeyLock::Present(strength), Wait::Block).await?;
+                rows.into_iter().map(|row| row.map(|row| row.value)).collect()
+            }
+            None => context.txn().get_many(keys.clone(), None, Wait::Block).await?,
+        };
         let decode = row_decoder(&self.child)?;
         keys.iter().zip(values).filter_map(|(key, value)| Some(decode(key, &value?))).collect()
     }
@@ -143,12 +177,13 @@ impl Reference {
         protect_search(&spans, context).await?;
         let codec = index_codec(&self.child, position);
         let decoder = codec.decoder(&self.columns.iter().map(|pair| pair.child).collect::<Vec<_>>())?;
+        let txn = context.txn().projected(Some(decoder.projection()?));
         let mut row = vec![Datum::Null; self.child.columns.len()];
         for span in spans {
             let mut start = Some(span.start);
             while let Some(from) = start {
                 let rest = KeySpan { start: from, end: span.end.clone() };
-                let chunk = context.txn().scan(rest, false, YIELD_ROWS as u64, Wait::Block).await?;
+                let chunk = txn.scan(rest, false, YIELD_ROWS as u64, Wait::Block).await?;
                 for entry in &chunk.rows {
                     decoder.decode(&entry.key, &entry.value, |at, value| row[self.columns[at].child] = value)?;
                     let values = self.child_values(&row, &context.env)?.filter(|values| wanted.contains(values));
@@ -299,8 +334,7 @@ async fn protect_search(spans: &[KeySpan], context: &ExecContext) -> Result<()> 
     let txn = context.txn();
     match txn.isolation() {
         Isolation::Serializable => {}
-        // For the KV transaction, beginning a statement means taking a new snapshot.
-        Isolation::ReadCommitted => txn.begin_statement().await?,
+        Isolation::ReadCommitted => txn.renew_snapshot().await?,
         Isolation::Snapshot => {
             let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
             for group in spans.chunks(spans.len().div_ceil(GUARDS_MAX).max(1)) {

@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use flotilla_types::Key;
+use flotilla_types::{Key, Strength};
 
 use super::batch::{Batch, Change};
-use super::conflict::{Conflicts, Holder, arbiter_keys};
+use super::conflict::{ArbiterKey, Clause, Conflicts, Holder, arbiter_keys};
 use super::foreign_key::Checks;
 use super::row::{complete_row, has_row_id, index_codec, row_decoder};
 use super::{ELEMENT_BYTES, cascade};
@@ -47,26 +47,24 @@ impl StatementWrites {
         Ok(row)
     }
 
-    /// Returns the locked row that `row` conflicts with in one of the `arbiters`, which are positions of indexes.
+    /// Returns the row that `row` conflicts with in one of the `arbiters`, which are positions of indexes.
     ///
-    /// If this statement has inserted or updated that row, `for_update` makes this fail with SQLSTATE 21000. Without
-    /// it, the result is `row` itself.
+    /// With `lock`, locks that row, and fails with SQLSTATE 21000 if this statement has inserted or updated it. Without
+    /// it, the result has no values.
     pub(crate) async fn find_conflict(
         &mut self,
         target: &Arc<BoundTable>,
         arbiters: &[usize],
         row: &[Datum],
-        for_update: bool,
+        lock: Option<Strength>,
     ) -> Result<Option<Vec<Datum>>> {
-        for key in self.proposed_keys(target, arbiters, row)? {
-            match self.conflicts.holder(target, key, &self.batch, &self.context).await? {
-                None => {}
-                Some(Holder::Stored(key, value)) => return row_decoder(&target.table)?(&key, &value).map(Some),
-                Some(Holder::Pending) if for_update => return Err(affected_twice()),
-                Some(Holder::Pending) => return Ok(Some(row.to_vec())),
-            }
+        let keys = self.proposed_keys(target, arbiters, row)?;
+        match self.conflicts.holder(Clause { target, lock, context: &self.context }, keys, &self.batch).await? {
+            None => Ok(None),
+            Some(_) if lock.is_none() => Ok(Some(Vec::new())),
+            Some(Holder::Stored(key, value)) => row_decoder(&target.table)?(&key, &value).map(Some),
+            Some(Holder::Pending) => Err(affected_twice()),
         }
-        Ok(None)
     }
 
     /// Reads in one batch what `find_conflict` needs for `rows`.
@@ -75,22 +73,22 @@ impl StatementWrites {
         target: &Arc<BoundTable>,
         arbiters: &[usize],
         rows: &[Vec<Datum>],
+        lock: Option<Strength>,
     ) -> Result<()> {
         let (mut keys, mut memory) = (Vec::new(), self.context.memory.reserve());
         for row in rows {
             self.context.env.work.yield_if_due().await;
             // `find_conflict` reports an invalid row when its turn comes.
-            for (position, key) in self.proposed_keys(target, arbiters, row).unwrap_or_default() {
-                memory.grow(key.as_bytes().len())?;
-                keys.push((position, key));
-            }
+            let own = self.proposed_keys(target, arbiters, row).unwrap_or_default();
+            memory.grow(own.iter().map(|(_, key)| key.as_bytes().len()).sum())?;
+            keys.push(own);
         }
-        self.conflicts.prefetch(target, &keys, &self.context).await
+        self.conflicts.prefetch(Clause { target, lock, context: &self.context }, &keys, &self.batch).await
     }
 
     /// Returns the arbiter keys of a row that is proposed for insertion. As in PostgreSQL, the row must be valid even
     /// if it conflicts.
-    fn proposed_keys(&self, target: &BoundTable, arbiters: &[usize], row: &[Datum]) -> Result<Vec<(usize, Key)>> {
+    fn proposed_keys(&self, target: &BoundTable, arbiters: &[usize], row: &[Datum]) -> Result<Vec<ArbiterKey>> {
         let mut row = row.to_vec();
         if has_row_id(&target.table) {
             row[0] = Datum::Null;

@@ -42,7 +42,7 @@ pub(super) fn findings(snapshot: &Snapshot, pass: Pass, tally: &Tally) -> Result
                     "unique {subject} is now invalid, because it has a duplicate key in {rows}. Correct or delete \
                      them, and then drop and create the index or its constraint. To list the keys: {query}"
                 )));
-            } else if is_last && index.state == IndexState::WriteOnly {
+            } else if is_last && index.state != IndexState::Public {
                 findings.push(Finding::Made(format!("{subject} was unfinished, and has been completed")));
             }
         }

@@ -22,7 +22,7 @@ use flotilla_kv::TxnOptions;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobKind, Jobs};
 use flotilla_system::repair::{self, Finding, Loss, Repair, Step};
-use flotilla_types::{Key, KeySpan, keys};
+use flotilla_types::{Key, KeySpan, WorkClass, keys};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +131,8 @@ impl SqlRepair<'_> {
     }
 
     async fn begin(&self) -> Result<TxnCatalog> {
-        let catalog = self.catalog.attach(Transaction::begin(self.catalog.router(), TxnOptions::default())?, None);
+        let router = self.catalog.router().in_class(WorkClass::Background);
+        let catalog = self.catalog.attach(Transaction::begin(&router, TxnOptions::default())?, None);
         catalog.begin_statement().await.map(|()| catalog)
     }
 

@@ -172,7 +172,7 @@ impl SqlRepair<'_> {
             };
             let index = &table.indexes[found];
             // An unfinished index without a job has lost that job, and is completed here.
-            if index.state == IndexState::WriteOnly
+            if index.state != IndexState::Public
                 && storage_of_jobs(&self.jobs.unfinished(self.deadline()).await?).contains(&index.storage)
             {
                 return Ok(Scanned::Nothing);

@@ -201,7 +201,8 @@ fn run_on_this_thread(seed: u64, options: Options) -> Report {
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let setup = Setup::draw(seed, options.sql.contains(seed));
+        let mut setup = Setup::draw(seed, options.sql.contains(seed));
+        setup.hands_over_locks &= !options.ignore_lost_locks;
         let mut world = World::new(seed, &setup);
         world.trace.verbose = options.trace;
         world.ignore_lost_locks = options.ignore_lost_locks;

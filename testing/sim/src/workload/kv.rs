@@ -175,9 +175,11 @@ fn written(write: &Write, swapped: Option<bool>) -> Observation {
                 BatchOp::Delete { key } => (key.clone(), Seen::Wrote(None)),
             })
             .collect(),
-        Write::Increment(_) | Write::DeleteRange { .. } | Write::ConditionalTxn(_) | Write::PutMeta { .. } => {
-            Vec::new()
-        }
+        Write::Increment(_)
+        | Write::Sequence { .. }
+        | Write::DeleteRange { .. }
+        | Write::ConditionalTxn(_)
+        | Write::PutMeta { .. } => Vec::new(),
     })
 }
 

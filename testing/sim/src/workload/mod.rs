@@ -1,5 +1,6 @@
 //! Random client workloads. Each records what its clients observed, so that the run can check it afterwards.
 
+mod columns;
 pub(crate) mod coordination;
 pub(crate) mod grow_only;
 pub(crate) mod kv;

@@ -1,10 +1,11 @@
 //! The interactive transaction workload and the checks for all transactions.
 //!
-//! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots` and `grow_only`, with
-//! random isolation levels, priorities, locks, savepoints, batches and buffering. [`check`] verifies that:
+//! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots`, `grow_only` and
+//! `columns`, with random isolation levels, priorities, locks, savepoints, batches and buffering. [`check`] verifies:
 //!
 //! - each committed serializable transaction reads the same values when all transactions are replayed serially in
 //!   commit timestamp order;
+//! - at the weaker levels, the same holds for the values that were read under a lock;
 //! - the writes of committed transactions are visible and those of aborted transactions are not;
 //! - the total of all accounts is constant;
 //! - the history shows none of the phenomena in Adya's thesis that its isolation levels forbid.
@@ -15,14 +16,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_check::transactions::{Ended, Level, Transaction, TxnOp, violation_of_levels};
-use flotilla_kv::{AsOf, GetManyRequest, KeyWrite, KvError, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
+use flotilla_kv::{
+    AsOf, GetManyRequest, KeyWrite, KvError, RetryReason, Router, ScanRequest, Txn, TxnHandle, TxnOptions,
+};
 use flotilla_types::{
-    ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
+    ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Row, Strength, Timestamp, Wait, keys,
+    nanoseconds,
 };
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use crate::workload::columns::column;
 use crate::workload::grow_only::{self, Added, number};
 use crate::workload::one_shots;
 
@@ -72,8 +77,12 @@ pub(crate) struct Record {
     pub(crate) isolation: Isolation,
     /// Point reads, excluding reads of the transaction's own writes.
     pub(crate) reads: Vec<(Key, Option<Bytes>)>,
+    /// The reads under locks that were held until the end, with the strengths of those locks.
+    pub(crate) locked_reads: Vec<(Key, Option<Bytes>, Strength)>,
     /// Scanned spans and the rows found in them.
     pub(crate) scans: Vec<(KeySpan, BTreeMap<Key, Bytes>)>,
+    /// Reads of one column: the key, the whole row and the column's position.
+    pub(crate) columns: Vec<(Key, Option<Bytes>, u8)>,
     /// The last value written to each key. `None` is a deletion.
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
     /// The total increment of each counter.
@@ -127,6 +136,25 @@ impl Session {
         }
     }
 
+    fn record_lock(&mut self, key: &Key, value: Option<&Bytes>, lock: Option<Strength>) {
+        let is_own = self.record.writes.contains_key(key) || self.record.added.contains_key(key);
+        if let Some(strength) = lock.filter(|_| !is_own) {
+            self.record.locked_reads.push((key.clone(), value.cloned(), strength));
+        }
+    }
+
+    /// Locks a key, whether it exists or not. Sometimes tries first as SQL does, which locks only an existing key.
+    async fn lock_key(&mut self, key: &Key, strength: Strength, wait: Wait) -> Result<Option<Row>, KvError> {
+        let deadline = self.deadline();
+        if self.random.random_bool(0.3) {
+            let request = GetManyRequest { keys: vec![key.clone()], lock: Some(strength), bytes_max: 1 << 20 };
+            if let Some(row) = self.txn.lock_rows(request, wait, deadline).await?.pop().flatten() {
+                return Ok(Some(row));
+            }
+        }
+        self.txn.get_and_lock(key.clone(), strength, wait, deadline).await
+    }
+
     pub(crate) async fn read(
         &mut self,
         key: &Key,
@@ -136,12 +164,13 @@ impl Session {
         let deadline = self.deadline();
         let row = match lock {
             None => self.txn.get(key.clone(), wait, deadline).await?,
-            Some(strength) => self.txn.get_and_lock(key.clone(), strength, wait, deadline).await?,
+            Some(strength) => self.lock_key(key, strength, wait).await?,
         };
         let value = row.map(|row| row.value);
         // `Wait::Skip` returns a locked key as absent, so an absent result is not recorded as a read.
         if wait != Wait::Skip || value.is_some() {
             self.record_read(key, value.as_ref());
+            self.record_lock(key, value.as_ref(), lock);
         }
         Ok(value)
     }
@@ -171,6 +200,7 @@ impl Session {
         let (request, deadline) = (GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, self.deadline());
         for (key, row) in keys.iter().zip(self.txn.get_many(request, Wait::Block, deadline).await?) {
             self.record_read(key, row.as_ref().map(|row| &row.value));
+            self.record_lock(key, row.as_ref().map(|row| &row.value), lock);
             values.push(row.map(|row| row.value));
         }
         Ok(values)
@@ -214,17 +244,23 @@ impl Session {
 
     /// Chooses the lock, if any, for the read of a read-modify-write. READ COMMITTED always locks, because it would
     /// otherwise lose updates.
-    fn lock(&mut self) -> Option<Strength> {
+    pub(crate) fn lock(&mut self) -> Option<Strength> {
         let locks = self.random.random_bool(0.4) || self.record.isolation == Isolation::ReadCommitted;
-        let strength = if self.random.random_bool(0.3) { Strength::Shared } else { Strength::Exclusive };
+        let strength = Strength::ALL[self.random.random_range(1..Strength::ALL.len())];
         locks.then_some(strength)
+    }
+
+    /// Chooses the lock, if any, for a read that no write depends on.
+    fn lock_without_write(&mut self) -> Option<Strength> {
+        let strength = if self.random.random_bool(0.6) { Strength::KeyShared } else { Strength::Shared };
+        (self.random.random_bool(0.3) && !self.historical).then_some(strength)
     }
 
     /// Reads a random list and may append to it.
     async fn list(&mut self) -> Result<(), KvError> {
         let n = self.random.random_range(0..LISTS);
         let appends = self.random.random_bool(0.6) && !self.historical;
-        let lock = if appends { self.lock() } else { None };
+        let lock = if appends { self.lock() } else { self.lock_without_write() };
         let wait = match self.random.random_range(0..10) {
             0 => Wait::Error,
             1 if lock.is_some() => Wait::Skip,
@@ -300,7 +336,7 @@ impl Session {
         for _ in 0..self.random.random_range(1..4) {
             let register = one_shots::register(self.random.random_range(0..one_shots::REGISTERS));
             if self.random.random_bool(0.4) {
-                let lock = self.lock();
+                let lock = self.lock_without_write().or_else(|| self.lock());
                 self.read(&register, lock, Wait::Block).await?;
             } else if self.random.random_bool(0.4) {
                 self.write_registers().await?;
@@ -324,17 +360,28 @@ impl Session {
         }
     }
 
-    /// Performs two list operations and rolls them back to a savepoint.
+    /// Performs two list operations and rolls them back to a savepoint, with or without their locks.
     async fn roll_back_to_savepoint(&mut self) -> Result<(), KvError> {
         let savepoint = self.txn.savepoint()?;
         let (writes, ops) = (self.record.writes.clone(), self.record.ops.clone());
+        let locks = self.record.locked_reads.len();
         let done = self.list().await;
         let done = if done.is_ok() { self.list().await } else { done };
-        self.txn.rollback_to(savepoint)?;
+        if self.random.random_bool(0.6) {
+            let deadline = self.deadline();
+            self.txn.rollback_and_unlock(savepoint, deadline).await?;
+            self.record.locked_reads.truncate(locks);
+        } else {
+            self.txn.rollback_to(savepoint)?;
+        }
         // The rollback undoes only the writes. Reads of other transactions' values must still be serializable.
         self.record.writes = writes;
         self.record.ops = ops;
-        done
+        match done {
+            // The rollback has undone whatever the step did.
+            Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, .. }) => Ok(()),
+            done => done,
+        }
     }
 
     /// Runs a read-only transaction body over the lists and accounts.
@@ -350,7 +397,8 @@ impl Session {
             return self.read_only_steps().await;
         }
         match self.random.random_range(0..100) {
-            0..40 => {
+            0..10 => self.use_columns().await,
+            10..40 => {
                 for _ in 0..self.random.random_range(1..5) {
                     self.list().await?;
                     if self.random.random_bool(0.1) {
@@ -464,7 +512,9 @@ pub(crate) fn new_record(client: u64, began: Duration, isolation: Isolation) -> 
         handle: None,
         isolation,
         reads: Vec::new(),
+        locked_reads: Vec::new(),
         scans: Vec::new(),
+        columns: Vec::new(),
         writes: BTreeMap::new(),
         added: BTreeMap::new(),
         ops: Vec::new(),
@@ -540,7 +590,7 @@ pub(crate) fn check(log: &[Record], strict: bool, skewed: bool) -> (Vec<String>,
 }
 
 /// Replays the committed transactions serially and compares each serializable transaction's reads with the replayed
-/// state. Keys in `ambiguous_keys` are skipped.
+/// state, and the locking reads of the others. Keys in `ambiguous_keys` are skipped.
 fn replay_serially(in_order: &[(Timestamp, &Record)], ambiguous_keys: &BTreeSet<Key>) -> Vec<String> {
     let mut values: BTreeMap<&Key, Option<Bytes>> = BTreeMap::new();
     let written: BTreeSet<&Key> = in_order.iter().flat_map(|(_, record)| record.writes.keys()).collect();
@@ -558,18 +608,36 @@ fn replay_serially(in_order: &[(Timestamp, &Record)], ambiguous_keys: &BTreeSet<
                 written.range::<&Key, _>(&span.start..&span.end).map(|key| (*key, rows.get(*key)))
             });
             let read = record.reads.iter().map(|(key, seen)| (key, seen.as_ref()));
-            for (key, seen) in read.chain(scanned).filter(|(key, _)| !ambiguous_keys.contains(key)) {
+            let whole = read.chain(scanned).map(|(key, seen)| (key, seen, None));
+            let columns = record.columns.iter().map(|(key, seen, part)| (key, seen.as_ref(), Some(*part)));
+            for (key, seen, part) in whole.chain(columns).filter(|(key, ..)| !ambiguous_keys.contains(key)) {
+                let was_seen = |value: Option<&Bytes>| match (value, seen, part) {
+                    (Some(value), Some(seen), Some(part)) => column(value, part) == column(seen, part),
+                    _ => value == seen,
+                };
                 let expected = values.get(key).and_then(Option::as_ref);
                 // Transactions with the same commit timestamp have no known order, so accept any of their writes.
                 let concurrent =
                     in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != position);
                 let mut concurrent = concurrent.map(|(_, (_, other))| other);
                 let by_another = |other: &&Record| {
-                    other.added.contains_key(key) || other.writes.get(key).is_some_and(|value| value.as_ref() == seen)
+                    other.added.contains_key(key) || other.writes.get(key).is_some_and(|value| was_seen(value.as_ref()))
                 };
-                if expected != seen && !concurrent.any(by_another) {
+                if !was_seen(expected) && !concurrent.any(by_another) {
                     differs(key, seen, expected);
                 }
+            }
+        }
+        for (key, seen, strength) in record.locked_reads.iter().filter(|(key, ..)| !ambiguous_keys.contains(key)) {
+            let (seen, expected) = (seen.as_ref(), values.get(key).and_then(Option::as_ref));
+            let is_valid =
+                if *strength == Strength::KeyShared { seen.is_none() || expected.is_some() } else { seen == expected };
+            // A lock may be granted at the timestamp of the version that it reads.
+            let is_tied = |(when, other): &(Timestamp, &Record)| {
+                when == at && !std::ptr::eq(*other, *record) && other.writes.contains_key(key)
+            };
+            if !is_valid && record.isolation != Isolation::Serializable && !in_order.iter().any(is_tied) {
+                differs(key, seen, expected);
             }
         }
         values.extend(record.writes.iter().map(|(key, value)| (key, value.clone())));

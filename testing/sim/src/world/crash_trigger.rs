@@ -21,12 +21,12 @@ pub(crate) enum Step {
 }
 
 impl CrashTrigger {
-    pub(crate) const fn matches(self, reply: &Reply) -> bool {
-        matches!(
-            (self.step, reply),
-            (Step::Written, Reply::Txn { result: TxnOpResult::Written, .. })
-                | (Step::Staged, Reply::Staged)
-                | (Step::Ended, Reply::Ended(_))
-        )
+    /// Returns whether `reply` completes the step. `stages` is set if it responds to a write that carried a staging.
+    pub(crate) const fn matches(self, reply: &Reply, stages: bool) -> bool {
+        match self.step {
+            Step::Written => matches!(reply, Reply::Txn { result: TxnOpResult::Written, .. }),
+            Step::Staged => stages || matches!(reply, Reply::Staged),
+            Step::Ended => matches!(reply, Reply::Ended(_)),
+        }
     }
 }

@@ -30,7 +30,7 @@ use flotilla_storage::mvcc;
 use flotilla_system::settings::initial_records;
 use flotilla_types::{
     Command, EndKind, EndTxn, Key, KeySpan, Locality, Origin, PeerStatus, PushTxn, RangeDescriptor, RangeError,
-    RangeId, RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
+    RangeId, RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, TxnOp, nanoseconds,
 };
 use futures::channel::oneshot;
 use parking_lot::Mutex;
@@ -107,6 +107,10 @@ pub(crate) struct World {
     /// Base probability that a transactional request is duplicated or delayed (see `send_request`).
     pub(crate) duplicate_rate: f64,
     pub(crate) crash_trigger: Option<CrashTrigger>,
+    /// The latest write request that also stages a transaction record.
+    staging_call: Option<CallId>,
+    /// Requests that resolve a lock on this key take this long to arrive.
+    pub(crate) slow_resolution: Option<(Key, Duration)>,
     /// Number of upcoming commit requests to reject with `Overloaded`.
     pub(crate) commits_to_reject: u32,
     /// See [`Options::ignore_lost_locks`](crate::Options::ignore_lost_locks).
@@ -128,6 +132,7 @@ pub(crate) struct World {
     /// Whether nodes run the placement driver and the other system services.
     has_driver: bool,
     watch: WatchConfig,
+    hands_over_locks: bool,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
@@ -154,6 +159,8 @@ impl World {
             wan: setup.wan,
             duplicate_rate: 0.0,
             crash_trigger: None,
+            staging_call: None,
+            slow_resolution: None,
             commits_to_reject: 0,
             ignore_lost_locks: false,
             executor: Executor::default(),
@@ -167,6 +174,7 @@ impl World {
             directory: Directory::default(),
             has_driver: setup.settings.is_some(),
             watch: setup.watch,
+            hands_over_locks: setup.hands_over_locks,
             driver_term: None,
             queue: BTreeMap::new(),
             next_seq: 0,
@@ -186,7 +194,7 @@ impl World {
     pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
         self.directory.lock().insert(store, locality.clone());
         let mut host = Host::new(store, locality, self.has_driver);
-        host.watch = self.watch;
+        (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
             for (key, value) in records {
@@ -450,7 +458,8 @@ impl World {
             }
             Packet::Relay(call, store, request) => self.relay(from, to, store, call, request),
             Packet::Reply(call, result) => {
-                let hit = |trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| trigger.matches(&reply.reply));
+                let stages = self.staging_call == Some(call);
+                let hit = |trigger: &CrashTrigger| result.as_ref().is_ok_and(|it| trigger.matches(&it.reply, stages));
                 if let Some(CrashTrigger { kills_gateway, .. }) = self.crash_trigger.take_if(|trigger| hit(trigger)) {
                     self.trace.count(if kills_gateway {
                         "gateway crashes at a transaction step"
@@ -484,9 +493,22 @@ impl World {
     /// discarded.
     fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, mut request: RangeRequest) {
         if self.ignore_lost_locks
-            && let Command::Txn { header, .. } = &mut request.command
+            && let Command::Txn { header, op } = &mut request.command
         {
             header.has_unreplicated_locks = false;
+            header.held.clear();
+            if let TxnOp::Refresh { spans, .. } = op {
+                spans.iter_mut().for_each(|read| read.has_unreplicated_locks = false);
+            }
+        }
+        if matches!(&request.command, Command::Txn { header, .. } if header.staging.is_some()) {
+            self.staging_call = Some(call);
+        }
+        if let Some((key, delay)) = self.slow_resolution.clone()
+            && matches!(&request.command, Command::Resolve(it) if it.span().is_some_and(|span| span.contains(&key)))
+        {
+            let packet = Packet::Request(call, request);
+            return self.schedule(delay, SimEvent::Arrival { from, to, sent, delay, redeliveries: 0, packet });
         }
         if self.commits_to_reject > 0 && commits(&request.command) {
             self.commits_to_reject -= 1;

@@ -99,6 +99,8 @@ struct Runner<'a> {
 
 /// Executes a script on a new cluster.
 pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Execution {
+    let is_weaker = level.isolation != Isolation::Serializable;
+    let level = if is_weaker && script.weaker_levels_unbuffered { level.unbuffered() } else { level };
     let mut play = Runner {
         script,
         level,

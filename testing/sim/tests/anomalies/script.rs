@@ -32,6 +32,7 @@
 //! Optional headers:
 //!
 //! - `pace: no pauses` skips the run with pauses between steps. Scripts about real-time order need this.
+//! - `weaker levels: unbuffered` runs READ COMMITTED and SNAPSHOT without buffering, for an anomaly that needs that.
 //! - `token: T2 of T1` begins T2 with T1's commit timestamp as its causality token.
 //! - `autocommit: prevented` declares that the anomaly cannot occur even if each step is its own transaction.
 //!
@@ -54,6 +55,8 @@ pub(crate) struct Script {
     pub(crate) anomaly: Vec<Vec<Condition>>,
     /// Whether the script must run without pauses between its steps.
     pub(crate) no_pauses: bool,
+    /// Whether the levels below SERIALIZABLE run with the option `unbuffered`.
+    pub(crate) weaker_levels_unbuffered: bool,
     /// Maps a transaction to the transaction whose causality token it begins with.
     pub(crate) tokens: BTreeMap<usize, usize>,
     /// Whether the anomaly is prevented even if each step is its own transaction.
@@ -131,6 +134,7 @@ pub(crate) fn parse(text: &str) -> Script {
         steps: Vec::new(),
         anomaly: Vec::new(),
         no_pauses: false,
+        weaker_levels_unbuffered: false,
         tokens: BTreeMap::new(),
         prevented_in_autocommit: false,
         head: head.trim_end().to_owned(),
@@ -159,6 +163,8 @@ fn take_line(script: &mut Script, line: &str) -> Option<()> {
         script.tokens.insert(txn_number(to)?, txn_number(of)?);
     } else if line == "pace: no pauses" {
         script.no_pauses = true;
+    } else if line == "weaker levels: unbuffered" {
+        script.weaker_levels_unbuffered = true;
     } else if line == "autocommit: prevented" {
         script.prevented_in_autocommit = true;
     } else {

@@ -8,18 +8,19 @@ use super::harness::{Recorder, SqlCluster, with_stack};
 const WINDOW_CLOSED: Duration = Duration::from_secs(8);
 
 #[test]
-fn a_schema_change_is_seen_at_once_and_restarts_only_the_transactions_that_use_its_table() {
+fn a_schema_change_is_seen_at_once_and_restarts_only_older_snapshots_that_write_to_its_table() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let (a, b, c) = (sql.connect(1), sql.connect(2), sql.connect(3));
         sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int); CREATE TABLE other (k int PRIMARY KEY)");
         sql.cluster.run_for(WINDOW_CLOSED);
-        sql.run(&b, "BEGIN; INSERT INTO t VALUES (1, -1)");
+        sql.run(&b, "BEGIN; SELECT 1");
         sql.run(&c, "BEGIN; INSERT INTO other VALUES (1)");
         sql.run(&a, "ALTER TABLE t ADD CHECK (v > 0) NOT VALID, ADD COLUMN w int DEFAULT 7");
         // Serializing this commit before the change would be correct too, but this read rules that out.
         sql.run(&a, "SELECT * FROM t");
-        assert_eq!(sql.error(&b, "COMMIT"), "40001");
+        assert_eq!(sql.error(&b, "INSERT INTO t VALUES (1, -1); COMMIT"), "40001");
+        sql.run(&b, "ROLLBACK");
         sql.run(&c, "COMMIT");
         assert_eq!(sql.run(&b, "INSERT INTO t VALUES (1, 1) RETURNING *"), ["1 1 7"]);
 
@@ -31,27 +32,38 @@ fn a_schema_change_is_seen_at_once_and_restarts_only_the_transactions_that_use_i
 }
 
 #[test]
-fn concurrent_schema_changes_conflict_only_if_they_overlap() {
+fn a_schema_change_waits_for_another_only_if_they_overlap_and_then_sees_its_result() {
     with_stack(|| {
         let mut sql = SqlCluster::new(2);
         let (a, b) = (sql.connect(1), sql.connect(2));
-        for (first, second, conflicts) in [
-            ("CREATE SCHEMA s", "CREATE TABLE x (k int)", false),
-            ("CREATE TABLE y (k int)", "CREATE INDEX y ON x (k)", true),
-            ("DROP SCHEMA s", "CREATE TABLE s.z (k int)", true),
-            ("CREATE VIEW v AS SELECT * FROM y", "DROP TABLE y", true),
-            ("DROP VIEW v", "CREATE VIEW w AS TABLE v", true),
-            ("CREATE VIEW v AS TABLE y", "ALTER TABLE y ALTER k TYPE text", true),
-            ("ALTER TABLE x DROP k", "CREATE VIEW w AS TABLE x", true),
-            ("CREATE VIEW w AS TABLE y", "GRANT SELECT ON y TO PUBLIC", false),
-            ("CREATE SEQUENCE n", "ALTER TABLE y ADD m int", false),
-            ("ALTER TABLE y ALTER k SET DEFAULT nextval('n')", "DROP SEQUENCE n", true),
-            ("CREATE OR REPLACE VIEW v AS TABLE w", "CREATE OR REPLACE VIEW w AS TABLE v", true),
+        // The result is `None` if the second change does not wait.
+        for (first, second, result) in [
+            ("CREATE SCHEMA s", "CREATE TABLE x (k int)", None),
+            ("CREATE TABLE y (k int)", "CREATE INDEX y ON x (k)", Some("42P07")),
+            ("CREATE TABLE s.z (k int)", "DROP SCHEMA s", Some("2BP01")),
+            ("DROP SCHEMA s CASCADE", "CREATE TABLE s.other (k int)", Some("3F000")),
+            ("CREATE VIEW v AS SELECT * FROM y", "DROP TABLE y", Some("2BP01")),
+            ("DROP VIEW v", "CREATE VIEW w AS TABLE v", Some("42P01")),
+            ("CREATE VIEW v AS TABLE y", "ALTER TABLE y ALTER k TYPE text", Some("0A000")),
+            ("ALTER TABLE x DROP k", "CREATE VIEW empty AS TABLE x", Some("ok")),
+            ("CREATE VIEW w AS TABLE y", "GRANT SELECT ON y TO PUBLIC", None),
+            ("GRANT INSERT ON y TO PUBLIC", "GRANT UPDATE ON y TO PUBLIC", Some("ok")),
+            ("CREATE SEQUENCE n", "ALTER TABLE y ADD m int", None),
+            ("ALTER TABLE y ALTER k SET DEFAULT nextval('n')", "DROP SEQUENCE n", Some("2BP01")),
+            ("ALTER TABLE x ADD c int", "CREATE INDEX ON x (c)", Some("ok")),
+            (
+                "CREATE OR REPLACE VIEW v AS SELECT k FROM w",
+                "CREATE OR REPLACE VIEW w AS SELECT k FROM v",
+                Some("42P17"),
+            ),
         ] {
-            sql.run(&b, &format!("BEGIN; {second}"));
-            sql.run(&a, first);
-            let result = sql.try_run(&b, "COMMIT").err().map(|error| error.state.code());
-            assert_eq!(result, conflicts.then_some("40001"), "{first} and {second}");
+            sql.run(&a, &format!("BEGIN; {first}"));
+            let pending = sql.start(&b, second, Recorder::default());
+            sql.cluster.run_for(Duration::from_secs(2));
+            assert_eq!(pending.is_complete(), result.is_none(), "{first} and {second}");
+            sql.run(&a, "COMMIT");
+            let code = sql.wait(&pending).err().map_or("ok", |error| error.state.code());
+            assert_eq!(code, result.unwrap_or("ok"), "{first} and {second}");
         }
     });
 }
@@ -108,7 +120,7 @@ fn workers_that_claim_jobs_with_skip_locked_neither_wait_nor_conflict() {
 }
 
 #[test]
-fn skip_locked_skips_the_intents_of_a_transaction_that_cannot_be_pushed() {
+fn skip_locked_skips_the_rows_that_have_intents() {
     with_stack(|| {
         let mut sql = SqlCluster::new(3);
         let (a, b) = (sql.connect(1), sql.connect(2));
@@ -117,7 +129,7 @@ fn skip_locked_skips_the_intents_of_a_transaction_that_cannot_be_pushed() {
         sql.run(&a, "BEGIN; DELETE FROM q WHERE k IN (1, 6); UPDATE q SET body = 'new' WHERE k = 3");
         // This row does not fit in the write buffer, so all writes become intents.
         sql.run(&a, "INSERT INTO q VALUES (7, 7, repeat('x', 1100000))");
-        assert_eq!(sql.error(&b, "SET LOCAL lock_timeout = '1s'; SELECT body FROM q WHERE k = 3"), "55P03");
+        assert_eq!(sql.run(&b, "SELECT body FROM q WHERE k = 3"), ["old"]);
         for order in ["k", "k DESC", "due", "due DESC"] {
             let query = format!("SELECT k, body FROM q ORDER BY {order} LIMIT 9 FOR UPDATE SKIP LOCKED");
             let mut rows = sql.run(&b, &query);
@@ -177,7 +189,7 @@ fn a_historical_read_sees_the_rows_and_the_schema_of_its_time() {
 }
 
 #[test]
-fn a_savepoint_cannot_recover_from_a_statement_that_was_cancelled_while_it_locked_rows() {
+fn a_savepoint_recovers_from_a_statement_that_was_cancelled_while_it_locked_rows() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let (a, b) = (sql.connect(1), sql.connect(2));
@@ -189,7 +201,9 @@ fn a_savepoint_cannot_recover_from_a_statement_that_was_cancelled_while_it_locke
         sql.cluster.run_for(Duration::from_secs(1));
         cancel.cancel();
         assert_eq!(sql.wait(&waiting).unwrap_err().state.code(), "57014");
-        assert_eq!(sql.error(&b, "ROLLBACK TO s"), "40001");
-        assert_eq!(sql.run(&b, "ROLLBACK; SELECT 1"), ["1"]);
+        assert_eq!(sql.run(&b, "ROLLBACK TO s; SELECT * FROM t"), ["1"]);
+        sql.run(&a, "COMMIT");
+        assert_eq!(sql.run(&a, "SELECT * FROM t FOR UPDATE NOWAIT"), ["1"]);
+        sql.run(&b, "COMMIT");
     });
 }

@@ -33,7 +33,12 @@ pub(crate) type QueryResult = Result<Recorder, SqlError>;
 
 impl SqlCluster {
     pub(crate) fn new(seed: u64) -> Self {
-        let cluster = Cluster::over_datacenters(seed, 3, Duration::from_micros(200));
+        Self::with_delay(seed, Duration::from_micros(200))
+    }
+
+    /// Starts a cluster in which every message between nodes takes `one_way`.
+    pub(crate) fn with_delay(seed: u64, one_way: Duration) -> Self {
+        let cluster = Cluster::over_datacenters(seed, 3, one_way);
         let mut sql = Self { cluster, engines: BTreeMap::new(), connections: 0 };
         (1..=3).for_each(|node| sql.start_engine(node));
         sql
@@ -115,6 +120,20 @@ impl SqlCluster {
             Ok(client) => client.rows().iter().map(|row| row.join(" ")).collect(),
             Err(error) => panic!("{sql}: {error}"),
         }
+    }
+
+    /// Connects with READ COMMITTED as the default isolation level.
+    pub(crate) fn connect_read_committed(&mut self, node: u64) -> Connection {
+        let connection = self.connect(node);
+        self.run(&connection, "SET default_transaction_isolation = 'read committed'");
+        connection
+    }
+
+    /// Starts a query, and gives it a second, which is enough unless it waits for a lock.
+    pub(crate) fn start_and_pause(&mut self, connection: &Connection, sql: &str) -> Pending<QueryResult> {
+        let pending = self.start(connection, sql, Recorder::default());
+        self.cluster.run_until(self.cluster.now() + Duration::from_secs(1), || pending.is_complete());
+        pending
     }
 
     /// Runs a query that must fail, and returns its SQLSTATE.

@@ -274,8 +274,10 @@ fn changing_the_bounds_of_a_sequence_repeats_no_value() {
         let (a, b) = (sql.connect(1), sql.connect(2));
         sql.run(&a, "CREATE SEQUENCE s");
         sql.run(&a, "BEGIN; ALTER SEQUENCE s MAXVALUE 100");
-        assert_eq!(sql.run(&b, "SELECT nextval('s')"), ["1"]);
-        assert_eq!(sql.run(&a, "COMMIT; SELECT nextval('s')"), ["2"]);
+        let draw = sql.start(&b, "SELECT nextval('s')", Default::default());
+        sql.cluster.run_for(std::time::Duration::from_secs(1));
+        assert_eq!(sql.run(&a, "SELECT nextval('s'); COMMIT"), ["1"]);
+        assert_eq!(sql.wait(&draw).unwrap().rows().concat(), ["2"]);
     });
 }
 

@@ -1,4 +1,4 @@
-//! Constraints and row locks, when a SERIALIZABLE transaction loses its unreplicated locks.
+//! Constraints and row locks, when the lease that has granted unreplicated locks ends.
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ const REFERENCES: [(&str, &str); 5] = [
 ];
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
+/// How the lease ends. Only a restart loses the locks.
 #[derive(Debug, Clone, Copy)]
 enum Loss {
     Split,
@@ -69,9 +70,13 @@ impl Case {
         self.id
     }
 
-    /// Runs `statements` in a SERIALIZABLE transaction, which stays open, and drops its locks on the newest parent.
+    /// Runs `statements` in a SERIALIZABLE transaction, which stays open, and ends the lease of the newest parent.
     fn lose_locks_of(&mut self, statements: &str) {
-        self.sql.run(&self.loser, &format!("BEGIN ISOLATION LEVEL SERIALIZABLE; {statements}"));
+        self.lose_locks_at(LEVELS[2], statements);
+    }
+
+    fn lose_locks_at(&mut self, level: &str, statements: &str) {
+        self.sql.run(&self.loser, &format!("BEGIN ISOLATION LEVEL {level}; {statements}"));
         match self.loss {
             Loss::Split => {
                 drop(self.sql.run(&self.other, &format!("ALTER TABLE parent SPLIT AT VALUES ({})", self.id)))
@@ -102,9 +107,9 @@ impl Case {
     }
 
     /// A child is inserted, its lock on the parent is lost, and the parent is removed.
-    fn race_for_parent(&mut self, column: &str, level: &str, loser_commits_first: bool) {
+    fn race_for_parent(&mut self, column: &str, [loser_level, level]: [&str; 2], loser_commits_first: bool) {
         let id = self.add_parent();
-        self.lose_locks_of(&format!("INSERT INTO child (id, {column}) VALUES ({id}, {id})"));
+        self.lose_locks_at(loser_level, &format!("INSERT INTO child (id, {column}) VALUES ({id}, {id})"));
         let removal = match id % 3 {
             0 => format!("UPDATE parent SET id = -id WHERE id = {id}"),
             _ => format!("DELETE FROM parent WHERE id = {id}"),
@@ -114,16 +119,20 @@ impl Case {
     }
 }
 
-fn no_orphan_remains(loss: Loss) {
+#[test]
+fn a_restart_leaves_no_orphan() {
     with_stack(|| {
         for shares_range in [true, false] {
-            let mut case = Case::new(loss, shares_range);
+            let mut case = Case::new(Loss::Restart, shares_range);
             for loser_commits_first in [false, true] {
                 for (column, _) in REFERENCES {
-                    case.race_for_parent(column, LEVELS[0], loser_commits_first);
+                    case.race_for_parent(column, [LEVELS[2], LEVELS[0]], loser_commits_first);
                 }
                 for level in &LEVELS[1..] {
-                    case.race_for_parent("cascaded", level, loser_commits_first);
+                    case.race_for_parent("cascaded", [LEVELS[2], *level], loser_commits_first);
+                }
+                for level in &LEVELS[..2] {
+                    case.race_for_parent("cascaded", [*level, LEVELS[0]], loser_commits_first);
                 }
             }
         }
@@ -131,26 +140,27 @@ fn no_orphan_remains(loss: Loss) {
 }
 
 #[test]
-fn a_split_leaves_no_orphan() {
-    no_orphan_remains(Loss::Split);
-}
-
-#[test]
-fn a_leader_change_leaves_no_orphan() {
-    no_orphan_remains(Loss::Transfer);
-}
-
-#[test]
-fn a_restart_leaves_no_orphan() {
-    with_stack(|| Case::new(Loss::Restart, false).race_for_parent("cascaded", LEVELS[0], false));
+fn a_split_or_a_transfer_keeps_the_lock_on_the_parent() {
+    with_stack(|| {
+        for loss in [Loss::Split, Loss::Transfer] {
+            let mut case = Case::new(loss, false);
+            for level in LEVELS {
+                let id = case.add_parent();
+                case.lose_locks_at(level, &format!("INSERT INTO child (id, cascaded) VALUES ({id}, {id})"));
+                let lock = format!("SELECT FROM parent WHERE id = {id} FOR UPDATE NOWAIT");
+                assert_eq!(case.sql.error(&case.other, &lock), "55P03", "{loss:?}, {level}");
+                case.sql.run(&case.loser, "COMMIT");
+            }
+        }
+    });
 }
 
 /// Each transaction locks a parent, and adds a child if there is none. Neither writes the locked row.
 #[test]
 fn a_row_lock_still_excludes_a_read_committed_transaction() {
     with_stack(|| {
-        for (loss, shares_range) in [(Loss::Split, false), (Loss::Transfer, true)] {
-            let mut case = Case::new(loss, shares_range);
+        for shares_range in [false, true] {
+            let mut case = Case::new(Loss::Restart, shares_range);
             for (strength, loser_commits_first) in [("UPDATE", false), ("UPDATE", true), ("SHARE", false)] {
                 let id = case.add_parent();
                 let add_only_child = |strength: &str, child: u64| {
@@ -170,7 +180,7 @@ fn a_row_lock_still_excludes_a_read_committed_transaction() {
 #[test]
 fn a_key_is_not_inserted_twice() {
     with_stack(|| {
-        let mut case = Case::new(Loss::Transfer, true);
+        let mut case = Case::new(Loss::Restart, true);
         for level in LEVELS {
             let insert = format!("INSERT INTO parent VALUES (-{})", case.add_parent());
             case.lose_locks_of(&insert);
@@ -182,7 +192,7 @@ fn a_key_is_not_inserted_twice() {
 #[test]
 fn a_lost_lock_that_no_conflicting_transaction_has_taken_causes_no_restart() {
     with_stack(|| {
-        for (loss, shares_range) in [(Loss::Split, false), (Loss::Transfer, true)] {
+        for (loss, shares_range) in [(Loss::Split, false), (Loss::Transfer, true), (Loss::Restart, false)] {
             let mut case = Case::new(loss, shares_range);
             let id = case.add_parent();
             case.lose_locks_of(&format!("INSERT INTO child (id, cascaded) VALUES (1, {id})"));

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use flotilla_sql_lite::{ConnectOptions, Login};
+use flotilla_sql_lite::{ConnectOptions, Login, role_dependents};
+use flotilla_system::auth::{self, Actor, Change};
+use flotilla_system::events::EventLog;
+use flotilla_types::StoreId;
 
-use super::harness::{Connection, Recorder, SqlCluster, with_stack};
+use super::harness::{Connection, Recorder, SqlCluster, TIMEOUT, with_stack};
 
 /// Returns a cluster with the table `t`, a session of `root`, and one of the user `ann`.
 pub(super) fn with_user() -> (SqlCluster, Connection, Connection) {
@@ -101,21 +104,34 @@ fn databases_have_their_own_tables_and_their_own_privilege_to_connect() {
     });
 }
 
+/// Drops a role as the command line does, which takes no SQL locks. Returns whether that succeeded.
+fn drop_outside_sql(sql: &mut SqlCluster, name: &str, login: bool) -> bool {
+    let change = Change::Drop { name: name.to_owned(), login, if_exists: false, dependents: role_dependents };
+    let dropped = sql.cluster.call(2, TIMEOUT, move |router, deadline| async move {
+        let (events, _) = EventLog::new(router.clone(), StoreId(2).into());
+        let (actor, request) = (Actor { user: "root", generation: None }, router.request_id()?);
+        Ok(auth::change(&router, &events, actor, request, &change, deadline).await.is_ok())
+    });
+    dropped.unwrap().result.unwrap()
+}
+
 #[test]
 fn a_role_is_either_dropped_or_granted_a_privilege() {
     with_stack(|| {
         let (mut sql, root, _) = with_user();
         let other = sql.connect(2);
         sql.run(&root, "BEGIN; GRANT SELECT ON t TO ann");
-        sql.run(&other, "DROP USER ann");
-        assert_eq!(sql.error(&root, "COMMIT"), "42704");
+        let removal = sql.start(&other, "DROP USER ann", Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(1));
+        sql.run(&root, "COMMIT");
+        assert_eq!(sql.wait(&removal).unwrap_err().state.code(), "2BP01");
 
         for delay in 0..12 {
             sql.run(&root, &format!("CREATE ROLE r{delay}"));
             sql.run(&root, &format!("BEGIN; GRANT SELECT ON t TO r{delay}"));
             let commit = sql.start(&root, "COMMIT", Recorder::default());
             sql.cluster.run_for(Duration::from_micros(400 * delay));
-            let is_dropped = sql.try_run(&other, &format!("DROP ROLE r{delay}")).is_ok();
+            let is_dropped = drop_outside_sql(&mut sql, &format!("r{delay}"), false);
             assert_ne!(sql.wait(&commit).is_ok(), is_dropped, "delay {delay}");
         }
     });
@@ -233,7 +249,7 @@ fn a_new_user_inherits_nothing_from_an_earlier_one_of_the_same_name() {
 
         let granter = sql.connect(1);
         sql.run(&granter, "BEGIN; GRANT SELECT ON u TO ann");
-        sql.run(&root, "DROP USER ann");
+        assert!(drop_outside_sql(&mut sql, "ann", true));
         sql.run(&root, "CREATE USER ann");
         assert_eq!(sql.error(&granter, "COMMIT"), "42704");
         let successor = sql.connect_as(1, "ann", "flotilla").unwrap();

@@ -48,14 +48,12 @@ fn an_index_that_a_truncation_completes_after_its_build_has_failed_is_reported_a
         let mut sql = SqlCluster::new(1);
         let (builder, truncater, locker) = (sql.connect(1), sql.connect(2), sql.connect(3));
         sql.run(&builder, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0)");
-        sql.run(&locker, "BEGIN; SELECT * FROM t FOR UPDATE");
+        sql.run(&locker, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT * FROM t WHERE k = 2 FOR UPDATE");
         let build = sql.start(&builder, "CREATE UNIQUE INDEX i ON t (v)", Recorder::default());
-        // The schema change window closes. The truncation and the removal of the index then wait for the next one,
-        // which starts first on the node whose clock is ahead.
-        sql.cluster.run_for(Duration::from_secs(8));
-        sql.cluster.step_clock(2, 100);
+        sql.cluster.run_for(Duration::from_secs(2));
+        // The truncation queues for the table's lock ahead of the removal of the index.
         let truncation = sql.start(&truncater, "TRUNCATE t", Recorder::default());
-        sql.cluster.run_for(Duration::from_millis(100));
+        sql.cluster.run_for(Duration::from_secs(2));
         sql.run(&locker, "ROLLBACK");
         sql.wait(&truncation).unwrap();
         let built = sql.wait(&build);
@@ -79,6 +77,37 @@ fn a_statement_that_cannot_have_committed_does_not_report_an_unknown_outcome_or_
             isolate(&mut sql, 1);
             let code = sql.wait(&create).err().map(|error| error.state.code());
             assert!(!matches!(code, Some("40003" | "57014")), "{code:?} after {messages} messages");
+        }
+    });
+}
+
+#[test]
+fn timeouts_have_their_own_codes_and_are_not_early_when_a_request_waits_for_a_latch() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0)");
+        let cases = [
+            ("statement_timeout", "SELECT v FROM t WHERE k = 1", "57014"),
+            ("statement_timeout", "SELECT sum(v) FROM t", "57014"),
+            ("statement_timeout", "UPDATE t SET v = 0 WHERE k = 1", "57014"),
+            ("lock_timeout", "UPDATE t SET v = 0 WHERE k = 1", "55P03"),
+        ];
+        for (setting, statement, code) in cases {
+            sql.run(&b, &format!("RESET ALL; SELECT * FROM t; SET {setting} = '300ms'"));
+            sql.cluster.run_for(Duration::from_secs(3));
+            sql.run(&a, "BEGIN; SELECT v FROM t WHERE k = 1 FOR UPDATE; UPDATE t SET v = v + 1 WHERE k = 1");
+            // The commit holds its latch until the disks work again. `lock_timeout` starts when a lock is found.
+            let started = sql.cluster.now();
+            let waiting = (setting == "lock_timeout").then(|| sql.start(&b, statement, Recorder::default()));
+            sql.cluster.run_for(Duration::from_millis(20));
+            (1..=3).for_each(|store| sql.cluster.stall_disk(store, Duration::from_millis(600)));
+            let commit = sql.start(&a, "COMMIT", Recorder::default());
+            sql.cluster.run_for(Duration::from_millis(5));
+            let waiting = waiting.unwrap_or_else(|| sql.start(&b, statement, Recorder::default()));
+            assert_eq!(sql.wait(&waiting).unwrap_err().state.code(), code, "{statement}");
+            assert!(sql.cluster.now() - started >= Duration::from_millis(299), "{statement} ended early");
+            sql.wait(&commit).unwrap();
         }
     });
 }

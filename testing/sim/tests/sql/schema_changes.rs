@@ -92,7 +92,7 @@ fn a_read_committed_schema_change_commits_although_what_it_has_read_has_changed(
     });
 }
 
-/// A deletion through the KV layer stands for a writer that has missed the table lock because the window was closed.
+/// A deletion through the KV layer stands for a writer that has lost its table lock.
 #[test]
 fn a_second_scan_of_a_table_does_not_hide_a_write_since_the_first() {
     with_stack(|| {
@@ -105,28 +105,33 @@ fn a_second_scan_of_a_table_does_not_hide_a_write_since_the_first() {
 }
 
 #[test]
-fn only_read_committed_forgets_the_tables_that_were_used_after_a_savepoint() {
+fn only_read_committed_releases_the_tables_that_were_used_after_a_savepoint() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
         for (round, level) in (3..).zip(["READ COMMITTED", "SERIALIZABLE"]) {
             sql.run(&b, &format!("BEGIN ISOLATION LEVEL {level}; SAVEPOINT s; SELECT * FROM t; ROLLBACK TO s"));
-            sql.run(&a, &format!("ALTER TABLE t ADD c{round} int"));
-            sql.run(&a, "SELECT * FROM t");
-            let result = sql.try_run(&b, &format!("INSERT INTO t VALUES ({round}); COMMIT"));
-            assert_eq!(result.err().map(|error| error.state.code()), (level == "SERIALIZABLE").then_some("40001"));
+            let change = sql.start(&a, &format!("ALTER TABLE t ADD c{round} int"), Recorder::default());
+            sql.cluster.run_for(BLOCKED);
+            assert_eq!(change.is_complete(), level == "READ COMMITTED");
+            sql.run(&b, &format!("INSERT INTO t VALUES ({round}); COMMIT"));
+            sql.wait(&change).unwrap();
         }
     });
 }
 
+/// `DROP DATABASE` is the one change that does not wait for the users of a table.
 #[test]
-fn a_statement_is_not_repeated_if_a_table_of_an_earlier_statement_has_changed() {
+fn a_writer_cannot_commit_after_its_database_was_dropped() {
     with_stack(|| {
-        let (mut sql, a, b) = with_table();
-        sql.run(&b, "BEGIN ISOLATION LEVEL READ COMMITTED; DELETE FROM t WHERE k = 1");
-        sql.run(&a, "ALTER TABLE t ADD c int");
-        let started = sql.cluster.now();
-        assert_eq!(sql.error(&b, "SELECT * FROM t"), "40001");
-        assert!(sql.cluster.now() - started < Duration::from_secs(1));
+        let (mut sql, a, _) = with_table();
+        sql.run(&a, "CREATE DATABASE d");
+        let b = sql.connect_as(2, "root", "d").unwrap();
+        sql.run(&b, "CREATE TABLE t (k int)");
+        sql.run(&b, "BEGIN ISOLATION LEVEL READ COMMITTED; INSERT INTO t VALUES (1)");
+        sql.run(&a, "DROP DATABASE d");
+        wait_until(&mut sql, |sql| sql.jobs(1).iter().all(|job| job.state.is_finished()));
+        assert_eq!(sql.error(&b, "COMMIT"), "40001");
+        assert_eq!(stored_keys(&mut sql).len(), 2);
     });
 }
 
@@ -189,11 +194,11 @@ fn an_old_transaction_cannot_write_to_an_index_whose_entries_have_been_deleted()
     with_stack(|| {
         let (mut sql, a, b) = with_table();
         sql.run(&a, "CREATE INDEX by_v ON t (v)");
-        sql.run(&b, "BEGIN; INSERT INTO t VALUES (3, 3)");
+        sql.run(&b, "BEGIN; SELECT 1");
         sql.run(&a, "DROP INDEX by_v");
         // Watch the job instead of the keys, because a scan would move the commit above the deletion too.
         wait_until(&mut sql, |sql| sql.jobs(1).iter().all(|job| job.state.is_finished()));
-        assert_eq!(sql.error(&b, "COMMIT"), "40001");
+        assert_eq!(sql.error(&b, "INSERT INTO t VALUES (3, 3); COMMIT"), "40001");
         assert_eq!(stored_keys(&mut sql).len(), 2);
     });
 }
@@ -206,9 +211,8 @@ fn changing_the_increment_of_a_sequence_repeats_no_value() {
         sql.run(&b, "SELECT nextval('used'), nextval('cached')");
         for name in ["unused", "used", "cached"] {
             let draw = format!("SELECT nextval('{name}') FROM generate_series(1, 2)");
-            sql.run(&a, &format!("BEGIN; ALTER SEQUENCE {name} INCREMENT 2"));
             let mut values = sql.run(&b, &draw);
-            sql.run(&a, "COMMIT");
+            sql.run(&a, &format!("ALTER SEQUENCE {name} INCREMENT 2"));
             for session in [&a, &b, &a, &b] {
                 values.extend(sql.run(session, &draw));
             }
@@ -224,7 +228,7 @@ fn an_old_transaction_does_not_use_the_counter_that_a_restart_has_replaced() {
         let (mut sql, a, b) = with_table();
         sql.run(&a, "CREATE SEQUENCE s");
         for call in ["nextval('s')", "setval('s', 500)"] {
-            sql.run(&b, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT nextval('s')");
+            sql.run(&b, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
             sql.run(&a, "ALTER SEQUENCE s RESTART WITH 100");
             assert_eq!(sql.error(&b, &format!("SELECT {call}")), "40001");
             sql.run(&b, "ROLLBACK");

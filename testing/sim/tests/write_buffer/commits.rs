@@ -232,7 +232,8 @@ fn buffered_writes_count_against_the_limits() {
         // These two writes fill their share of the memory, so another transaction's write takes its lock at once.
         let mut other = router.begin(TxnOptions::default())?;
         other.write(key("z"), value("1"), Wait::Block, deadline).await?;
-        let read = router.begin(TxnOptions::default())?.get(key("z"), Wait::Error, deadline).await;
+        let mut reader = router.begin(TxnOptions::default())?;
+        let read = reader.get_and_lock(key("z"), Strength::Exclusive, Wait::Error, deadline).await;
         assert!(matches!(read, Err(KvError::Locked(_))), "{read:?}");
 
         assert!(is_too_large(txn.write(key("c"), value("1"), Wait::Block, deadline).await));

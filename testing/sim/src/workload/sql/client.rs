@@ -289,7 +289,7 @@ impl Client {
         }
     }
 
-    async fn transfer_leaders(&mut self, table: u32) {
+    pub(super) async fn transfer_leaders(&mut self, table: u32) {
         // This leaves out the empty ranges that `split_before` has created.
         let rows = KeySpan { start: data_span(&[table, 0]).start, end: data_span(&[table]).end };
         let (router, deadline) = (self.router().clone(), self.now() + RANGE_CHANGE_TIMEOUT);
@@ -302,7 +302,7 @@ impl Client {
         }
     }
 
-    async fn split_before(&mut self, table: u32) {
+    pub(super) async fn split_before(&mut self, table: u32) {
         // The zero sorts before every storage id, and the time puts the key after those of earlier splits.
         let time = self.now().as_micros().to_be_bytes();
         let key = Key::new([data_span(&[table]).start.as_bytes(), &[0][..], &time[..]].concat());

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! In a *race*, three sessions on random nodes each run a transaction, mostly on the same owner. Before it commits, a
-//! transaction may drop all unreplicated locks on a parent table, with a leadership transfer or a split. Random faults
-//! alone would rarely hit that moment. Between two races, one session checks the constraints and resets the rows, so no
-//! later write can repair a violation unnoticed.
+//! transaction may transfer or split the ranges of a parent table, which in half of the seeds drops their unreplicated
+//! locks. Random faults alone would rarely hit that moment. Between two races, one session checks the constraints and
+//! resets the rows, so no later write can repair a violation unnoticed.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +88,8 @@ impl Family {
     /// Returns the statements that create the tables.
     pub(super) fn definition(&self) -> String {
         let (owners, unique) = (self.name(OWNERS), if self.has_unique_code() { " UNIQUE" } else { "" });
-        let mut statements = vec![format!("CREATE TABLE {owners} (id int PRIMARY KEY, code int{unique})")];
+        let mut statements =
+            vec![format!("CREATE TABLE {owners} (id int PRIMARY KEY, code int{unique}, uses int DEFAULT 0)")];
         for key in &self.keys {
             let (child, parent) = (self.name(key.child), self.name(key.parent));
             let (column, options) = (if key.is_on_code { "code" } else { "id" }, &key.options);
@@ -121,6 +122,15 @@ impl Family {
             let sql = self.draw_statement(random, parent, writes_child);
             let step = if random.random_bool(0.4) { Step::Undo(sql) } else { Step::Run(sql) };
             script.steps.insert(random.random_range(0..=1), step);
+        }
+        if random.random_bool(0.3) {
+            // Only the last of these conflicts with the lock that a new child has on its owner.
+            let owners = self.name(OWNERS);
+            let sql = match ["", "", "KEY SHARE", "SHARE", "NO KEY UPDATE", "UPDATE"][random.random_range(0..6_usize)] {
+                "" => format!("UPDATE {owners} SET uses = uses + 1 WHERE id = 1"),
+                strength => format!("SELECT FROM {owners} WHERE id > 0 FOR {strength}"),
+            };
+            script.steps.push(if random.random_bool(0.2) { Step::Undo(sql) } else { Step::Run(sql) });
         }
         if random.random_bool(if writes_child { 0.6 } else { 0.2 }) {
             let splits = random.random_bool(0.04);
@@ -156,6 +166,8 @@ impl Family {
             1 => format!("UPDATE {table} SET id = {id}, tag = {tag} WHERE id = 1"),
             2 => format!("DELETE FROM {table} WHERE id = 1"),
             3 => format!("{insert} ON CONFLICT DO NOTHING"),
+            6 => format!("{insert} ON CONFLICT (tag) DO UPDATE SET parent = {key}"),
+            7 => format!("UPDATE {table} SET id = id + 3 WHERE id > 0"),
             4 | 5 => format!("{insert} ON CONFLICT (id) DO UPDATE SET parent = {key}, tag = {tag}"),
             _ => insert,
         }

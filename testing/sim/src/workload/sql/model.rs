@@ -175,6 +175,11 @@ impl Model {
         repeated.map_or(Ok(()), |value| Err(format!("nextval returned {value} twice")))
     }
 
+    /// Returns the value that a `nextval` without a cache must exceed if it begins now, if any.
+    pub(super) fn ticket_floor(&self) -> Option<i64> {
+        self.tickets.last().copied().filter(|_| self.has_real_time_order)
+    }
+
     /// Checks that the values that `nextval` gave to the ledger rows differ from each other and from all others.
     pub(super) fn check_tickets(&self, mut values: impl Iterator<Item = i64>) -> Result<(), String> {
         let mut seen = BTreeSet::new();

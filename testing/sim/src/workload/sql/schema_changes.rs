@@ -195,6 +195,11 @@ fn new_script(client: &mut Client, table: &str) -> Script {
 
 /// Adds `change`, and sometimes a write, to a script and runs it. Returns whether it committed.
 async fn run(client: &mut Client, mut script: Script, change: String, counter: &'static str) -> Result<bool, SqlError> {
+    if script.form != Form::Implicit && client.random.random_bool(0.1) {
+        const MODES: [&str; 4] = ["SHARE UPDATE EXCLUSIVE", "SHARE", "EXCLUSIVE", "ACCESS EXCLUSIVE"];
+        let mode = MODES[client.random.random_range(0..MODES.len())];
+        script.steps.push(Step::Run(format!("LOCK accounts IN {mode} MODE")));
+    }
     script.steps.push(Step::Run(change));
     if script.form != Form::Implicit && client.random.random_bool(0.3) {
         add_ledger_row(client, &mut script);
@@ -208,6 +213,12 @@ async fn run(client: &mut Client, mut script: Script, change: String, counter: &
     }
     client.shared().wants_audit = true;
     Ok(is_committed)
+}
+
+/// Sometimes adds `CONCURRENTLY` to a statement that creates or drops an index in a transaction of its own.
+fn sometimes_concurrently(client: &mut Client, script: &Script, sql: String) -> String {
+    let is_possible = script.form == Form::Implicit && !sql.starts_with("ALTER");
+    if is_possible && client.random.random_bool(0.5) { sql.replacen(" INDEX ", " INDEX CONCURRENTLY ", 1) } else { sql }
 }
 
 /// Runs a script that rolls `change` back to a savepoint, and then writes. The model does not learn of the change.
@@ -249,6 +260,7 @@ async fn change_object(client: &mut Client) -> Result<(), SqlError> {
             model.creates(id, &new_name, template, value);
         }
     }
+    let sql = sometimes_concurrently(client, &script, sql);
     let result = run(client, script, sql, if renames { "SQL renames" } else { "SQL drops" }).await;
     if result.as_ref().is_err_and(|error| UNDEFINED.contains(&error.state)) {
         let checked = client.shared().model.check_missing(&name, began);
@@ -279,6 +291,7 @@ async fn create(client: &mut Client, template: &'static Template) -> Result<(), 
         Kind::Column => "SQL columns added",
         Kind::Table => "SQL tables copied",
     };
+    let sql = sometimes_concurrently(client, &script, sql);
     if run(client, script, sql, counter).await?
         && let Some(sql) = template.follow_up(&name)
     {

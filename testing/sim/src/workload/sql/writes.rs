@@ -24,7 +24,8 @@ pub(super) async fn run_several(client: &mut Client) -> Result<(), SqlError> {
         let _ = match client.random.random_range(0..100) {
             0..40 => transfer(client).await,
             40..85 => change_parents_and_children(client).await,
-            85..92 => draw_tickets(client).await,
+            85..90 => draw_tickets(client).await,
+            90..92 => draw_many_tickets(client).await,
             _ => read_total(client).await,
         };
         client.pause(150).await;
@@ -67,6 +68,11 @@ async fn transfer(client: &mut Client) -> Result<(), SqlError> {
     } else {
         vec![add_to(random, source, -amount), add_to(random, target, amount), Step::Run(insert)]
     };
+    if random.random_bool(0.1) {
+        // A concurrent update loses its amount unless it follows the row to the other key and back.
+        let negate = |id: i64| format!("UPDATE accounts SET id = -id WHERE id = {id}");
+        script.steps.push(Step::Run(format!("{}; {}", negate(source), negate(-source))));
+    }
     if random.random_bool(0.15) {
         script.steps.push(Step::Undo(format!("UPDATE accounts SET balance = balance + 1000 WHERE id = {source}")));
         script.steps.push(Step::Undo(insert_into_ledger(-id, source, target, amount)));
@@ -76,13 +82,19 @@ async fn transfer(client: &mut Client) -> Result<(), SqlError> {
 }
 
 fn add_to(random: &mut ChaCha8Rng, account: i64, amount: i64) -> Step {
-    Step::Run(match random.random_range(0..5) {
+    Step::Run(match random.random_range(0..7) {
         0 => return Step::LockAndAdd { account, amount },
         1 => format!("EXECUTE credit ({account}, {amount})"),
         2 => format!(
             "INSERT INTO accounts (id, balance) VALUES ({account}, {amount}) \
              ON CONFLICT (id) DO UPDATE SET balance = accounts.balance + excluded.balance"
         ),
+        // These read the row before they lock it, so READ COMMITTED has to check it again.
+        3 => format!(
+            "UPDATE accounts SET balance = balance + v.amount FROM (VALUES ({account}, {amount})) v (account, amount) \
+             WHERE id = v.account"
+        ),
+        4 => format!("UPDATE accounts SET balance = balance + {amount} WHERE id BETWEEN {account} AND {account}"),
         _ => format!("UPDATE accounts SET balance = balance + {amount} WHERE id = {account}"),
     })
 }
@@ -147,6 +159,34 @@ async fn draw_tickets(client: &mut Client) -> Result<(), SqlError> {
     let checked = client.shared().model.add_tickets(rows.iter().filter_map(|row| row[0].parse().ok()));
     client.verify(checked);
     client.count("SQL calls of nextval checked");
+    Ok(())
+}
+
+/// Calls `nextval` in so many statements that the leaseholder serves them from memory, and changes the leaseholder in
+/// between. Unless the sequence has a cache, each value must be above all that clients have received before.
+async fn draw_many_tickets(client: &mut Client) -> Result<(), SqlError> {
+    let sql = "SELECT seqrelid, seqcache FROM pg_sequence WHERE seqrelid = 'tickets'::regclass";
+    let sequence = client.query(sql, &[]).await?.rows().concat();
+    let (oid, is_ordered) = (sequence[0].parse::<u32>().expect("an OID is a number"), sequence[1] == "1");
+    for _ in 0..client.random.random_range(20..50) {
+        let floor = client.shared().model.ticket_floor().filter(|_| is_ordered);
+        let rows = client.query("SELECT nextval('tickets')", &[]).await?.rows();
+        let value: i64 = rows[0][0].parse().expect("a ticket is a number");
+        let checked = match floor {
+            Some(floor) if value <= floor => Err(format!("nextval returned {value} after {floor}")),
+            _ => client.shared().model.add_tickets([value].into_iter()),
+        };
+        client.verify(checked);
+        match client.random.random_range(0..100) {
+            0..3 => client.transfer_leaders(oid).await,
+            3 => client.split_before(oid).await,
+            _ => client.pause(10).await,
+        }
+        if client.is_ending() {
+            break;
+        }
+    }
+    client.count("SQL series of nextval checked");
     Ok(())
 }
 

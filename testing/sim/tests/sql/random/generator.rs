@@ -21,6 +21,8 @@ pub(super) type Column = (String, String);
 
 pub(super) struct Generator {
     rng: ChaCha12Rng,
+    /// Changes some literals, without affecting the other choices.
+    variation: Option<ChaCha12Rng>,
     signatures: Vec<Signature>,
     /// The boundary values of each type, in the text format.
     values: BTreeMap<&'static str, Vec<&'static str>>,
@@ -38,11 +40,29 @@ impl Generator {
             names.split(' ').for_each(|name| values.entry(name).or_default().extend(list.split(" ; ")));
         }
         let (rng, signatures) = (ChaCha12Rng::seed_from_u64(seed), signatures().collect());
-        Self { rng, signatures, values, scope: Vec::new(), depth_left: 0, aliases: 0 }
+        Self { rng, variation: None, signatures, values, scope: Vec::new(), depth_left: 0, aliases: 0 }
     }
 
     pub(super) fn below(&mut self, limit: usize) -> usize {
         self.rng.random_range(0..limit)
+    }
+
+    /// Like [`Self::below`], for a choice in which the results of [`Self::variants`] may differ.
+    fn literal_below(&mut self, limit: usize) -> usize {
+        let drawn = self.below(limit);
+        let Some(rng) = &mut self.variation else { return drawn };
+        if rng.random_bool(0.5) { rng.random_range(0..limit) } else { drawn }
+    }
+
+    /// Returns `count` results of `generate` that differ only in their literals.
+    pub(super) fn variants(&mut self, count: u64, generate: fn(&mut Self) -> String) -> Vec<String> {
+        let (seed, aliases) = (self.rng.random::<u64>(), self.aliases);
+        let variant = |number: u64| {
+            (self.rng, self.aliases) = (ChaCha12Rng::seed_from_u64(seed), aliases);
+            self.variation = Some(ChaCha12Rng::seed_from_u64(seed ^ number));
+            generate(self)
+        };
+        (1..=count).map(variant).collect()
     }
 
     pub(super) fn chance(&mut self, percent: usize) -> bool {
@@ -75,7 +95,7 @@ impl Generator {
             }
             (None, Some(values)) => {
                 let count = if self.chance(50) { values.len().min(4) } else { values.len() };
-                format!("'{}'::\"{ty}\"", self.pick(&values[..count]).replace('\'', "''"))
+                format!("'{}'::\"{ty}\"", values[self.literal_below(count)].replace('\'', "''"))
             }
             (None, None) => self.expand("ROW(<any>, <any>)"),
         }
@@ -118,7 +138,7 @@ impl Generator {
             ("key", _) => self.expr(if ty == "json" { "int4" } else { ty }),
             ("column", _) => format!("c_{ty}"),
             ("type", _) => format!("\"{ty}\""),
-            ("small", _) => self.below(12).to_string(),
+            ("small", _) => self.literal_below(12).to_string(),
             ("constant", ty) => self.constant(ty),
             ("query", "") => self.query(&[ty.to_owned(), "int4".to_owned()]),
             ("query", ty) => self.query(&[ty.to_owned()]),

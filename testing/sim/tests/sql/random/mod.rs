@@ -4,6 +4,7 @@
 
 mod expressions;
 mod generator;
+mod plan_cache;
 mod queries;
 mod statements;
 
@@ -26,9 +27,13 @@ const STATEMENT_MEMORY: &str = "4MB";
 /// function call with a few copies of the largest value, and for the three simulated stores.
 const PEAK_BYTES_MAX: usize = 96 << 20;
 
+/// Returns the value of an environment variable.
+fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
 #[test]
 fn random_statements_cause_no_internal_error_and_leave_their_session_usable() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect(name));
     let (first, statements) = (number("SQL_FIRST_SEED", 0), number("SQL_STATEMENTS", 400));
     with_stack(|| {
         let (mut outcomes, mut failures) = (BTreeMap::new(), Vec::new());

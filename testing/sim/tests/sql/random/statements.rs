@@ -118,6 +118,22 @@ impl Generator {
         if self.chance(12) { self.mutate(&statement) } else { statement }
     }
 
+    /// Returns a query or a data change.
+    pub(super) fn planned_statement(&mut self) -> String {
+        self.scope.clear();
+        self.depth_left = 1 + self.below(2) as u32;
+        let ty = self.pick(&TYPES);
+        match self.below(10) {
+            0..5 => self.expand("<query>"),
+            5..7 => self.expand_one(&QUERIES[QUERIES.len() - 1..], ty),
+            7 => self.expand_one(&INSERTS[..1], ty),
+            _ => {
+                self.add_table("x");
+                self.expand_one(CHANGES, ty)
+            }
+        }
+    }
+
     /// Returns data for the `COPY` in [`INSERTS`].
     pub(super) fn copy_data(&mut self) -> String {
         self.expand("<small>{\t|,}{a|\\N|\"}\n{|\\.\n|x}")

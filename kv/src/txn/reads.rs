@@ -1,0 +1,320 @@
+//! The read set: the spans that a transaction must refresh before it moves its read timestamp.
+//!
+//! The spans are grouped by their SQL index and by the [`Projection`] through which they were read. A set that grows
+//! too large is widened, which can only make a refresh fail more often. Spans are widened within their group, so a
+//! transaction never conflicts with a write to an index that it has not read.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::iter::zip;
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
+use flotilla_types::{Key, KeySpan};
+
+use super::Txn;
+
+/// Size of the spans' keys, in bytes, above which the spans are condensed.
+const KEY_BYTES_MAX: usize = 256 << 10;
+/// Size, in bytes, to which the spans' keys are reduced if the spans have to be widened.
+const WIDENED_KEY_BYTES: usize = KEY_BYTES_MAX / 4;
+/// The same size for a transaction whose user has no memory left for reads.
+const MINIMAL_KEY_BYTES: usize = 256;
+/// Length to which keys are cut if merging spans does not save enough. It exceeds that of every index prefix.
+const SHORT_KEY_BYTES: usize = 64;
+/// Maximum memory of the groups that have a projection, without their spans. Further reads count as whole.
+const PROJECTION_BYTES_MAX: usize = 64 << 10;
+/// Approximate memory of a span, or of a group, in addition to its keys and its projection, in bytes.
+const OVERHEAD_BYTES: usize = 192;
+/// Number of most recent read spans that an unbuffered write searches for its key, to recognise a read-modify-write.
+/// The range rejects such a write at once if the key has changed since the read. Missing an older read is safe: it only
+/// delays the detection of the conflict.
+const RECENT_READS: usize = 64;
+
+/// The part of each value that a read uses, such as some columns of a row. The read stays valid for as long as the same
+/// keys exist and that part of their values is the same, whatever else is written.
+#[derive(Debug, Clone)]
+pub struct Projection {
+    /// Describes the part, in a format that only `is_same` knows. Projections with equal descriptions must be equal.
+    pub description: Bytes,
+    /// Returns whether two values have the same part. Its arguments are the description and the values. It may get any
+    /// value from the same index, and must return false for one that it cannot parse.
+    pub is_same: fn(&[u8], &[u8], &[u8]) -> bool,
+}
+
+impl Ord for Projection {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.description.cmp(&other.description)
+    }
+}
+
+impl PartialOrd for Projection {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Projection {
+    fn eq(&self, other: &Self) -> bool {
+        self.description == other.description
+    }
+}
+
+impl Eq for Projection {}
+
+/// The prefix of a SQL index, padded with zeros. All zeros stand for the keys outside the indexes.
+type Index = [u8; Key::INDEX_PREFIX_MAX];
+
+fn index_of(key: &Key) -> Index {
+    let (mut index, prefix) = (Index::default(), key.index_prefix().unwrap_or_default());
+    index[..prefix.len()].copy_from_slice(prefix);
+    index
+}
+
+/// The spans that a transaction has read.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reads {
+    /// The spans by the index of their start key and by their projection, which is `None` for whole values.
+    groups: BTreeMap<(Index, Option<Projection>), Vec<KeySpan>>,
+    span_count: usize,
+    key_bytes: usize,
+    /// The value of `key_bytes` after the spans were last condensed.
+    condensed_bytes: usize,
+    projection_bytes: usize,
+}
+
+/// A transaction whose reads use only a part of each value. See [`Txn::projected`].
+pub struct Projected<'a>(&'a mut Txn);
+
+impl Deref for Projected<'_> {
+    type Target = Txn;
+
+    fn deref(&self) -> &Txn {
+        self.0
+    }
+}
+
+impl DerefMut for Projected<'_> {
+    fn deref_mut(&mut self) -> &mut Txn {
+        self.0
+    }
+}
+
+impl Drop for Projected<'_> {
+    fn drop(&mut self) {
+        self.0.projection = None;
+    }
+}
+
+impl Txn {
+    /// Declares that the gets and scans through the result use only `projection` of each value, or all of it for
+    /// `None`. They still return whole values, but the other parts may be out of date at any later step. The caller
+    /// must therefore not write those back, and must not increment or compare-and-set a key through the result.
+    pub fn projected(&mut self, projection: Option<Projection>) -> Projected<'_> {
+        self.projection = projection;
+        Projected(self)
+    }
+
+    /// Returns whether another transaction could invalidate a read, because no lock protects it. This is a cheap
+    /// estimate.
+    pub(super) fn has_unlocked_reads(&self) -> bool {
+        let locks = self.heartbeat.locks();
+        self.reads.span_count > locks.len()
+            || self.reads.spans().take(RECENT_READS).any(|span| !span.is_point() || !locks.contains(&span.start))
+    }
+
+    /// Records that `span` was read. Makes the read set less precise if the user's share of memory does not cover it.
+    pub(super) fn record_read(&mut self, span: KeySpan) {
+        let reads = &mut self.reads;
+        reads.insert(span, self.projection.as_ref());
+        let Some(memory) = &mut self.lock_memory else { return };
+        if memory.cover_reads(reads.memory_bytes()).is_err() {
+            reads.widen(MINIMAL_KEY_BYTES);
+            if memory.cover_reads(reads.memory_bytes()).is_err() {
+                reads.drop_projections();
+                reads.widen(MINIMAL_KEY_BYTES);
+                // About one short span is left for each index, which is much smaller than the index's descriptor.
+                memory.charge_reads(reads.memory_bytes());
+            }
+        }
+    }
+}
+
+impl Reads {
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Returns all spans. They are not sorted, and may overlap or be empty.
+    pub(super) fn spans(&self) -> impl Iterator<Item = &KeySpan> + Clone {
+        self.groups.values().flatten()
+    }
+
+    /// Returns the spans of each group with their projection, which is `None` if whole values were read.
+    pub(super) fn groups(&self) -> impl Iterator<Item = (Option<&Projection>, &[KeySpan])> {
+        self.groups.iter().map(|((_, projection), spans)| (projection.as_ref(), &spans[..]))
+    }
+
+    /// Returns whether any new version of `key` invalidates the reads.
+    pub(super) fn has_whole_value(&self, key: &Key) -> bool {
+        self.groups().any(|(projection, spans)| projection.is_none() && spans.iter().any(|span| span.contains(key)))
+    }
+
+    /// Returns whether the whole value of `key` is in one of the most recently read spans of its index.
+    pub(super) fn recently_read(&self, key: &Key) -> bool {
+        let spans = self.groups.get(&(index_of(key), None)).into_iter().flatten();
+        spans.rev().take(RECENT_READS).any(|span| span.contains(key))
+    }
+
+    fn memory_bytes(&self) -> usize {
+        (self.span_count + self.groups.len()) * OVERHEAD_BYTES + self.key_bytes + self.projection_bytes
+    }
+
+    fn insert(&mut self, span: KeySpan, projection: Option<&Projection>) {
+        let mut group = (index_of(&span.start), projection.cloned());
+        if let Some(projection) = projection.filter(|_| !self.groups.contains_key(&group)) {
+            let bytes = self.projection_bytes + OVERHEAD_BYTES + projection.description.len();
+            if bytes <= PROJECTION_BYTES_MAX {
+                self.projection_bytes = bytes;
+            } else {
+                group.1 = None;
+            }
+        }
+        let spans = self.groups.entry(group).or_default();
+        if spans.last() == Some(&span) {
+            return;
+        }
+        self.span_count += 1;
+        self.key_bytes += key_bytes(&span);
+        spans.push(span);
+        // The spans of very many indexes stay above the limit, and must not be condensed for every read.
+        if self.key_bytes > KEY_BYTES_MAX.max(2 * self.condensed_bytes) {
+            self.merge_overlaps();
+            if self.key_bytes > KEY_BYTES_MAX / 2 {
+                self.widen(WIDENED_KEY_BYTES);
+            }
+        }
+    }
+
+    /// Sorts the spans of each group, and merges those that overlap. The set covers the same keys as before.
+    pub(super) fn merge_overlaps(&mut self) {
+        self.groups.values_mut().for_each(merge_overlaps);
+        self.measure();
+    }
+
+    /// Widens the spans of each group whose keys exceed an equal part of `bytes_max`.
+    fn widen(&mut self, bytes_max: usize) {
+        let each = bytes_max / self.groups.len().max(1);
+        self.groups.values_mut().for_each(|spans| widen(spans, each));
+        self.measure();
+    }
+
+    /// Makes all reads count as reads of whole values.
+    fn drop_projections(&mut self) {
+        for ((index, _), spans) in std::mem::take(&mut self.groups) {
+            self.groups.entry((index, None)).or_default().extend(spans);
+        }
+        self.projection_bytes = 0;
+    }
+
+    fn measure(&mut self) {
+        self.span_count = self.spans().count();
+        self.key_bytes = self.spans().map(key_bytes).sum();
+        self.condensed_bytes = self.key_bytes;
+    }
+}
+
+fn key_bytes(span: &KeySpan) -> usize {
+    span.start.as_bytes().len() + span.end.as_bytes().len()
+}
+
+fn merge_overlaps(spans: &mut Vec<KeySpan>) {
+    spans.sort();
+    join(spans, |end, start| start <= end);
+}
+
+/// Merges adjacent spans, which must be sorted, if `joins` accepts the end of one and the start of the next.
+fn join(spans: &mut Vec<KeySpan>, joins: impl Fn(&Key, &Key) -> bool) {
+    spans.dedup_by(|next, last| {
+        let is_joined = joins(&last.end, &next.start);
+        if is_joined && next.end > last.end {
+            last.end = next.end.clone();
+        }
+        is_joined
+    });
+}
+
+/// Closes the narrowest gaps between the spans until their keys fit into `bytes_max`, and shortens the keys if that is
+/// not enough. A gap counts as narrower if its bounds have a longer common prefix. One between keyspaces stays open,
+/// because it may contain whole tables.
+fn widen(spans: &mut Vec<KeySpan>, bytes_max: usize) {
+    merge_overlaps(spans);
+    let common_prefix = |a: &Key, b: &Key| zip(a.as_bytes(), b.as_bytes()).take_while(|(a, b)| a == b).count();
+    let gap = |a: &Key, b: &Key| (common_prefix(a, b), a.as_bytes().len() + b.as_bytes().len());
+    let mut gaps: Vec<_> = spans.windows(2).map(|pair| gap(&pair[0].end, &pair[1].start)).collect();
+    gaps.sort_unstable();
+    let (mut bytes, mut prefix_min) = (spans.iter().map(key_bytes).sum::<usize>(), usize::MAX);
+    while bytes > bytes_max
+        && let Some((prefix @ 1.., saved)) = gaps.pop()
+    {
+        (bytes, prefix_min) = (bytes - saved, prefix);
+    }
+    join(spans, |end, start| common_prefix(end, start) >= prefix_min);
+    if bytes > bytes_max {
+        let shorten =
+            |key: &Key| key.as_bytes().get(..SHORT_KEY_BYTES).map(|short| Key::new(Bytes::copy_from_slice(short)));
+        for span in spans.iter_mut() {
+            if let Some(start) = shorten(&span.start) {
+                span.start = start;
+            }
+            if let Some(end) = shorten(&span.end).filter(|short| *short != span.end) {
+                span.end = end.prefix_end();
+            }
+        }
+        merge_overlaps(spans);
+    }
+    spans.shrink_to_fit();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the key of a row in the first index of `table`, with `padding` bytes after its number.
+    fn row(table: u16, number: u32, padding: usize) -> Key {
+        let mut key = vec![0x08, 0x2a];
+        key.extend(table.to_be_bytes().into_iter().chain([0x29, 1]).chain(number.to_be_bytes()));
+        key.resize(key.len() + padding, 7);
+        Key::new(key)
+    }
+
+    #[test]
+    fn widened_reads_cover_every_read_and_no_other_index() {
+        for (tables, rows, padding) in [(2_u16, 20_000_u32, 0_usize), (2, 30, 16_000), (400, 3, 1000)] {
+            let key = move |table: u16, n: u32| row(2 * table, n * 7919, padding);
+            let keys = || (0..rows).flat_map(move |n| (1..=tables).map(move |table| key(table, n)));
+            let mut reads = Reads::default();
+            for key in keys() {
+                reads.insert(KeySpan::point(key), None);
+                assert!(reads.key_bytes <= KEY_BYTES_MAX, "{} bytes for {tables} tables", reads.key_bytes);
+            }
+            for bytes_max in [WIDENED_KEY_BYTES, MINIMAL_KEY_BYTES] {
+                reads.widen(bytes_max);
+                assert!(keys().step_by(97).all(|key| reads.has_whole_value(&key)));
+                assert!((0..=tables).all(|table| !reads.has_whole_value(&row(2 * table + 1, 0, 0))));
+            }
+            assert!(reads.key_bytes <= MINIMAL_KEY_BYTES + usize::from(tables) * 2 * SHORT_KEY_BYTES);
+        }
+    }
+
+    #[test]
+    fn a_read_counts_as_whole_if_its_projection_is_not_kept() {
+        let projection = |bytes| Projection { description: vec![0; bytes].into(), is_same: |_, _, _| true };
+        let mut reads = Reads::default();
+        reads.insert(KeySpan::point(row(1, 1, 0)), Some(&projection(1)));
+        reads.insert(KeySpan::point(row(1, 2, 0)), Some(&projection(PROJECTION_BYTES_MAX)));
+        assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [false, true]);
+        reads.drop_projections();
+        assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [true, true]);
+    }
+}

@@ -1,0 +1,90 @@
+//! Bounds the memory allocations of the most frequent requests, so that new features cannot make them slower unnoticed.
+//!
+//! The counts are those of a whole node in a child process, including HTTP/2, Raft and RocksDB. Raise a bound only for
+//! a cost that the request needs. `flotilla-bench breakdown` measures the same on a cluster (docs/performance.md).
+
+use std::io::Write as _;
+
+use flotilla_proto::v1::{self, kv_client::KvClient};
+use tokio_postgres::NoTls;
+
+use crate::test_node::{Process, get, ports, put, text};
+
+// These are about 10% above the measured counts.
+const GET_MAX: u64 = 76;
+const PUT_MAX: u64 = 118;
+const SELECT_MAX: u64 = 146;
+const SCAN_MAX: u64 = 556;
+/// The number of requests in one measurement.
+const REQUESTS: u64 = 200;
+/// The node's periodic work only ever adds allocations, so a measurement above the bound is repeated.
+const ROUNDS_MAX: usize = 10;
+
+async fn allocations(node: &Process) -> u64 {
+    node.metric("flotilla_allocations_total").await.unwrap()
+}
+
+/// Runs `request` repeatedly, prints its allocations, and returns whether they are at most `bound`.
+async fn is_within(node: &Process, name: &str, bound: u64, request: impl AsyncFn()) -> bool {
+    // The first requests fill caches and buffers.
+    for _ in 0..20 {
+        request().await;
+    }
+    let (mut per_scrape, mut lowest) = (u64::MAX, u64::MAX);
+    for _ in 0..3 {
+        let before = allocations(node).await;
+        per_scrape = per_scrape.min(allocations(node).await - before);
+    }
+    for _ in 0..ROUNDS_MAX {
+        let before = allocations(node).await;
+        for _ in 0..REQUESTS {
+            request().await;
+        }
+        lowest = lowest.min((allocations(node).await - before).saturating_sub(per_scrape) / REQUESTS);
+        if lowest <= bound {
+            break;
+        }
+    }
+    // Unlike `eprintln!`, this is also shown if the test passes. A count of zero means that jemalloc does not count.
+    let line = format!("allocations per {name}: {lowest}, at most {bound}\n");
+    std::io::stderr().write_all(line.as_bytes()).unwrap();
+    (1..=bound).contains(&lowest)
+}
+
+#[tokio::test]
+async fn gets_puts_selects_and_scans_stay_within_their_allocations() {
+    let (dir, sql_address) = (tempfile::tempdir().unwrap(), ports::reserve());
+    // Without thread caches, jemalloc counts every allocation at once.
+    let builder = Process::single_node(dir.path()).env("MALLOC_CONF", "tcache:false");
+    let node = builder.option("sql-listen", sql_address).spawn();
+    node.wait_for_text("Press Ctrl-C").await;
+    let kv = &KvClient::connect(format!("http://{}", node.client_address())).await.unwrap();
+    let value = &"v".repeat(256);
+    for number in 0..100 {
+        kv.clone().put(put(&format!("row {number:03}"), value)).await.unwrap();
+    }
+
+    let get_key = async || assert!(kv.clone().get(get("row 050")).await.unwrap().into_inner().value.is_some());
+    let put_key = async || assert!(kv.clone().put(put("written", value)).await.is_ok());
+    let scan = async || {
+        let span = v1::ScanRequest { start: text("row"), end: Some(text("s")), ..v1::ScanRequest::default() };
+        let mut chunks = kv.clone().scan(span).await.unwrap().into_inner();
+        assert_eq!(chunks.message().await.unwrap().unwrap().rows.len(), 100);
+        assert!(chunks.message().await.unwrap().is_none());
+    };
+    let mut within_bounds = vec![
+        is_within(&node, "unary get", GET_MAX, get_key).await,
+        is_within(&node, "unary put", PUT_MAX, put_key).await,
+        is_within(&node, "scan of 100 rows", SCAN_MAX, scan).await,
+    ];
+
+    // This comes last, because a node does more periodic work for some seconds after a schema change.
+    let url = format!("postgresql://root@{sql_address}/flotilla");
+    let (sql, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    sql.batch_execute("CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'v')").await.unwrap();
+    let (sql, statement) = (&sql, &sql.prepare("SELECT v FROM t WHERE k = $1").await.unwrap());
+    let select = async || assert_eq!(sql.query(statement, &[&1_i32]).await.unwrap().len(), 1);
+    within_bounds.push(is_within(&node, "prepared point SELECT", SELECT_MAX, select).await);
+    assert_eq!(within_bounds, [true; 4], "a request allocates more than its bound; see the counts above");
+}

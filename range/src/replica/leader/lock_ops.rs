@@ -1,0 +1,137 @@
+//! Validates and releases a transaction's locks, and checks its waits (docs/design/transactions.md, "Lost locks",
+//! "Savepoints and locks" and "Deadlocks"). These operations need the leader's memory, so they never run in the read
+//! pool.
+
+use flotilla_storage::mvcc::ReadWindow;
+use flotilla_types::{
+    Key, KeySpan, LockOp, LockRecord, RangeError, RangeReply, Reply, Timestamp, TxnHeader, TxnId, TxnOpResult,
+    TxnRejection, is_ignored,
+};
+
+use super::evaluator::Evaluator;
+use crate::codec::edit::Edit;
+use crate::eval::txn::resolve;
+use crate::eval::{EvalError, Evaluated};
+use crate::event::Effect;
+use crate::replica::request::LeadershipProof;
+
+impl Evaluator<'_> {
+    /// Evaluates an operation on the locks or waits that the transaction of `header` has on `keys`.
+    pub(super) fn lock_op(
+        &mut self,
+        header: &TxnHeader,
+        keys: &[Key],
+        op: LockOp,
+        proof: Option<LeadershipProof>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Evaluated, EvalError> {
+        match op {
+            LockOp::Validate { at } => self.validate_locks(header, keys, at, proof),
+            LockOp::Release => self.release_locks(header, keys, effects),
+            LockOp::QueryWait { holder } => {
+                let mut is_waiting = false;
+                for key in keys {
+                    is_waiting |=
+                        self.lock_waits.is_waiting(header.meta.id, key, holder) && self.lock_of(holder, key)?.is_some();
+                }
+                Ok(Evaluated::Respond(reply(header, TxnOpResult::Waiting(is_waiting))))
+            }
+        }
+    }
+
+    /// Returns the lock of `txn` on `key`, replicated or not.
+    fn lock_of(&mut self, txn: TxnId, key: &Key) -> Result<Option<LockRecord>, EvalError> {
+        if let Some(lock) = self.caches.txns.unreplicated.get(txn, key) {
+            return Ok(Some(lock.clone()));
+        }
+        let may_have_locks = self.core.may_have_locks(self.ctx, self.engine)?;
+        let found = self.caches.txns.locks(self.engine, may_have_locks).replicated_on_key(key)?;
+        Ok(found.into_iter().find(|lock| lock.txn.id == txn))
+    }
+
+    /// Fails with `LocksLost` unless the transaction still has each lock of `header.held` on one of `keys`, and has had
+    /// it without interruption. A later lease grants locks above the timestamp that the coordinator knows.
+    pub(super) fn check_held<'k>(
+        &mut self,
+        header: &TxnHeader,
+        keys: impl IntoIterator<Item = &'k Key>,
+    ) -> Result<(), EvalError> {
+        for key in keys {
+            if let Some(granted_at) = header.held.get(key)
+                && self.lock_of(header.meta.id, key)?.is_none_or(|lock| lock.since > *granted_at)
+            {
+                return Err(RangeError::Txn(TxnRejection::LocksLost).into());
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_locks(
+        &mut self,
+        header: &TxnHeader,
+        keys: &[Key],
+        at: Timestamp,
+        proof: Option<LeadershipProof>,
+    ) -> Result<Evaluated, EvalError> {
+        let (txn, window) = (header.meta.id, ReadWindow::exactly(at));
+        if self.caches.txns.aborted().contains(txn) {
+            return Err(RangeError::Txn(TxnRejection::Aborted).into());
+        }
+        self.check_not_in_future(at)?;
+        if !self.core.can_serve(self.ctx, window, proof) {
+            return Ok(Evaluated::NeedsReadIndex(window));
+        }
+        self.check_held(header, keys)?;
+        let mut edits = Vec::new();
+        for key in keys {
+            self.record_read(&KeySpan::point(key.clone()), at, Some(txn));
+            let lock = self.caches.txns.unreplicated.get(txn, key).filter(|_| header.durable);
+            edits.extend(lock.map(|lock| Edit::put_lock(key, lock)));
+        }
+        Ok(Evaluated::edit(edits, reply(header, TxnOpResult::Written)))
+    }
+
+    /// Removes from the locks what `header.ignored` names. A sequence number stays rolled back for ever, so a delayed
+    /// duplicate cannot remove anything that the transaction has acquired since.
+    fn release_locks(
+        &mut self,
+        header: &TxnHeader,
+        keys: &[Key],
+        effects: &mut Vec<Effect>,
+    ) -> Result<Evaluated, EvalError> {
+        let (txn, ignored) = (header.meta.id, &header.ignored);
+        self.caches.txns.record_release(header);
+        self.lock_waits.withdraw(header, effects);
+        let (mut edits, mut bytes) = (Vec::new(), 0);
+        for key in keys {
+            let Some(old) = self.lock_of(txn, key)? else { continue };
+            let mut lock = old.clone();
+            lock.grants.remove_ignored(ignored);
+            lock.writes.retain(|(seq, _)| !is_ignored(ignored, *seq));
+            if lock == old {
+                continue;
+            }
+            // A duplicate of a removed write must be stale, or it could raise the timestamp of the remaining ones.
+            lock.seq = lock.seq.max(header.seq);
+            let remaining = lock.strength_without(&[]).is_some().then_some(lock);
+            if self.caches.txns.unreplicated.release(txn, key) {
+                if let Some(lock) = remaining {
+                    self.caches.txns.unreplicated.insert(key, lock);
+                }
+                self.lock_waits.on_key_unlocked(key);
+            } else if remaining.is_none() || bytes < resolve::BATCH_BYTES {
+                // The release wakes the waiters even if a weaker lock follows. Beyond the size of a command, locks with
+                // earlier values stay as they are.
+                let before = edits.len();
+                edits.push(Edit::release(key, &old));
+                edits.extend(remaining.map(|lock| Edit::put_lock(key, &lock)));
+                bytes += resolve::estimated_bytes(&edits[before..]);
+            }
+        }
+        Ok(Evaluated::edit(edits, reply(header, TxnOpResult::Written)))
+    }
+}
+
+const fn reply(header: &TxnHeader, result: TxnOpResult) -> RangeReply {
+    RangeReply { timestamp: header.read, reply: Reply::Txn { result, locked: None } }
+}

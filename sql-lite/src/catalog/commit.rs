@@ -1,0 +1,114 @@
+//! The writes with which a transaction commits its schema changes.
+//!
+//! All schema changes of the cluster increment one version, so their commits take turns. A transaction waits for
+//! nothing else during its turn, and conflicts only with changes to the same objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_kv::KeyWrite;
+use flotilla_system::auth;
+use flotilla_types::{Key, KeySpan, Strength, Timestamp, Wait};
+
+use super::cache::{Catalog, Version};
+use super::changes::Changes;
+use super::window::{self, State};
+use super::{guards, keys, size};
+use crate::context::Transaction;
+use crate::error::{Result, error};
+use crate::schema::{Descriptor, Snapshot};
+
+/// Adds `changes` to the writes of `txn`, which must commit next. `named_roles` has the time of creation of each role
+/// that a statement has named. Fails with a retryable error if the changes conflict with a concurrent one.
+pub(super) async fn write_changes(
+    catalog: &Catalog,
+    txn: &Transaction,
+    changes: &Changes,
+    named_roles: &BTreeMap<String, Timestamp>,
+) -> Result<()> {
+    let router = txn.router();
+    // A buffered write may have to wait for an idle transaction, which must not hold up other schema changes.
+    txn.flush().await?;
+    window::open(router, txn.deadline()).await?;
+    // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
+    txn.begin_statement().await?;
+    // A waiter for the state record itself would find a newer version at the head of the queue, and start over.
+    txn.get_many(vec![keys::commit_turn()], Some(Strength::Exclusive), Wait::Block).await?;
+    let now = window::now(router)?;
+    txn.forward_to(now).await?;
+    let state = State::lock(txn).await?;
+    let read = txn.read_timestamp().await.unwrap_or(now);
+    if read < state.start() {
+        // The window that was opened above has ended, and the next one has not started yet.
+        return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
+    }
+    txn.set_commit_deadline(state.end()).await?;
+    let mut latest = changes.base.clone();
+    if state.version != latest.number {
+        let snapshot = catalog.snapshot(state.version, read, txn.deadline()).await?;
+        latest = Version { number: state.version, snapshot, ..latest };
+    }
+    let changes = changes.rebased(latest)?;
+    let memory_bytes = catalog.memory().budget.limit();
+    size::check_growth(&changes.base.snapshot, &changes.snapshot, &changes.ids, memory_bytes, txn.is_privileged())?;
+    check_roles(txn, &changes, named_roles, read).await?;
+    let mut next = state.extended(now);
+    next.version += 1;
+    let mut writes = descriptor_writes(&changes, next.version)?;
+    writes.push(next.to_write()?);
+    txn.write_many(writes).await.map(drop)
+}
+
+/// Returns the writes that store the changes as catalog version `version`, and invalidate the guards that they must.
+fn descriptor_writes(changes: &Changes, version: u64) -> Result<Vec<KeyWrite>> {
+    let write = |key: Key, descriptor: Option<&Descriptor>| -> Result<KeyWrite> {
+        Ok(KeyWrite { key, value: descriptor.map(keys::encode).transpose()?, must_be_absent: false })
+    };
+    let mut writes = Vec::new();
+    for id in &changes.ids {
+        let mut new = changes.snapshot.get(*id).cloned();
+        if let Some(new) = &mut new {
+            new.header_mut().version = version;
+        }
+        if let Some(old) = changes.base.snapshot.get(*id) {
+            let epochs = changes.next_epochs(old);
+            for key in guards::ended_epochs(*id, old.header().epochs, epochs) {
+                writes.push(write(key, None)?);
+            }
+            new.iter_mut().for_each(|new| new.header_mut().epochs = epochs);
+        }
+        writes.push(write(keys::descriptor(*id), new.as_ref())?);
+    }
+    if version == 1 {
+        // The initial descriptors exist only in memory until the cluster's first schema change stores them.
+        for initial in Snapshot::initial().descriptors().filter(|it| !changes.ids.contains(&it.header().id)) {
+            writes.push(write(keys::descriptor(initial.header().id), Some(initial))?);
+        }
+    }
+    Ok(writes)
+}
+
+/// Checks that each new owner or grantee in `changes` still exists at the commit. Descriptors refer to roles by name,
+/// so a role created later with a dropped role's name would otherwise inherit its privileges. In the opposite order of
+/// commits, dropping the role fails, because it reads the descriptors (see [`super::role_dependents`]).
+async fn check_roles(
+    txn: &Transaction,
+    changes: &Changes,
+    named_roles: &BTreeMap<String, Timestamp>,
+    read: Timestamp,
+) -> Result<()> {
+    let added: BTreeSet<String> = changes.ids.iter().flat_map(|id| changes.added_roles(*id)).collect();
+    if added.is_empty() {
+        return Ok(());
+    }
+    // All roles are in one record. A read in the transaction would conflict with the changes of other roles.
+    let record = txn.router().get_at(auth::catalog_key(), read, txn.deadline()).await?.row;
+    let current = auth::decode_catalog(record.as_ref().map(|row| &row.value[..]))?;
+    for name in &added {
+        let role = current.roles().get(name);
+        if role.is_none_or(|role| named_roles.get(name).is_some_and(|created| *created != role.created)) {
+            return Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped"));
+        }
+        txn.guard(KeySpan::point(keys::role_removal(name)), read).await?;
+    }
+    Ok(())
+}

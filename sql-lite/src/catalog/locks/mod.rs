@@ -1,0 +1,144 @@
+//! Table locks, which make schema changes and the users of a table wait for each other.
+//!
+//! A table lock consists of a few reader-writer locks ([`LockId`]). Each is a key in the catalog's range that never has
+//! a value. Ordinary statements need only shared locks, and record those in the memory of their node, like PostgreSQL's
+//! fast-path locks. Before a transaction takes an exclusive lock, it has the nodes move the shared ones to that key:
+//!
+//! ```text
+//!  schema change:  store a request ───── wait for the nodes ──┬── lock the key exclusively ── commit, withdraw
+//!  each node:         └── poll ── transfer ── acknowledge ────┘          │
+//!  open user:      lock in memory ···· shared KV lock ···· commit ───────┘
+//!  new user:                   └── queue for a shared KV lock ───────────────────────────────────► new schema
+//! ```
+//!
+//! Queueing, deadlock detection and the expiry of a failed node's locks are thus those of the KV layer. Requests exist
+//! only within the schema change window, so a node that finds no window need not look for them.
+//!
+//! The locks only prevent aborts. A node that is cut off or slow loses its locks, and the guards of its transactions
+//! then keep them from committing with an outdated schema.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `holder` | the auxiliary transactions that hold the KV locks |
+//! | `request` | the records with which a transaction asks for a transfer, and nodes acknowledge it |
+//! | `node` | a node's view of the requests, and the task that polls them |
+//! | `transaction` | the locks of one transaction |
+
+mod holder;
+mod node;
+mod request;
+mod transaction;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::node::NodeLocks;
+pub(super) use self::transaction::TxnLocks;
+use crate::schema::Oid;
+
+/// The modes of a table lock, as in PostgreSQL. Its mode `SHARE` is taken as `ShareRowExclusive`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LockMode {
+    /// For reading rows.
+    AccessShare,
+    /// For locking rows.
+    RowShare,
+    /// For writing rows.
+    RowExclusive,
+    /// For changes that no user of the table notices. It excludes other changes.
+    ShareUpdateExclusive,
+    /// Also excludes writers.
+    ShareRowExclusive,
+    /// Allows only plain reads.
+    Exclusive,
+    /// Excludes everything.
+    AccessExclusive,
+}
+
+/// A reader-writer lock. A transaction that needs several takes them in this order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum LockId {
+    /// A part of the lock on a relation, a schema or a database.
+    Object(Oid, Level),
+    /// The privileges on an object. This is separate, so that no grantee can keep the owner from revoking them.
+    Grants(Oid),
+    /// Shared by the transactions that may write to a table with this value of `Epochs::writers`.
+    Writers(Oid, u64),
+    /// A name in a schema or a database, which a transaction is giving to an object.
+    Name(Oid, String),
+    /// Shared by the transactions that give a role an object or a privilege.
+    Role(String),
+}
+
+/// What the exclusive holder of a [`LockId::Object`] keeps other transactions from doing.
+///
+/// Each mode takes one level, and shares all later ones. An exclusive lock on a level therefore makes the earlier ones
+/// unnecessary, and a transaction that waits for its holder has taken nothing that the holder may still need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Level {
+    Change,
+    Write,
+    LockRows,
+    Read,
+}
+
+/// Whether a lock is taken by one transaction or by any number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Shared,
+    Exclusive,
+}
+
+impl Level {
+    fn later(self) -> impl Iterator<Item = Self> + Clone {
+        [Self::Write, Self::LockRows, Self::Read].into_iter().filter(move |level| *level > self)
+    }
+}
+
+impl LockMode {
+    /// Returns the locks that make up this mode on an object.
+    pub(super) fn locks(self, id: Oid) -> impl Iterator<Item = (LockId, Access)> + Clone {
+        let (level, access) = match self {
+            Self::AccessShare => (Level::Read, Access::Shared),
+            Self::RowShare => (Level::LockRows, Access::Shared),
+            Self::RowExclusive => (Level::Write, Access::Shared),
+            Self::ShareUpdateExclusive => (Level::Change, Access::Exclusive),
+            Self::ShareRowExclusive => (Level::Write, Access::Exclusive),
+            Self::Exclusive => (Level::LockRows, Access::Exclusive),
+            Self::AccessExclusive => (Level::Read, Access::Exclusive),
+        };
+        let shared = level.later().map(move |later| (LockId::Object(id, later), Access::Shared));
+        std::iter::once((LockId::Object(id, level), access)).chain(shared)
+    }
+}
+
+impl LockId {
+    /// Returns whether shared holders keep this lock in memory, so that an exclusive one must request their transfer.
+    const fn has_fast_path(&self) -> bool {
+        match self {
+            Self::Object(_, Level::Change) | Self::Grants(_) | Self::Name(..) | Self::Role(_) => false,
+            Self::Object(..) | Self::Writers(..) => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_modes_conflict_as_in_postgres() {
+        use LockMode::{
+            AccessExclusive, AccessShare, Exclusive, RowExclusive, RowShare, ShareRowExclusive, ShareUpdateExclusive,
+        };
+        let modes =
+            [AccessShare, RowShare, RowExclusive, ShareUpdateExclusive, ShareRowExclusive, Exclusive, AccessExclusive];
+        let cell = |a: LockMode, b: LockMode| {
+            let conflicts = a.locks(Oid(1)).any(|(id, access)| {
+                b.locks(Oid(1)).any(|(other, wanted)| id == other && access.max(wanted) == Access::Exclusive)
+            });
+            if conflicts { 'X' } else { '.' }
+        };
+        let table = modes.map(|a| modes.iter().map(|b| cell(a, *b)).collect::<String>());
+        assert_eq!(table, ["......X", ".....XX", "....XXX", "...XXXX", "..XXXXX", ".XXXXXX", "XXXXXXX"]);
+    }
+}

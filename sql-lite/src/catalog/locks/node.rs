@@ -1,0 +1,212 @@
+//! A node's view of the lock requests, and the task that follows them.
+//!
+//! The task runs while a transaction of the node has locks, and then until the end of the window that it has joined. It
+//! looks for a new window several times within the lead time, so it has joined before any request can be stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use flotilla_types::budget::Consumer;
+use flotilla_types::{RequestId, Timestamp};
+use futures::future::join_all;
+use futures::lock::Mutex as AsyncMutex;
+use parking_lot::Mutex;
+
+use super::LockId;
+use super::request::{self, Progress, RequestIds, Requests};
+use super::transaction::{Locks, transfer};
+use crate::catalog::{Catalog, window};
+use crate::error::Result;
+
+/// Interval at which a node reads the requests of a window. Each request waits for up to this long.
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// Interval at which a node looks for the announcement or the end of a window.
+const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of one user's locks that a poll transfers, so that other users need not wait for all of them.
+const TRANSFERS_PER_USER_MAX: usize = 64;
+
+/// The table locks of a node's transactions.
+#[derive(Default)]
+pub(in crate::catalog) struct NodeLocks {
+    pub(super) registry: Mutex<Registry>,
+    pub(super) request_ids: Mutex<RequestIds>,
+    /// Held while the requests are read, so that an older result never replaces a newer one.
+    polling: AsyncMutex<()>,
+    /// Identifies this process in its acknowledgements.
+    id: OnceLock<RequestId>,
+}
+
+/// The transactions that have locks in memory, and the requests that they must respect.
+#[derive(Default)]
+pub(super) struct Registry {
+    txns: BTreeMap<u64, Weak<Locks>>,
+    last_number: u64,
+    is_polled: bool,
+    /// `None` unless a window is open or announced.
+    joined: Option<Joined>,
+}
+
+struct Joined {
+    /// The start of the window.
+    window: Timestamp,
+    /// `None` until the requests have been read.
+    requested: Option<Arc<BTreeSet<LockId>>>,
+    /// The timestamp of the newest request that has been seen.
+    newest: Timestamp,
+    /// The value of the node's acknowledgement, if that is known to be stored.
+    acknowledged: Option<Progress>,
+}
+
+impl Registry {
+    /// Adds a transaction, and returns the number with which to remove it.
+    pub(super) fn insert(&mut self, txn: Weak<Locks>, catalog: &Catalog) -> u64 {
+        if !std::mem::replace(&mut self.is_polled, true) {
+            catalog.router().tasks().spawn_detached(Box::pin(poll_while_needed(catalog.clone())));
+        }
+        self.last_number += 1;
+        self.txns.insert(self.last_number, txn);
+        self.last_number
+    }
+
+    pub(super) fn remove(&mut self, number: u64) {
+        self.txns.remove(&number);
+    }
+
+    /// Returns whether a shared lock may be kept in memory. `is_quiet` is the result of [`Catalog::is_quiet`].
+    pub(super) fn allows(&self, id: &LockId, is_quiet: bool) -> bool {
+        match &self.joined {
+            Some(joined) => joined.requested.as_ref().is_some_and(|requested| !requested.contains(id)),
+            None => is_quiet,
+        }
+    }
+
+    fn requested(&self) -> Option<Arc<BTreeSet<LockId>>> {
+        self.joined.as_ref()?.requested.clone()
+    }
+}
+
+/// Finds out which locks are requested, unless the node knows that already.
+pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<()> {
+    let node = catalog.locks();
+    let is_known = || node.registry.lock().requested().is_some();
+    if is_known() {
+        return Ok(());
+    }
+    let _polling = node.polling.lock().await;
+    if is_known() { Ok(()) } else { read_requests(catalog, deadline).await.map(drop) }
+}
+
+async fn poll_while_needed(catalog: Catalog) {
+    let (node, clock) = (catalog.locks(), catalog.router().clock());
+    let mut has_more = false;
+    loop {
+        if !has_more {
+            clock.sleep(POLL_INTERVAL).await;
+        }
+        {
+            let mut registry = node.registry.lock();
+            if registry.txns.is_empty() && registry.joined.is_none() {
+                registry.is_polled = false;
+                return;
+            }
+        }
+        // If the failures last, schema changes stop waiting for this node.
+        has_more = poll(&catalog, clock.mono() + POLL_TIMEOUT).await.unwrap_or(false);
+    }
+}
+
+/// Reads the requests, transfers locks that they name, and acknowledges those that are complete. Returns whether the
+/// next poll should follow at once.
+async fn poll(catalog: &Catalog, deadline: Duration) -> Result<bool> {
+    let node = catalog.locks();
+    let polling = node.polling.lock().await;
+    let requests = read_requests(catalog, deadline).await?;
+    let (window, newest, acknowledged, requested, txns) = {
+        let registry = node.registry.lock();
+        let (Some(joined), Some(requested)) = (&registry.joined, registry.requested()) else { return Ok(false) };
+        let txns: Vec<_> = if requested.is_empty() { Vec::new() } else { registry.txns.values().cloned().collect() };
+        (joined.window, joined.newest, joined.acknowledged.clone(), requested, txns)
+    };
+    drop(polling);
+    let (batch, postponed) = choose_transfers(&txns, &requested);
+    let transfers: Vec<_> = batch.iter().map(|(txn, id)| transfer(txn, id, deadline)).collect();
+    let has_transferred = join_all(transfers).await.contains(&true);
+    let progress = Progress { newest, incomplete: requests_for(&postponed, &requests) };
+    if acknowledged.as_ref() != Some(&progress) {
+        acknowledge(catalog, window, progress, deadline).await?;
+    }
+    Ok(has_transferred && !postponed.is_empty())
+}
+
+/// A lock that a transaction has only in memory.
+type Transfer = (Weak<Locks>, LockId);
+
+/// Returns the transfers of one poll, and the locks that need further ones.
+fn choose_transfers(txns: &[Weak<Locks>], requested: &BTreeSet<LockId>) -> (Vec<Transfer>, BTreeSet<LockId>) {
+    let (mut batch, mut postponed) = (Vec::new(), BTreeSet::new());
+    let mut counts: BTreeMap<Consumer, usize> = BTreeMap::new();
+    for locks in txns.iter().filter_map(Weak::upgrade) {
+        for id in locks.in_memory_among(requested) {
+            let count = counts.entry(locks.user()).or_default();
+            if *count < TRANSFERS_PER_USER_MAX {
+                *count += 1;
+                batch.push((Arc::downgrade(&locks), id));
+            } else {
+                postponed.insert(id);
+            }
+        }
+    }
+    (batch, postponed)
+}
+
+/// Returns the timestamps of the requests that name one of `locks`.
+fn requests_for(locks: &BTreeSet<LockId>, requests: &[(Timestamp, Vec<LockId>)]) -> Vec<Timestamp> {
+    requests.iter().filter(|(_, ids)| ids.iter().any(|id| locks.contains(id))).map(|(at, _)| *at).collect()
+}
+
+/// Updates [`Registry::joined`], and returns the requests. The caller holds [`NodeLocks::polling`].
+async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests> {
+    let (registry, now) = (&catalog.locks().registry, window::now(catalog.router())?);
+    let window = match catalog.cached().filter(|cached| now.since(cached.read_at) < WINDOW_INTERVAL) {
+        Some(cached) => cached.window,
+        None => catalog.read(deadline).await?.window,
+    };
+    let known = {
+        let mut registry = registry.lock();
+        if registry.joined.as_ref().map(|joined| joined.window) != window {
+            let new = |window| Joined { window, requested: None, newest: Timestamp::ZERO, acknowledged: None };
+            registry.joined = window.map(new);
+        }
+        registry.requested()
+    };
+    let Some(window) = window else { return Ok(Vec::new()) };
+    if known.is_none() {
+        // Reads must go on while nothing can be written. The next poll repeats the write.
+        let limit = deadline.min(catalog.router().clock().mono() + POLL_TIMEOUT);
+        let _ = acknowledge(catalog, window, Progress::default(), limit).await;
+    }
+    let requests = request::read_all(catalog.router(), window, deadline).await?;
+    let requested: BTreeSet<LockId> = requests.iter().flat_map(|request| &request.1).cloned().collect();
+    let newest = requests.iter().map(|request| request.0).max().unwrap_or_default();
+    if known.is_none_or(|known| !known.is_subset(&requested)) {
+        // The change of a withdrawn request may have committed. A statement that has been planned before, and now gets
+        // its lock without waiting, learns from the cache that it is outdated.
+        catalog.read(deadline).await?;
+    }
+    if let Some(joined) = &mut registry.lock().joined {
+        (joined.requested, joined.newest) = (Some(Arc::new(requested)), joined.newest.max(newest));
+    }
+    Ok(requests)
+}
+
+async fn acknowledge(catalog: &Catalog, window: Timestamp, progress: Progress, deadline: Duration) -> Result<()> {
+    let (node, unused_id) = (catalog.locks(), catalog.router().request_id()?);
+    let id = *node.id.get_or_init(|| unused_id);
+    request::acknowledge(catalog.router(), window, id, &progress, deadline).await?;
+    if let Some(joined) = node.registry.lock().joined.as_mut().filter(|joined| joined.window == window) {
+        joined.acknowledged = Some(progress);
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Counts the round trips and the waits for consensus of TPC-B and of TPC-C's New-Order.
+//!
+//! Every message takes the same time, and each table has its own range with a remote leader. A request to such a range
+//! takes one round trip, and one more if it waits for consensus.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_sql_lite::data_span;
+
+use super::harness::{Connection, Recorder, SqlCluster, with_stack};
+
+const ONE_WAY: Duration = Duration::from_millis(10);
+/// Allowance for local work, in round trips.
+const LOCAL_WORK: f64 = 0.2;
+
+/// The names, columns and only rows of the tables.
+const TABLES: [(&str, &str, &str); 11] = [
+    ("accounts", "aid int PRIMARY KEY, abalance int", "1, 0"),
+    ("tellers", "tid int PRIMARY KEY, tbalance int", "1, 0"),
+    ("branches", "bid int PRIMARY KEY, bbalance int", "1, 0"),
+    ("history", "tid int, bid int, aid int, delta int", "1, 1, 1, 0"),
+    ("warehouse", "w int PRIMARY KEY, tax int", "1, 0"),
+    ("district", "w int, d int, next_order int, PRIMARY KEY (w, d)", "1, 1, 0"),
+    ("item", "i int PRIMARY KEY, price int", "1, 0"),
+    ("stock", "w int, i int, quantity int, PRIMARY KEY (w, i)", "1, 1, 0"),
+    ("orders", "w int, d int, o int, customer int, PRIMARY KEY (w, d, o)", "0, 0, 0, 0"),
+    ("new_order", "w int, d int, o int, PRIMARY KEY (w, d, o)", "0, 0, 0"),
+    ("order_line", "w int, d int, o int, line int, PRIMARY KEY (w, d, o, line)", "0, 0, 0, 0"),
+];
+
+/// The statements with their round trips. `$` is a new number in each transaction. Only `COMMIT` waits for consensus.
+const TPC_B: &[(&str, u32)] = &[
+    ("UPDATE accounts SET abalance = abalance + 5 WHERE aid = 1", 1),
+    ("SELECT abalance FROM accounts WHERE aid = 1", 0),
+    ("UPDATE tellers SET tbalance = tbalance + 5 WHERE tid = 1", 1),
+    ("UPDATE branches SET bbalance = bbalance + 5 WHERE bid = 1", 1),
+    ("INSERT INTO history VALUES (1, 1, 1, 5)", 0),
+    ("COMMIT", 2),
+];
+const NEW_ORDER: &[(&str, u32)] = &[
+    ("SELECT tax FROM warehouse WHERE w = 1", 1),
+    ("UPDATE district SET next_order = next_order + 1 WHERE w = 1 AND d = 1 RETURNING next_order", 1),
+    ("INSERT INTO orders VALUES (1, 1, $, 1)", 1),
+    ("INSERT INTO new_order VALUES (1, 1, $)", 1),
+    ("SELECT price FROM item WHERE i = 1", 1),
+    ("SELECT quantity FROM stock WHERE w = 1 AND i = 1 FOR UPDATE", 1),
+    ("UPDATE stock SET quantity = quantity - 1 WHERE w = 1 AND i = 1", 1),
+    ("INSERT INTO order_line VALUES (1, 1, $, 1), (1, 1, $, 2)", 1),
+    ("COMMIT", 2),
+];
+
+/// Returns the time that a statement takes. The task measures it, because it starts only at the simulator's next event.
+fn measure(sql: &mut SqlCluster, connection: &Connection, statement: String) -> Duration {
+    let (session, router) = (Arc::clone(&connection.session), sql.cluster.router(connection.node).unwrap());
+    sql.call(connection.node, async move {
+        let (started, mut client) = (router.clock().mono(), Recorder::default());
+        session.lock().await.simple_query(&statement, &mut client).await.expect(&statement);
+        router.clock().mono().saturating_sub(started)
+    })
+}
+
+#[test]
+fn tpc_b_and_new_order_wait_for_consensus_once_at_each_level() {
+    with_stack(|| {
+        let mut sql = SqlCluster::with_delay(1, ONE_WAY);
+        let session = sql.connect(1);
+        let tables = TABLES.map(|(name, columns, _)| format!("CREATE TABLE {name} ({columns})"));
+        let indexes = "CREATE INDEX ON orders (customer); CREATE INDEX ON stock (quantity)";
+        sql.run(&session, &format!("{}; {indexes}", tables.join("; ")));
+        let mut leaders = vec![(data_span(&[0]).start, 1)];
+        for (name, _, row) in TABLES {
+            let oid = sql.run(&session, &format!("INSERT INTO {name} VALUES ({row}); SELECT '{name}'::regclass::oid"));
+            let start = data_span(&[oid[0].parse().unwrap()]).start;
+            assert!(sql.cluster.split(&start));
+            leaders.push((start, 2));
+        }
+        for (key, node) in leaders {
+            assert!(sql.cluster.leader(&key) == Some(node) || sql.cluster.transfer(&key, node));
+        }
+        // The schema change window closes.
+        sql.cluster.run_for(Duration::from_secs(8));
+
+        // The first round fills the node's caches of ranges and row ids.
+        for (round, level) in ["SERIALIZABLE", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"].iter().enumerate() {
+            for statements in [TPC_B, NEW_ORDER] {
+                sql.run(&session, &format!("BEGIN ISOLATION LEVEL {level}"));
+                for (statement, round_trips) in statements {
+                    let time = measure(&mut sql, &session, statement.replace('$', &round.to_string()));
+                    let taken = time.div_duration_f64(2 * ONE_WAY);
+                    let is_within = taken <= f64::from(*round_trips) + LOCAL_WORK;
+                    assert!(round == 0 || is_within, "{statement} at {level} took {taken:.2} round trips");
+                }
+                sql.cluster.run_for(Duration::from_millis(400));
+            }
+        }
+    });
+}

@@ -1,0 +1,376 @@
+//! Schema changes and the users of a table wait for each other where they do in PostgreSQL, and nowhere else.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_sim::Pending;
+use flotilla_sql_lite::data_span;
+
+use super::harness::{Connection, QueryResult, Recorder, SqlCluster, with_stack};
+use super::limits::memory_bytes;
+
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+/// Long enough for the schema change window to close.
+const WINDOW_CLOSED: Duration = Duration::from_secs(8);
+/// Time after which a statement that has not ended is known to wait for a lock. It includes the wait for a window.
+const BLOCKED: Duration = Duration::from_secs(2);
+
+/// Returns a cluster with the tables `t` and `u`, which have two rows each, and a session on each node.
+fn with_tables() -> (SqlCluster, [Connection; 3]) {
+    let mut sql = SqlCluster::new(1);
+    let sessions = [1, 2, 3].map(|node| sql.connect(node));
+    sql.run(
+        &sessions[0],
+        "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2);
+         CREATE TABLE u (k int PRIMARY KEY, v int); INSERT INTO u VALUES (1, 1), (2, 2)",
+    );
+    (sql, sessions)
+}
+
+/// Starts a query that must wait.
+#[track_caller]
+fn start_blocked(sql: &mut SqlCluster, connection: &Connection, query: &str) -> Pending<QueryResult> {
+    let pending = sql.start(connection, query, Recorder::default());
+    sql.cluster.run_for(BLOCKED);
+    assert!(!pending.is_complete(), "{query} did not wait");
+    pending
+}
+
+fn move_catalog(sql: &mut SqlCluster, node: u64) {
+    let key = data_span(&[0]).start;
+    // A newly elected leader may reject a transfer.
+    for _ in 0..20 {
+        if sql.cluster.leader(&key) == Some(node) || sql.cluster.transfer(&key, node) {
+            return;
+        }
+        sql.cluster.run_for(Duration::from_millis(100));
+    }
+    panic!("store {node} does not lead the catalog");
+}
+
+fn code(result: QueryResult) -> Option<&'static str> {
+    result.err().map(|error| error.state.code())
+}
+
+#[test]
+fn compatible_changes_neither_wait_for_open_transactions_nor_abort_them() {
+    with_stack(|| {
+        let (mut sql, [migration, writer, _]) = with_tables();
+        sql.run(&migration, "CREATE ROLE ann");
+        sql.run(&migration, "CREATE INDEX i0 ON t (v); SELECT 1");
+        for (round, level) in LEVELS.into_iter().enumerate() {
+            sql.run(&writer, &format!("BEGIN ISOLATION LEVEL {level}; UPDATE t SET v = v + 1 WHERE k = 1"));
+            for change in [
+                format!("COMMENT ON TABLE t IS '{round}'; COMMENT ON COLUMN t.v IS '{round}'"),
+                "GRANT SELECT ON t TO ann".to_owned(),
+                "REVOKE SELECT ON t FROM ann".to_owned(),
+                format!("CREATE VIEW v{round} AS TABLE t; CREATE TABLE copy{round} AS TABLE t"),
+                format!("ALTER INDEX i{round} RENAME TO i{}; ALTER TABLE u ADD c{round} int", round + 1),
+            ] {
+                sql.run(&migration, &change);
+            }
+            // This read keeps the writer from committing below the changes.
+            sql.run(&migration, "TABLE t");
+            sql.run(&writer, "COMMIT");
+        }
+        assert_eq!(sql.run(&migration, "SELECT v FROM t WHERE k = 1"), ["4"]);
+    });
+}
+
+#[test]
+fn other_changes_wait_for_open_transactions_which_then_commit() {
+    with_stack(|| {
+        let (mut sql, [migration, user, _]) = with_tables();
+        sql.run(&migration, "CREATE INDEX i ON t (v); CREATE SEQUENCE s; CREATE VIEW w AS SELECT 1");
+        // The first change also has to announce a window.
+        sql.cluster.run_for(WINDOW_CLOSED);
+        let cases = [
+            ("INSERT INTO t VALUES (3, 3)", "ALTER TABLE t ADD c int"),
+            ("TABLE t", "ALTER TABLE t DROP c"),
+            ("UPDATE t SET v = 0 WHERE k = 1", "ALTER TABLE t ADD CHECK (v >= 0)"),
+            ("DELETE FROM t WHERE k = 3", "CREATE TABLE child (k int REFERENCES t)"),
+            ("INSERT INTO child VALUES (1)", "ALTER TABLE t RENAME v TO value"),
+            ("SELECT FROM t FOR UPDATE", "DROP INDEX i"),
+            ("INSERT INTO u VALUES (3, 3)", "BEGIN; CREATE INDEX ON u (v); COMMIT"),
+            ("TABLE u", "TRUNCATE u"),
+            ("SELECT nextval('s')", "ALTER SEQUENCE s RESTART"),
+            ("TABLE w", "CREATE OR REPLACE VIEW w AS SELECT 2"),
+            ("INSERT INTO u VALUES (4, 4)", "DROP TABLE u"),
+        ];
+        for ((statement, change), level) in cases.into_iter().zip(LEVELS.into_iter().cycle()) {
+            sql.run(&user, &format!("BEGIN ISOLATION LEVEL {level}; {statement}"));
+            let pending = start_blocked(&mut sql, &migration, change);
+            assert_eq!(code(sql.try_run(&user, "COMMIT")), None, "{statement} at {level}");
+            assert_eq!(code(sql.wait(&pending)), None, "{change}");
+        }
+    });
+}
+
+#[test]
+fn new_users_queue_behind_a_change_and_then_see_it() {
+    with_stack(|| {
+        let (mut sql, [migration, old, new]) = with_tables();
+        let (single, preparing) = (sql.connect(3), sql.connect(2));
+        sql.run(&old, &format!("{BEGIN}; TABLE t"));
+        sql.run(&new, &format!("{BEGIN}; CREATE TABLE own (); UPDATE u SET v = 0"));
+        let change = start_blocked(&mut sql, &migration, "ALTER TABLE t ADD c int DEFAULT 7");
+        // Neither a leader change nor a split loses a table lock.
+        move_catalog(&mut sql, 2);
+        move_catalog(&mut sql, 3);
+        assert!(sql.cluster.split(&data_span(&[1]).start));
+        sql.cluster.run_for(BLOCKED);
+        let insert = start_blocked(&mut sql, &new, "INSERT INTO t (k, c) VALUES (3, 8)");
+        let select = start_blocked(&mut sql, &single, "SELECT * FROM t WHERE k = 1");
+        let session = Arc::clone(&preparing.session);
+        let parse = sql.spawn(2, async move { session.lock().await.parse("", "SELECT c FROM t", &[]).await });
+        // A transaction that has the table already does not queue.
+        sql.run(&old, "UPDATE t SET v = 9 WHERE k = 1");
+        sql.cluster.run_for(BLOCKED);
+        assert!(!change.is_complete() && !parse.is_complete());
+        sql.run(&old, "COMMIT");
+        sql.wait(&change).unwrap();
+        sql.wait(&insert).unwrap();
+        sql.wait(&parse).unwrap();
+        assert_eq!(sql.wait(&select).unwrap().rows().concat(), ["1", "9", "7"]);
+        assert_eq!(sql.run(&new, "COMMIT; SELECT c FROM t ORDER BY k"), ["7", "7", "8"]);
+    });
+}
+
+#[test]
+fn an_index_build_in_a_transaction_blocks_only_writers_and_can_be_followed_by_other_changes() {
+    with_stack(|| {
+        let (mut sql, [migration, reader, writer]) = with_tables();
+        sql.run(&reader, &format!("{BEGIN}; SELECT FROM t WHERE k = 1 FOR UPDATE"));
+        sql.run(&migration, "BEGIN; CREATE INDEX ON t (v)");
+        sql.run(&reader, "SELECT FROM t WHERE k = 2 FOR UPDATE; COMMIT; TABLE t");
+        let insert = start_blocked(&mut sql, &writer, "INSERT INTO t VALUES (3, 3)");
+        sql.run(&migration, "ALTER TABLE t ADD c int; COMMIT");
+        sql.wait(&insert).unwrap();
+        assert_eq!(sql.run(&reader, "CHECK TABLE t"), ["t_pkey 3 0 0", "t_v_idx 3 0 0"]);
+    });
+}
+
+#[test]
+fn a_concurrent_index_build_waits_for_old_writers_and_blocks_no_new_ones() {
+    with_stack(|| {
+        let (mut sql, [migration, first, second]) = with_tables();
+        let single = sql.connect(1);
+        sql.run(&first, "BEGIN ISOLATION LEVEL REPEATABLE READ; INSERT INTO t VALUES (3, 3)");
+        sql.run(&migration, "SET lock_timeout = '1s'");
+        assert_eq!(sql.error(&migration, "CREATE INDEX CONCURRENTLY i ON t (v)"), "55P03");
+        assert_eq!(sql.run(&migration, "RESET lock_timeout; SELECT to_regclass('i')"), ["NULL"]);
+
+        let build = start_blocked(&mut sql, &migration, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (v)");
+        sql.run(&single, "UPDATE t SET v = 10 WHERE k = 1; TABLE t");
+        sql.run(&second, &format!("{BEGIN}; INSERT INTO t VALUES (4, 4)"));
+        sql.run(&first, "DELETE FROM t WHERE k = 2; COMMIT");
+        sql.cluster.run_for(BLOCKED);
+        assert!(!build.is_complete());
+        sql.run(&single, "INSERT INTO t VALUES (5, 5), (6, 6)");
+        sql.run(&second, "DELETE FROM t WHERE k = 5; COMMIT");
+        sql.wait(&build).unwrap();
+        assert_eq!(sql.run(&single, "CHECK TABLE t"), ["t_pkey 4 0 0", "i 4 0 0"]);
+
+        sql.run(&first, &format!("{BEGIN}; TABLE t"));
+        let removal = start_blocked(&mut sql, &migration, "DROP INDEX CONCURRENTLY i");
+        sql.run(&single, "DELETE FROM t");
+        sql.run(&first, "COMMIT");
+        sql.wait(&removal).unwrap();
+    });
+}
+
+#[test]
+fn a_read_committed_validation_or_copy_does_not_conflict_with_writers() {
+    with_stack(|| {
+        let (mut sql, [migration, writer, _]) = with_tables();
+        sql.run(&migration, "ALTER TABLE t ADD CONSTRAINT f FOREIGN KEY (v) REFERENCES u NOT VALID");
+        sql.run(&writer, &format!("{BEGIN}; INSERT INTO t VALUES (3, 1)"));
+        sql.run(&migration, &format!("{BEGIN}; ALTER TABLE t VALIDATE CONSTRAINT f"));
+        let copy = "CREATE TABLE copy AS SELECT k, pg_sleep(2) IS NULL AS slept FROM t";
+        let copy = start_blocked(&mut sql, &migration, copy);
+        sql.run(&writer, "UPDATE t SET v = 2; COMMIT");
+        assert_eq!(sql.wait(&copy).unwrap().tag(), Some("SELECT 2"));
+        sql.run(&migration, "COMMIT");
+    });
+}
+
+#[test]
+fn a_wait_ends_with_a_timeout_or_a_cancel_request_and_a_savepoint_releases_the_lock() {
+    with_stack(|| {
+        let (mut sql, [migration, user, other]) = with_tables();
+        sql.run(&user, &format!("{BEGIN}; TABLE t"));
+        sql.run(&migration, &format!("{BEGIN}; SAVEPOINT s"));
+        for (statement, expected) in [
+            ("SET LOCAL lock_timeout = '1s'; DROP TABLE t", "55P03"),
+            ("SET LOCAL statement_timeout = '3s'; DROP TABLE t", "57014"),
+            ("LOCK t NOWAIT", "55P03"),
+        ] {
+            assert_eq!(sql.error(&migration, statement), expected, "{statement}");
+            sql.run(&other, "TABLE t");
+            sql.run(&migration, "ROLLBACK TO s");
+        }
+        let cancel = migration.session.try_lock().unwrap().cancel_handle();
+        let change = start_blocked(&mut sql, &migration, "TRUNCATE t");
+        assert_eq!(sql.error(&other, "SET LOCAL lock_timeout = '1s'; TABLE t"), "55P03");
+        cancel.cancel();
+        assert_eq!(code(sql.wait(&change)), Some("57014"));
+        sql.run(&user, "COMMIT");
+
+        sql.run(&migration, "ROLLBACK TO s; LOCK t");
+        let select = start_blocked(&mut sql, &other, "TABLE t");
+        sql.run(&migration, "ROLLBACK TO s");
+        sql.wait(&select).unwrap();
+        sql.run(&migration, "LOCK t IN EXCLUSIVE MODE; UPDATE t SET v = 5");
+        sql.run(&other, "TABLE t");
+        sql.run(&user, BEGIN);
+        let insert = start_blocked(&mut sql, &user, "INSERT INTO t SELECT 3, max(v) FROM t RETURNING v");
+        sql.run(&migration, "COMMIT");
+        assert_eq!(sql.wait(&insert).unwrap().rows().concat(), ["5"]);
+        assert_eq!(sql.error(&other, "LOCK t"), "25P01");
+    });
+}
+
+#[test]
+fn a_deadlock_with_a_schema_change_aborts_one_transaction() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        for (first_of_a, first_of_b, second_of_a, second_of_b) in [
+            ("UPDATE u SET v = 0", "TABLE t", "ALTER TABLE t ADD c int", "UPDATE u SET v = 1"),
+            ("ALTER TABLE u ADD c int", "TABLE t", "ALTER TABLE t ADD c int", "TABLE u"),
+            ("TABLE t", "TABLE t", "ALTER TABLE t ADD c int", "ALTER TABLE t ADD d int"),
+            ("SELECT pg_advisory_xact_lock(1)", "TABLE t", "TRUNCATE t", "SELECT pg_advisory_xact_lock(1)"),
+        ] {
+            sql.run(&a, &format!("{BEGIN}; {first_of_a}"));
+            sql.run(&b, &format!("{BEGIN}; {first_of_b}"));
+            let of_a = start_blocked(&mut sql, &a, second_of_a);
+            let of_b = sql.start(&b, second_of_b, Recorder::default());
+            sql.cluster.run_for(BLOCKED);
+            assert!(of_a.is_complete() && of_b.is_complete(), "{second_of_a} and {second_of_b} still wait");
+            let mut codes = [code(sql.wait(&of_a)), code(sql.wait(&of_b))];
+            codes.sort();
+            assert_eq!(codes, [None, Some("40P01")], "{second_of_a} and {second_of_b}");
+            sql.run(&a, "ROLLBACK");
+            sql.run(&b, "ROLLBACK");
+        }
+    });
+}
+
+#[test]
+fn a_cycle_that_only_the_order_of_the_queue_causes_aborts_nobody() {
+    with_stack(|| {
+        let (mut sql, [migration, a, b]) = with_tables();
+        sql.run(&a, &format!("{BEGIN}; TABLE t"));
+        sql.run(&b, &format!("{BEGIN}; UPDATE u SET v = 0"));
+        let change = start_blocked(&mut sql, &migration, "ALTER TABLE t ADD c int");
+        let select = start_blocked(&mut sql, &b, "TABLE t");
+        let update = sql.start(&a, "UPDATE u SET v = 1", Recorder::default());
+        sql.wait(&select).unwrap();
+        sql.run(&b, "COMMIT");
+        sql.wait(&update).unwrap();
+        // A transaction that has the table goes ahead of the change that waits for it.
+        sql.run(&a, "ALTER TABLE t ADD b int; COMMIT");
+        sql.wait(&change).unwrap();
+        assert_eq!(sql.try_run(&b, "TABLE t").unwrap().column_names(), ["k", "v", "b", "c"]);
+    });
+}
+
+#[test]
+fn a_failed_node_delays_a_change_only_briefly_and_cannot_commit_with_the_old_schema() {
+    with_stack(|| {
+        // The node is cut off before it has transferred its lock, or while the change waits for that lock.
+        for is_waiting in [false, true] {
+            let (mut sql, [migration, user, _]) = with_tables();
+            move_catalog(&mut sql, 1);
+            sql.run(&user, &format!("{BEGIN}; INSERT INTO t VALUES (3, -1)"));
+            let change = sql.start(&migration, "ALTER TABLE t ADD CHECK (v > 0) NOT VALID", Recorder::default());
+            if is_waiting {
+                sql.cluster.run_for(BLOCKED);
+            }
+            for other in [1, 3] {
+                sql.cluster.cut(2, other);
+                sql.cluster.cut(other, 2);
+            }
+            assert!(!change.is_complete());
+            sql.cluster.run_for(Duration::from_secs(20));
+            assert!(change.is_complete(), "is_waiting: {is_waiting}");
+            sql.wait(&change).unwrap();
+            sql.run(&migration, "TABLE t");
+            sql.cluster.heal();
+            assert_eq!(sql.error(&user, "COMMIT"), "40001");
+        }
+    });
+}
+
+#[test]
+fn the_users_of_a_table_go_on_if_the_node_of_a_waiting_change_fails() {
+    with_stack(|| {
+        let (mut sql, [migration, old, new]) = with_tables();
+        move_catalog(&mut sql, 2);
+        sql.run(&old, &format!("{BEGIN}; TABLE t"));
+        start_blocked(&mut sql, &migration, "DROP TABLE t");
+        let select = start_blocked(&mut sql, &new, "TABLE t");
+        sql.cluster.crash(1, Duration::from_secs(1));
+        sql.run(&old, "COMMIT");
+        assert_eq!(sql.wait(&select).unwrap().rows().len(), 2);
+    });
+}
+
+#[test]
+fn migrations_of_different_databases_do_not_conflict() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (root, mut sessions) = (sql.connect(1), Vec::new());
+        for number in 0..16 {
+            sql.run(&root, &format!("CREATE DATABASE d{number}"));
+            sessions.push(sql.connect_as(number % 3 + 1, "root", &format!("d{number}")).unwrap());
+        }
+        sql.cluster.run_for(WINDOW_CLOSED);
+        // Each statement is a message of its own, so the server cannot repeat a transaction.
+        for statement in [
+            "BEGIN",
+            "CREATE TABLE versions (n serial PRIMARY KEY); CREATE TABLE t (k int PRIMARY KEY)",
+            "INSERT INTO t SELECT count(*) FROM versions",
+            "COMMIT",
+            "BEGIN",
+            "INSERT INTO versions SELECT count(*) FROM versions",
+            "ALTER TABLE t ADD v int REFERENCES versions; CREATE INDEX ON t (v)",
+            "COMMIT",
+            "CREATE INDEX CONCURRENTLY ON t (v, k)",
+        ] {
+            let all: Vec<_> = sessions.iter().map(|it| sql.start(it, statement, Recorder::default())).collect();
+            for pending in &all {
+                assert_eq!(code(sql.wait(pending)), None, "{statement}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_grant_neither_waits_for_a_change_of_the_definition_nor_is_lost_to_it() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        sql.run(&a, "CREATE ROLE ann");
+        let check = "SELECT has_table_privilege('ann', 't', 'SELECT'), count(*) FROM t";
+        sql.run(&a, "BEGIN; TRUNCATE t");
+        sql.run(&b, "GRANT SELECT ON t TO ann");
+        assert_eq!(sql.run(&a, &format!("COMMIT; {check}")), ["t 0"]);
+        sql.run(&a, &format!("{BEGIN}; REVOKE SELECT ON t FROM ann"));
+        sql.run(&b, "ALTER TABLE t ADD c int");
+        assert_eq!(sql.run(&a, &format!("INSERT INTO t (k, c) VALUES (1, 1); COMMIT; {check}")), ["f 1"]);
+    });
+}
+
+#[test]
+fn the_locks_of_many_tables_are_charged_to_the_session() {
+    with_stack(|| {
+        let (mut sql, [session, _, _]) = with_tables();
+        let tables: Vec<_> = (0..100).map(|number| format!("many{number}")).collect();
+        let creations: Vec<_> = tables.iter().map(|table| format!("CREATE TABLE {table} ()")).collect();
+        sql.run(&session, &creations.join("; "));
+        sql.run(&session, &format!("BEGIN; LOCK {} IN ROW EXCLUSIVE MODE", tables.join(", ")));
+        let with_locks = memory_bytes(&session);
+        sql.run(&session, "ROLLBACK");
+        assert!(with_locks > memory_bytes(&session) + 100_000, "{with_locks}");
+    });
+}
