@@ -68,14 +68,22 @@ impl Barrier {
         self.client.call_once(request, rpc!(BarriersClient::lower)).await.map(drop)
     }
 
-    /// Waits until the barrier is not raised. Returns false after `wait`, which may be [`Duration::MAX`].
+    /// Waits until the barrier is not raised, however briefly. Returns false after `wait`, which may be
+    /// [`Duration::MAX`].
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn wait(&self, wait: Duration) -> Result<bool, Error> {
-        let request = |wait_ms| v1::WaitBarrierRequest { name: self.name.clone(), wait_ms };
-        let (safety, wait) = (RetrySafety::Idempotent, WaitLimit::new(wait));
-        Ok(self.client.call_until(safety, wait, request, rpc!(BarriersClient::wait), has_passed).await?.passed)
+        let (safety, limit) = (RetrySafety::Idempotent, WaitLimit::new(wait));
+        let request = |wait_ms, since| v1::WaitBarrierRequest { name: self.name.clone(), wait_ms, since };
+        // The first request does not wait, so that every one that does, and each of its retries, has the same start.
+        let first = self.client.call(safety, request(0, None), rpc!(BarriersClient::wait)).await?;
+        if first.passed || wait.is_zero() {
+            return Ok(first.passed);
+        }
+        let continued = |wait_ms| request(wait_ms, first.since);
+        let has_passed = |response: &v1::WaitBarrierResponse| response.passed;
+        Ok(self.client.call_until(safety, limit, continued, rpc!(BarriersClient::wait), has_passed).await?.passed)
     }
 }
 

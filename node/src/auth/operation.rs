@@ -294,7 +294,7 @@ operations! {
 
     RaiseBarrierRequest { name, session: _, request_id: _ } => [ReadWrite.on_name(name, user)],
     LowerBarrierRequest { name, request_id: _ } => [ReadWrite.on_name(name, user)],
-    WaitBarrierRequest { name, wait_ms: _ } => [Read.on_name(name, user)],
+    WaitBarrierRequest { name, wait_ms: _, since: _ } => [Read.on_name(name, user)],
     EnterBarrierRequest { name, session: _, participants: _, wait_ms: _, request_id: _ } => [
         ReadWrite.on_name(name, user)
     ],

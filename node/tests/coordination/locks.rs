@@ -144,8 +144,10 @@ async fn groups_and_barriers_follow_their_sessions() {
     let raise = async |session| ok!(node, Barriers.raise, RaiseBarrierRequest { name: "b".into(), session }).raised;
     let wait = |wait_ms| rpc!(node, Barriers.wait, WaitBarrierRequest { name: "b".into(), wait_ms });
     assert_eq!([raise(None).await, raise(None).await], [true, false]);
+    let since = wait(0).await.unwrap().since;
     ok!(node, Barriers.lower, LowerBarrierRequest { name: "b".into() });
     assert!(wait(0).await.unwrap().passed && raise(Some(b.clone())).await && !wait(1).await.unwrap().passed);
+    assert!(ok!(node, Barriers.wait, WaitBarrierRequest { name: "b".into(), since }).passed);
     let lowered = tokio::spawn(wait(LONG));
 
     let enter = |session, wait_ms| {

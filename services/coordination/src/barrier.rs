@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::KvError;
-use flotilla_types::{Key, Purpose, RequestId};
+use flotilla_types::{Key, Purpose, RequestId, Timestamp};
 
 use crate::error::check_range;
 use crate::mirror::Mirror;
@@ -111,15 +111,25 @@ impl Coordinator {
         lowered.await.map(drop)
     }
 
-    /// Waits until a barrier is not raised, however briefly. Returns `false` if that has not happened by `wait_until`.
+    /// Waits until a barrier is not raised, however briefly. Returns whether that has happened by `wait_until`, and the
+    /// timestamp at which the wait began. Passing that as `since` continues the wait, so that it also ends if the
+    /// barrier was lowered between the two calls.
     ///
     /// # Errors
     /// Fails if the barrier cannot be read or watched.
-    pub async fn wait_for_barrier(&self, name: &Name, wait_until: Duration, deadline: Duration) -> Result<bool> {
+    pub async fn wait_for_barrier(
+        &self,
+        name: &Name,
+        since: Option<Timestamp>,
+        wait_until: Duration,
+        deadline: Duration,
+    ) -> Result<(bool, Timestamp)> {
         let key = barrier_key(name);
         let mut mirror = self.mirror_row(&key, deadline).await?;
-        let began = mirror.timestamp();
-        mirror.wait_for(wait_until, |mirror| Ok(mirror.row(&key).is_none_or(|row| row.timestamp > began))).await
+        let began = since.map_or(mirror.timestamp(), |since| since.min(mirror.timestamp()));
+        // Only a barrier that is not raised can be raised, so a later row proves that it was lowered.
+        let was_lowered = |mirror: &Mirror| Ok(mirror.row(&key).is_none_or(|row| row.timestamp > began));
+        Ok((mirror.wait_for(wait_until, was_lowered).await?, began))
     }
 
     /// Enters a double barrier at most once per `id`, and waits until `size` sessions have. If a round is running, the

@@ -24,11 +24,12 @@ impl Barriers for CoordinationService {
         Ok(Response::new(v1::LowerBarrierResponse {}))
     }
 
-    async fn wait(&self, request: Request<v1::WaitBarrierRequest>) -> RpcResult<v1::BarrierResponse> {
+    async fn wait(&self, request: Request<v1::WaitBarrierRequest>) -> RpcResult<v1::WaitBarrierResponse> {
         let (call, request) = self.admit_waiting("barrier.wait", request.get_ref().wait_ms, request).await?;
-        let name = parse_name(&request.name)?;
-        let wait = call.coordinator.wait_for_barrier(&name, call.wait_end(), call.deadline).boxed();
-        Ok(Response::new(v1::BarrierResponse { passed: call.wait(&request, wait).await? }))
+        let (name, since) = (parse_name(&request.name)?, request.since.map(Into::into));
+        let wait = call.coordinator.wait_for_barrier(&name, since, call.wait_end(), call.deadline).boxed();
+        let (passed, since) = call.wait(&request, wait).await?;
+        Ok(Response::new(v1::WaitBarrierResponse { passed, since: Some(since.into()) }))
     }
 
     async fn enter(&self, request: Request<v1::EnterBarrierRequest>) -> RpcResult<v1::BarrierResponse> {

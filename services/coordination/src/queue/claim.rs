@@ -104,6 +104,7 @@ impl Queue<'_> {
         if leases.is_empty() {
             return Ok(batch);
         }
+        let before_claims = rows.txn.savepoint()?;
         let (mut rest, mut oldest_skipped) = (self.index_span(start.min(now), now), u64::MAX);
         let due = loop {
             let (due, has_more) = self.scan_due(&rest, scanned_at, leases.len(), rows.deadline).await?;
@@ -118,7 +119,7 @@ impl Queue<'_> {
             }
         };
 
-        let mut unassigned = &batch.tasks[..];
+        let (mut unassigned, mut served) = (&batch.tasks[..], Vec::new());
         for request in fresh {
             let (own, rest) = unassigned.split_at(request.count.min(unassigned.len()));
             if own.is_empty() {
@@ -126,7 +127,17 @@ impl Queue<'_> {
             }
             self.write_receipt(rows, request.id, own).await?;
             batch.grants.insert(request.id, Ok(Grant::New(own.to_vec())));
+            served.push(request.id);
             unassigned = rest;
+        }
+        // While a request waited here, another attempt of it may have reported that there is no task. Nobody would
+        // receive its tasks, so leave all of them to the next transaction.
+        let finished = self.found_no_task(&served, rows.deadline).await?;
+        if !finished.is_empty() {
+            rows.txn.rollback_to(before_claims)?;
+            batch.grants.retain(|id, _| !served.contains(id));
+            batch.grants.extend(finished.into_iter().map(|id| (id, Ok(Grant::New(Vec::new())))));
+            return Ok(Batch { tasks: Vec::new(), expired_leases: 0, has_more: true, ..batch });
         }
         let has_expired =
             stored.is_some() && self.expire_receipts(rows, &mut head.receipt_floor_ms, scanned_at).await?;
@@ -156,13 +167,12 @@ impl Queue<'_> {
         head: Option<Head>,
     ) -> Result<BTreeMap<RequestId, Result<Grant>>> {
         let mut results = BTreeMap::new();
-        let Some(head) = head else { return Ok(results) };
         let keys = requests.iter().map(|request| self.receipt_key(request.id)).collect();
         let receipts = rows.get_rows(keys).await?;
         for (&ClaimRequest { id, .. }, receipt) in requests.iter().zip(receipts) {
             if let Some(receipt) = receipt {
                 results.insert(id, Ok(Grant::Earlier(receipt)));
-            } else if id.issued_ms() <= head.receipt_floor_ms {
+            } else if head.is_some_and(|head| id.issued_ms() <= head.receipt_floor_ms) {
                 let message = "the request id is too old to tell whether it has claimed tasks".to_owned();
                 results.insert(id, Err(KvError::Ambiguous { message }.into()));
             }

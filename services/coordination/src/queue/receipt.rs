@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::KvError;
 use flotilla_types::{Key, KeySpan, RequestId, Row, Timestamp};
+use futures::future::join_all;
 
 use super::{Claim, ClaimedTask, Queue, TaskId, TaskRecord};
 use crate::name::key_suffix;
@@ -66,10 +67,16 @@ impl Queue<'_> {
 
     /// Leaves a dedup record for a request that has found no task, so that a delayed duplicate claims none either. A
     /// receipt would stay forever if the queue is never used again.
+    ///
+    /// It also writes an MVCC tombstone in place of the receipt. A concurrent claim for the same request has read that
+    /// key, so it either commits first or restarts and finds the record (see [`Self::found_no_task`]).
     pub(super) async fn record_empty_result(self, request: RequestId, deadline: Duration) -> Result<()> {
         let key = &self.receipt_key(request);
         let recorded = self.coordinator.apply_once(request, key, deadline, |mut txn| async move {
-            Rows::new(&mut txn, deadline).lock_row(key).await?;
+            let rows = &mut Rows::new(&mut txn, deadline);
+            if rows.lock_row(key).await?.is_none() {
+                rows.delete(key.clone()).await?;
+            }
             Ok((txn, ()))
         });
         match recorded.await {
@@ -77,6 +84,25 @@ impl Queue<'_> {
             Ok(_) | Err(CoordinationError::Kv(KvError::Ambiguous { .. })) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns those of `requests` for which another attempt has recorded an empty result. The caller's transaction
+    /// must have read their receipts first, so that it conflicts with an attempt that records one later.
+    pub(super) async fn found_no_task(self, requests: &[RequestId], deadline: Duration) -> Result<Vec<RequestId>> {
+        let (router, mut lookups) = (&self.coordinator.router, Vec::new());
+        for &id in requests {
+            lookups.push(async move { router.committed_at(id, &self.receipt_key(id), deadline).await });
+        }
+        let mut found = Vec::new();
+        for (&id, recorded) in requests.iter().zip(join_all(lookups).await) {
+            match recorded {
+                Ok(Some(_)) => found.push(id),
+                // The id has become too old during its wait. A record from that time would still exist.
+                Ok(None) | Err(KvError::Ambiguous { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(found)
     }
 
     /// Deletes some of the receipts that are too old at `now`, and raises `floor_ms` to the newest issue time among

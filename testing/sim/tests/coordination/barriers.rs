@@ -20,7 +20,7 @@ fn lower(sim: &mut Scenario) {
 
 fn wait(sim: &Scenario, time: Duration) -> impl Future<Output = Result<bool>> + use<> {
     let (coordinator, until) = (sim.coordinator(), sim.now() + time);
-    async move { coordinator.wait_for_barrier(&name(BARRIER), until, until + TIMEOUT).await }
+    async move { coordinator.wait_for_barrier(&name(BARRIER), None, until, until + TIMEOUT).await.map(|done| done.0) }
 }
 
 fn enter(sim: &Scenario, session: SessionId, size: u32) -> impl Future<Output = Result<bool>> + use<> {
@@ -45,6 +45,21 @@ fn a_barrier_blocks_until_it_is_lowered_however_briefly() {
     assert!(raise(sim, None));
     assert!(!sim.ok(wait(sim, SECOND)));
     assert!(sim.ok(waiter));
+}
+
+#[test]
+fn a_continued_wait_notices_a_barrier_that_was_lowered_between_its_requests() {
+    let sim = &mut Scenario::new();
+    let poll = |sim: &mut Scenario, since| {
+        sim.ok(sim.coordinator().wait_for_barrier(&name(BARRIER), since, Duration::ZERO, sim.deadline()))
+    };
+    assert!(raise(sim, None));
+    let (passed, since) = poll(sim, None);
+    assert!(!passed && !raise(sim, None));
+    assert_eq!(poll(sim, Some(since)), (false, since));
+    lower(sim);
+    assert!(raise(sim, None));
+    assert!(poll(sim, Some(since)).0 && !poll(sim, None).0);
 }
 
 #[test]

@@ -65,7 +65,8 @@ fn a_delayed_duplicate_of_a_barrier_request_changes_nothing() {
         let sim = &mut Scenario::with_txn_config(config);
         let (coordinator, barrier, deadline) = (sim.coordinator(), name("b"), sim.deadline());
         let [raise, raise_again, lower, lower_again, last] = [(); 5].map(|()| sim.id());
-        let is_lowered = |sim: &mut Scenario| sim.ok(coordinator.wait_for_barrier(&barrier, Duration::ZERO, deadline));
+        let is_lowered =
+            |sim: &mut Scenario| sim.ok(coordinator.wait_for_barrier(&barrier, None, Duration::ZERO, deadline)).0;
         for _ in 0..2 {
             assert!(sim.ok(coordinator.raise_barrier(raise, &barrier, None, deadline)));
             assert!(!sim.ok(coordinator.raise_barrier(raise_again, &barrier, None, deadline)), "{config:?}");

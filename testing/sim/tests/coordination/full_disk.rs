@@ -41,7 +41,8 @@ fn full_disk_keeps_sessions_alive_and_hands_locks_over() {
         sim.ok(coordinator.keep_alive(brief, sim.deadline()));
         sim.run_for(SECOND);
     }
-    assert!(sim.ok(coordinator.wait_for_barrier(&name("b"), Duration::ZERO, sim.deadline())), "its session expires");
+    let (passed, _) = sim.ok(coordinator.wait_for_barrier(&name("b"), None, Duration::ZERO, sim.deadline()));
+    assert!(passed, "its session expires");
     sim.ok(coordinator.leave_barrier(sim.id(), &name("d"), brief, Duration::ZERO, sim.deadline()));
     sim.ok(coordinator.leave_group(sim.id(), &name("g"), &member.name, brief, sim.deadline()));
     assert!(sim.release("l", leader));

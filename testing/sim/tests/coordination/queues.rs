@@ -258,6 +258,27 @@ fn a_delayed_duplicate_of_a_claim_that_found_no_task_claims_none() {
 }
 
 #[test]
+fn a_waiting_duplicate_of_a_claim_that_found_no_task_costs_no_attempt() {
+    for config in commit_paths() {
+        let sim = &mut Scenario::with_txn_config(config);
+        // The queue has no head row in the first round.
+        for _ in 0..2 {
+            let (id, queue, deadline) = (sim.id(), queue(), sim.deadline());
+            let [second, first] = [OTHER_GATEWAY, GATEWAY].map(|gateway| {
+                sim.gateway = gateway;
+                sim.coordinator()
+            });
+            let duplicate = sim.waiting(first.claim(id, &queue, 1, HOUR, deadline, deadline + TIMEOUT));
+            let worker = sim.waiting(claim_request(sim, 1, HOUR, TIMEOUT));
+            assert_eq!(sim.ok(second.claim(id, &queue, 1, HOUR, Duration::ZERO, deadline)), []);
+            enqueue(sim, &[task("1")]);
+            assert_eq!(sim.ok(duplicate), []);
+            assert_eq!(sim.ok(worker).iter().map(|task| task.attempt).collect::<Vec<_>>(), [1], "{config:?}");
+        }
+    }
+}
+
+#[test]
 fn a_large_payload_follows_its_task_and_is_deleted_with_it() {
     let sim = &mut Scenario::new();
     let large = "x".repeat(2000);
