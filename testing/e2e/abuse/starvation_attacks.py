@@ -2,7 +2,6 @@
 
 import collections
 import contextlib
-import functools
 import queue
 import time
 
@@ -128,11 +127,12 @@ def pipelines_of_slow_messages(cluster):
     """Each message takes less than a time slice, and none waits for I/O."""
     with cluster.session(ATTACKER) as connection:
         connection.execute(f"CREATE VIEW {ATTACKER}.slow_to_plan AS SELECT 1 IN ({', '.join(map(str, range(1000)))})")
-    # A named statement is planned each time, and closing it frees its memory.
+    # Without the plan cache, a named statement is planned each time. Closing it frees its memory.
     messages = ((b"P", f"s\0SELECT 1 FROM {ATTACKER}.slow_to_plan\0\0\0".encode()), (b"C", b"Ss\0"))
     pipeline = b"".join(kind + (4 + len(body)).to_bytes(4, "big") + body for kind, body in messages) * 1000
     with sessions_of_attacker(cluster, 16) as connections:
         for connection in connections:
+            connection.send(b"Q", b"SET enable_plan_cache = off\0")
             connection.socket.sendall(pipeline)
         expect_served(cluster, *["SELECT 1"] * 20)
 
@@ -148,11 +148,6 @@ def many_slow_expressions(cluster):
         expect_served(cluster, f"SELECT {SLOW_EXPRESSION.format(0)}")
 
 
-def was_altered(cluster, table):
-    events = cluster.cli("events", "--kind", "schema.altered", "--limit", "1000").stdout
-    return f"table {table.partition('.')[2]} " in events
-
-
 def slow_index_builds(cluster):
     """Starts as many builds as all nodes together run at a time. Each would take hours."""
     count = JOBS_MAX * len(cluster.nodes)
@@ -160,15 +155,20 @@ def slow_index_builds(cluster):
         tables = [f"{ATTACKER}.slow_{number}" for number in range(count)]
         connection.execute(";".join(f"CREATE TABLE {table} (n int PRIMARY KEY)" for table in tables))
         connection.execute(";".join(f"INSERT INTO {table} SELECT generate_series(1, 500)" for table in tables))
-    with sessions_of_attacker(cluster, count) as builders:
-        for builder, table in zip(builders, tables):
-            builder.send(b"Q", f"CREATE INDEX ON {table} (({SLOW_EXPRESSION.format('n')}))\0".encode())
-            # Concurrent schema changes conflict, and some would fail. The event follows the commit.
-            wait_for(f"the build on {table}", functools.partial(was_altered, cluster, table), cluster.timeout)
-        # The index of an empty table needs no job.
-        expect_served(cluster, "CREATE TABLE app.indexed AS SELECT 1 AS n", "CREATE INDEX ON app.indexed (n)")
-    with cluster.session(ATTACKER) as connection:
-        connection.execute(f"DROP TABLE {', '.join(tables)}")
+    try:
+        with sessions_of_attacker(cluster, count) as builders:
+            for builder, table in zip(builders, tables):
+                builder.send(b"Q", f"CREATE INDEX ON {table} (({SLOW_EXPRESSION.format('n')}))\0".encode())
+            # The index of an empty table needs no job.
+            expect_served(cluster, "CREATE TABLE app.indexed AS SELECT 1 AS n", "CREATE INDEX ON app.indexed (n)")
+            # A job exists before its statement commits, but the index does not.
+            started = "SELECT count(*) FROM pg_class WHERE relkind = 'i' AND relname LIKE 'slow%idx'"
+            with cluster.session("root") as root:
+                wait_for("all builds to start", lambda: value(root, started) == count, cluster.timeout, pause=0.5)
+            expect_served(cluster, "CREATE INDEX ON app.indexed (n DESC)")
+    finally:
+        with cluster.session(ATTACKER) as connection:
+            connection.execute(f"DROP TABLE {', '.join(tables)}")
 
 
 def login_flood(cluster):
