@@ -153,7 +153,9 @@ fn breakdown_reports_write_steps_and_components() {
     // With two clients on one key, each write has to wait for the other client's log entry.
     let quick = ["--clients", "1,2", "--duration", "1s", "--warm-up", "100ms", "--keys", "1", "--ranges", "1"];
     let (lines, report) = run_scenario("breakdown", &quick);
-    assert_eq!(lines.len(), 2 * (2 + 6), "2 client counts, with 2 no-op and 6 real operations: {lines:#?}");
+    assert_eq!(lines.len(), 2 * (2 + 8), "2 client counts, with 2 no-op and 8 real operations: {lines:#?}");
+    let select = lines.iter().find(|line| line.starts_with("operation=select ok=true clients=1 ")).unwrap();
+    assert!(field(select, "allocations") > 1.0 && field(select, "context_switches") > 1.0, "{select}");
     let put = lines.iter().find(|line| line.starts_with("operation=put ok=true clients=2 ")).unwrap();
     let steps: f64 = ["queue", "evaluate", "log_sync", "quorum", "rest"].iter().map(|step| field(put, step)).sum();
     assert!((steps - field(put, "mean")).abs() <= 5.0, "the steps must add up to the mean, apart from rounding: {put}");
@@ -257,6 +259,29 @@ fn failover_recovers_from_each_fault() {
         "the node must lead one of the three ranges: {lines:#?}"
     );
     assert!(gaps[..3].iter().all(|gap| *gap >= 500.0), "the lease must expire before another node leads: {lines:#?}");
+}
+
+#[test]
+#[ignore = "slow; run by `make test-scenarios`"]
+fn versus_postgres_reports_each_load_generator_at_both_levels() {
+    // The stores are in the default directory, to which PostgreSQL's user has access.
+    let options = "versus postgres --workloads tpcb-one-client,sysbench-insert,tpcc,join --rounds 1 --clients 2 \
+                   --duration 2s --warm-up 0s --scale 1 --sysbench-rows 1000 --warehouses 1 --join-rows 1000";
+    let (dir, options) = (tempfile::tempdir().unwrap(), options.split(' ').collect::<Vec<_>>());
+    let (output, report) = bench(&options, &dir.path().join("report.json"));
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
+    for level in ["read-committed", "serializable"] {
+        let line = text.lines().find(|line| line.contains(&format!(" isolation={level} "))).expect(level);
+        for workload in ["tpcb_one_client", "sysbench_insert", "tpcc"] {
+            assert!(field(line, &format!("{workload}_ratio")) > 0.0, "{line}");
+        }
+    }
+    for system in ["postgres", "flotilla"] {
+        let measurements = report["rounds"][0][system]["transactions"].as_array().unwrap();
+        assert_eq!(measurements.len(), 6);
+        assert!(measurements.iter().all(|one| one["context_switches"].as_f64() > Some(0.0)), "{measurements:#?}");
+    }
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
-pub(crate) use versus::{Baseline, SqlWorkload, VersusEtcd, VersusPostgres, VersusWorkload};
+pub(crate) use versus::{Baseline, SqlIsolation, SqlWorkload, VersusEtcd, VersusPostgres, VersusWorkload};
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
 };
@@ -67,7 +67,7 @@ pub(crate) enum Command {
     TxnCost(TxnCost),
     /// Measure put throughput with TLS relative to --insecure (starts local clusters).
     TlsCost(TlsCost),
-    /// Break down the latency and CPU time of puts, transactions and gets (starts a local cluster).
+    /// Measure the latency, CPU time, allocations and context switches of each kind of request (starts local clusters).
     Breakdown(Breakdown),
     /// Measure hot keys, and transactions and point operations beside scans (starts local clusters).
     Contention(Contention),

@@ -115,6 +115,11 @@ pub(crate) struct TlsCost {
 /// Options of `flotilla-bench breakdown`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Breakdown {
+    /// Measure only these operations, comma-separated, and no components in isolation.
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = ["put", "transact", "get", "scan", "select", "stream-put", "stream-transact", "stream-get"])]
+    #[serde(skip)]
+    pub(crate) operations: Vec<String>,
     /// Numbers of concurrent clients to measure, comma-separated.
     #[arg(long, default_value = "1,256", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=4_096))]

@@ -14,7 +14,7 @@ use super::scenario::{LocalArgs, TimedArgs};
 pub(crate) enum Baseline {
     /// Compare gets, scans and puts with a three-node etcd cluster.
     Etcd(VersusEtcd),
-    /// Compare pgbench and a large join with a PostgreSQL primary that has two synchronous standbys.
+    /// Compare pgbench, sysbench, TPC-C and a large join with a PostgreSQL primary that has two synchronous standbys.
     Postgres(VersusPostgres),
 }
 
@@ -82,24 +82,33 @@ pub(crate) struct VersusPostgres {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[serde(skip)]
     pub(crate) rounds: u32,
-    /// Number of pgbench clients. They are divided among Flotilla's three nodes, and all use PostgreSQL's primary.
+    /// Number of clients.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) clients: u32,
+    /// Number of Flotilla's nodes among which the clients are divided. All clients use PostgreSQL's primary.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) sql_nodes: u8,
     /// Scale factor of pgbench: the number of branches. Each has 10 tellers and 100,000 accounts.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub(crate) scale: u64,
-    /// Length of each pgbench measurement, in whole seconds.
+    /// Number of rows in sysbench's table.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..=1_000_000_000))]
+    pub(crate) sysbench_rows: u64,
+    /// Number of TPC-C warehouses. Each has about 500,000 rows.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) warehouses: u32,
+    /// Length of each measurement, in whole seconds.
     #[arg(long, default_value = "10s", value_parser = |text: &str| whole_seconds(text, 1))]
     #[serde(serialize_with = "serialize_duration")]
     pub(crate) duration: Duration,
-    /// Time to run pgbench before each measurement starts, in whole seconds.
+    /// Time to run the load before each measurement starts, in whole seconds.
     #[arg(long, default_value = "2s", value_parser = |text: &str| whole_seconds(text, 0))]
     #[serde(serialize_with = "serialize_duration")]
     pub(crate) warm_up: Duration,
-    /// Isolation level of pgbench's transactions, on both systems.
-    #[arg(long, value_enum, default_value_t = SqlIsolation::Serializable)]
-    pub(crate) isolation: SqlIsolation,
-    /// Maximum number of attempts of a transaction that ends in a serialization failure or a deadlock.
+    /// Isolation levels at which each workload is measured on both systems, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = SqlIsolation::value_variants().to_vec())]
+    pub(crate) isolation: Vec<SqlIsolation>,
+    /// Maximum number of attempts of a pgbench transaction that ends in a serialization failure or a deadlock.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) max_tries: u32,
     /// How pgbench sends its statements.
@@ -108,7 +117,7 @@ pub(crate) struct VersusPostgres {
     /// Number of rows in the larger table of the join.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) join_rows: u64,
-    /// Number of ranges into which Flotilla's pgbench_accounts and the larger table of the join are each split.
+    /// Number of ranges into which Flotilla splits pgbench_accounts, sysbench's table and the join's larger table.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub(crate) ranges: u64,
     /// Directory that contains postgres, initdb and pgbench, version 15 or later. Default: the newest
@@ -116,6 +125,10 @@ pub(crate) struct VersusPostgres {
     #[arg(long, value_name = "DIR")]
     #[serde(skip)]
     pub(crate) postgres_bin: Option<PathBuf>,
+    /// Path of the `sysbench` binary.
+    #[arg(long, value_name = "FILE", default_value = "sysbench")]
+    #[serde(skip)]
+    pub(crate) sysbench: PathBuf,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) local: LocalArgs,
@@ -138,17 +151,32 @@ pub(crate) enum SqlWorkload {
     SimpleUpdate,
     /// pgbench: the same as simple-update, and also update a teller and a branch.
     TpcbLike,
+    /// pgbench: tpcb-like with one client, which shows the latency of a transaction.
+    TpcbOneClient,
+    /// sysbench's oltp_read_only: ten point queries and four queries of 100 rows.
+    SysbenchReadOnly,
+    /// sysbench's oltp_read_write: the same, and also two updates, a deletion and an insertion.
+    SysbenchReadWrite,
+    /// sysbench's oltp_insert: insert one row with a serial key.
+    SysbenchInsert,
+    /// The five transactions of `flotilla-bench tpcc`, without think times.
+    Tpcc,
     /// Join a large table with a small one, and aggregate the result.
     Join,
 }
 
 impl SqlWorkload {
-    /// Returns the workload's name, which for pgbench is that of its built-in script.
+    /// Returns the workload's name on the command line.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::SelectOnly => "select-only",
             Self::SimpleUpdate => "simple-update",
             Self::TpcbLike => "tpcb-like",
+            Self::TpcbOneClient => "tpcb-one-client",
+            Self::SysbenchReadOnly => "sysbench-read-only",
+            Self::SysbenchReadWrite => "sysbench-read-write",
+            Self::SysbenchInsert => "sysbench-insert",
+            Self::Tpcc => "tpcc",
             Self::Join => "join",
         }
     }
@@ -158,18 +186,18 @@ impl SqlWorkload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SqlIsolation {
-    /// Flotilla's default.
-    Serializable,
     /// PostgreSQL's default.
     ReadCommitted,
+    /// Flotilla's default.
+    Serializable,
 }
 
 impl SqlIsolation {
-    /// Returns the level's name in SQL.
+    /// Returns the level's name on the command line.
     pub(crate) const fn name(self) -> &'static str {
         match self {
+            Self::ReadCommitted => "read-committed",
             Self::Serializable => "serializable",
-            Self::ReadCommitted => "read committed",
         }
     }
 }

@@ -157,6 +157,13 @@ impl LocalArgs {
         self.launch(name, dir, &[], Layout::new(free_ports_with_sql()?)).await
     }
 
+    /// Starts a cluster like [`LocalArgs::start_sql`] without jemalloc's thread caches. The nodes are slower, but their
+    /// counts of allocations are exact.
+    pub(crate) async fn start_counting(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
+        let environment = vec![("MALLOC_CONF", "tcache:false".into())];
+        self.launch(name, dir, &[], Layout { environment, ..Layout::new(free_ports_with_sql()?) }).await
+    }
+
     /// Starts a cluster like [`LocalArgs::start`], with TLS. The nodes and the client share one certificate directory.
     pub(crate) async fn start_secure(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
         let (certs_dir, lifetime) = (dir.join(format!("{name}-certs")), Duration::from_secs(86_400));

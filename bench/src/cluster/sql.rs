@@ -9,7 +9,7 @@ use tokio_postgres::Config;
 use crate::error::{ServerError, TargetError, describe};
 use crate::target::Session;
 
-pub(super) const USER: &str = "root";
+pub(crate) const USER: &str = "root";
 pub(crate) const DATABASE: &str = "flotilla";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one statement, generous enough to load millions of rows on a slow machine.

@@ -38,6 +38,10 @@ pub(crate) struct Run {
     unsent: u64,
     /// CPU time of all nodes per operation, in microseconds.
     pub(crate) server_cpu_us_per_operation: Option<f64>,
+    /// Context switches of all nodes per operation. Requires the nodes' process ids.
+    pub(crate) context_switches_per_operation: Option<f64>,
+    /// Memory allocations of all nodes per operation. It is exact only if the nodes run without thread caches.
+    pub(crate) allocations_per_operation: Option<f64>,
     /// CPU time of the load generator per operation, in microseconds.
     pub(crate) client_cpu_us_per_operation: Option<f64>,
     /// The highest peak resident set size of any node since it started.
@@ -76,6 +80,9 @@ impl Run {
         let duration = *duration;
         let operations = record.count();
         let per_operation = |seconds: f64| (operations > 0).then(|| seconds * 1e6 / operations as f64);
+        // A count is not positive if nothing counts, or if threads have exited.
+        let count_each = |count: f64| (operations > 0 && count > 0.0).then(|| count / operations as f64);
+        let switches = after.context_switches.zip(before.context_switches).map(|(now, was)| now - was);
         let seconds = duration.as_secs_f64();
         // Puts per Raft entry are meaningful only if the workload has no other writes.
         let only_puts = record.kinds().all(|kind| matches!(kind, OpKind::Put | OpKind::Get | OpKind::Scan));
@@ -108,6 +115,8 @@ impl Run {
             rejected: record.rejected,
             unsent: record.unsent,
             server_cpu_us_per_operation: after.cpu_since(before).and_then(per_operation),
+            context_switches_per_operation: switches.and_then(count_each),
+            allocations_per_operation: after.increase(before, "flotilla_allocations_total").and_then(count_each),
             client_cpu_us_per_operation: own_cpu.and_then(per_operation),
             peak_memory_bytes: after.peak_memory_bytes,
             other_cpu_cores: own_cpu.and_then(|own| after.other_cores(before, own, seconds)),

@@ -55,6 +55,8 @@ impl NodeMetrics {
 pub(crate) struct MetricsSnapshot {
     /// User and system CPU time of all nodes. `None` if their process ids are unknown.
     pub(crate) cpu_seconds: Option<f64>,
+    /// The context switches of all running threads of the nodes. `None` if their process ids are unknown.
+    pub(crate) context_switches: Option<f64>,
     /// Busy time of all CPUs of this machine, including steal time. `None` if the nodes may run elsewhere.
     pub(crate) machine_cpu_seconds: Option<f64>,
     /// The highest peak resident set size of any node.
@@ -81,6 +83,7 @@ impl MetricsSnapshot {
         snapshot.machine_cpu_seconds = machine_cpu().ok().filter(|_| !cluster.server_pids.is_empty());
         if !cluster.server_pids.is_empty() {
             snapshot.cpu_seconds = Some(total_cpu(&cluster.server_pids)?);
+            snapshot.context_switches = cluster.server_pids.iter().map(|pid| context_switches(*pid)).sum();
         }
         snapshot.peak_memory_bytes =
             cluster.server_pids.iter().filter_map(|pid| memory(*pid, |status| status.vmhwm).ok()).reduce(f64::max);
@@ -139,6 +142,12 @@ pub(crate) fn process_cpu(pid: u32) -> Result<f64, ScrapeError> {
     Ok(ticks_to_seconds(stat.utime + stat.stime))
 }
 
+/// Returns the voluntary and involuntary context switches of the running threads of a process, or `None` if it has
+/// exited.
+fn context_switches(pid: u32) -> Option<f64> {
+    Some(read_process(pid, switches_by_thread).ok()?.values().sum::<u64>() as f64)
+}
+
 /// Returns the total CPU time of `processes` and of their children, both running and exited, in seconds. PostgreSQL
 /// does its work in child processes. This reads all of /proc, which is too slow to do during a measurement.
 pub(crate) fn total_cpu_with_children(processes: &[u32]) -> Result<f64, ScrapeError> {
@@ -153,6 +162,23 @@ pub(crate) fn total_cpu_with_children(processes: &[u32]) -> Result<f64, ScrapeEr
         }
     };
     processes.iter().map(|pid| read_process(*pid, with_children)).sum()
+}
+
+/// Returns the voluntary and involuntary context switches of each thread of `processes` and of their children, by
+/// thread id. Threads that have exited are missing.
+pub(crate) fn context_switches_with_children(processes: &[u32]) -> BTreeMap<i32, u64> {
+    let is_selected = |stat: Stat| [stat.pid, stat.ppid].iter().any(|pid| processes.contains(&pid.cast_unsigned()));
+    let all = all_processes().into_iter().flatten().flatten();
+    let selected = all.filter(|process| process.stat().is_ok_and(is_selected));
+    selected.flat_map(|process| switches_by_thread(&process).unwrap_or_default()).collect()
+}
+
+fn switches_by_thread(process: &Process) -> ProcResult<BTreeMap<i32, u64>> {
+    let threads = process.tasks()?.flatten().filter_map(|thread| {
+        let status = thread.status().ok()?;
+        Some((thread.tid, status.voluntary_ctxt_switches? + status.nonvoluntary_ctxt_switches?))
+    });
+    Ok(threads.collect())
 }
 
 /// Returns whether any thread of a process is in uninterruptible sleep, which normally means disk I/O. Returns `false`
@@ -246,5 +272,8 @@ mod tests {
         assert!(memory(std::process::id(), |status| status.vmhwm).unwrap() > 1e6);
         assert!(process_cpu(std::process::id()).unwrap() >= 0.0);
         assert!(process_cpu(0).is_err());
+        assert!(context_switches_with_children(&[std::process::id()]).contains_key(&std::process::id().cast_signed()));
+        std::thread::sleep(Duration::from_millis(1));
+        assert!(context_switches(std::process::id()).unwrap() >= 1.0);
     }
 }

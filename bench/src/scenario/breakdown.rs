@@ -1,12 +1,14 @@
-//! `flotilla-bench breakdown`: shows where the time of a put, a transaction and a get is spent, and compares each with
-//! the cost of its components in isolation.
+//! `flotilla-bench breakdown`: shows where the time of a put, a transaction, a get, a scan and a prepared `SELECT` is
+//! spent, counts their allocations and context switches, and compares them with their components in isolation.
 //!
 //! ```text
 //!  mean write latency = queue + evaluate + log_sync + quorum   on the leader (docs/design/life-of-a-request.md)
 //!                     + rest                                   network, gRPC, forwarding, the load generator
 //! ```
 //!
-//! A get has no such steps. Its latency is divided into the time within the gateway (`node`) and the rest.
+//! A read has no such steps. Its latency is divided into the time within the gateway (`node`) and the rest.
+//!
+//! The allocations are counted on a second cluster, because exact counts make the nodes slower.
 //!
 //! The components are fsyncs of a growing file, batched Raft log appends, storage engine writes, and RPCs to no-op
 //! servers. `flotilla microbench` runs them, so they use the same build and settings as a node.
@@ -20,30 +22,37 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::args::{Breakdown as Args, ClusterArgs, Distribution};
-use crate::cluster::{self, Program, Servers, free_ports};
+use crate::cluster::{self, Program, Servers, free_ports, sql};
 use crate::error::{BenchError, ServerError};
 use crate::report::Run;
 use crate::report::saved::{Series, save};
 use crate::runner::machine::Environment;
 use crate::runner::pace::Load;
 use crate::runner::record::{OpKind, OpResult};
-use crate::runner::run::{OpContext, Workload};
+use crate::runner::run::{OpContext, Workload, measure};
 use crate::table::{or_dash, table};
-use crate::target::Target;
+use crate::target::{Postgres, Target};
 use crate::workload::keys::{KeyChooser, ValueGenerator, key};
-use crate::workload::kv::shared_client;
+use crate::workload::kv::{SingleKeys, shared_client};
+use crate::workload::load::{NumberedRows, load_rows};
 
 /// The write-path steps that contribute to a write's latency, in order.
 const WRITE_STEPS: [&str; 4] = ["queue", "evaluate", "log_sync", "quorum"];
 /// The operations to measure on the cluster: name, kind, and whether to use unary RPCs.
-const CASES: [(&str, OpKind, bool); 6] = [
+const CASES: [(&str, OpKind, bool); 7] = [
     ("put", OpKind::Put, true),
     ("transact", OpKind::Transact, true),
     ("get", OpKind::Get, true),
+    ("scan", OpKind::Scan, true),
     ("stream-put", OpKind::Put, false),
     ("stream-transact", OpKind::Transact, false),
     ("stream-get", OpKind::Get, false),
 ];
+/// The number of rows in a scan.
+const SCAN_ROWS: u32 = 100;
+/// The name of the prepared point `SELECT`, and the maximum number of rows in its table.
+const SELECT: &str = "select";
+const TABLE_ROWS_MAX: u64 = 10_000;
 /// The operations to measure on the no-op servers, in the same format as [`CASES`].
 const NO_OP_CASES: [(&str, OpKind, bool); 2] =
     [("empty-call", OpKind::Put, true), ("empty-stream", OpKind::Put, false)];
@@ -77,9 +86,14 @@ struct Report {
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.timed.local, async |dir| {
         let environment = args.timed.local.check_environment(args).await?;
-        let components = measure_storage(args, dir).await?;
-        let mut series = measure_no_op(args, dir).await?;
-        series.extend(measure_cluster(args, dir).await?);
+        let (mut components, mut series) = (Vec::new(), Vec::new());
+        if args.operations.is_empty() {
+            components = measure_storage(args, dir).await?;
+            series = measure_no_op(args, dir).await?;
+        }
+        let mut timed = measure_cluster(args, args.timed.local.start_sql("flotilla", dir).await?).await?;
+        count_allocations(args, dir, &mut timed).await?;
+        series.extend(timed);
         Ok(Report { workload: "breakdown", environment, series, components })
     })
     .await?;
@@ -128,12 +142,47 @@ async fn measure_no_op(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchErro
     measure_cases(args, &all, &NO_OP_CASES).await
 }
 
-/// Measures the operations on a real cluster.
-async fn measure_cluster(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchError> {
-    let mut cluster = args.timed.local.start_loaded(dir, args.keys, args.ranges).await?;
-    let series = measure_cases(args, &cluster.args(), &CASES).await?;
-    cluster.check_alive()?;
+/// Loads a new cluster, measures the selected operations on it, and stops it.
+async fn measure_cluster(args: &Args, mut servers: Servers) -> Result<Vec<Series>, BenchError> {
+    let is_selected = |name: &str| args.operations.is_empty() || args.operations.iter().any(|given| given == name);
+    cluster::fill(&mut servers, &cluster::values(), args.keys, args.ranges).await?;
+    let cases: Vec<_> = CASES.into_iter().filter(|(name, ..)| is_selected(name)).collect();
+    let mut series = measure_cases(args, &servers.args(), &cases).await?;
+    if is_selected(SELECT) {
+        series.push(measure_select(args, &servers).await?);
+    }
+    servers.check_alive()?;
     Ok(series)
+}
+
+/// Replaces the approximate counts of allocations in `timed` with exact ones, unless the nodes do not count.
+async fn count_allocations(args: &Args, dir: &Path, timed: &mut [Series]) -> Result<(), BenchError> {
+    if timed.iter().flat_map(|series| &series.runs).all(|run| run.allocations_per_operation.is_none()) {
+        return Ok(());
+    }
+    note!("counting allocations");
+    let counted = measure_cluster(args, args.timed.local.start_counting("counting", dir).await?).await?;
+    let counted = counted.iter().flat_map(|series| &series.runs);
+    for (run, counted) in timed.iter_mut().flat_map(|series| &mut series.runs).zip(counted) {
+        run.allocations_per_operation = counted.allocations_per_operation.filter(|_| !counted.failed());
+    }
+    Ok(())
+}
+
+/// Measures a prepared `SELECT` of one row by its primary key, with the sessions spread over all nodes.
+async fn measure_select(args: &Args, servers: &Servers) -> Result<Series, BenchError> {
+    let url = servers.sql_addresses().into_iter().map(|address| sql::connection_url(&address)).collect();
+    let (target, values) = (ClusterArgs { url, ..servers.args() }, cluster::values());
+    let (client, rows) = (Postgres::open(&target).await?, args.keys.min(TABLE_ROWS_MAX));
+    load_rows(&client, Arc::new(NumberedRows(Arc::clone(&values))), rows).await?;
+    let mut runs = Vec::new();
+    for clients in args.clients.iter().copied().map(u32::from) {
+        note!("measuring {SELECT} with {clients} clients");
+        let (work, run) = (SingleKeys::uniform(rows, &values, 1.0), args.timed.once(target.clone(), clients.into()));
+        cluster::wait_until_idle(&target.server_pids).await?;
+        runs.push(Run::new(&measure(&client, work, &run, Load { clients, rate: None }).await?.0, None));
+    }
+    Ok(Series { name: SELECT.to_owned(), runs })
 }
 
 /// Measures each case at each client count.
@@ -147,13 +196,16 @@ async fn measure_cases(
         let mut runs = Vec::new();
         for clients in args.clients.iter().copied().map(u32::from) {
             note!("measuring {name} with {clients} clients");
-            let chooser = KeyChooser::new(Distribution::Uniform, args.keys);
-            let work = OneKey { kind: *kind, chooser, values: Arc::clone(&values) };
             let cluster = ClusterArgs { unary: *unary, ..cluster.clone() };
             seed += 1;
-            let run = args.timed.once(cluster, seed);
+            let (run, load) = (args.timed.once(cluster, seed), Load { clients, rate: None });
             cluster::wait_until_idle(&run.cluster.server_pids).await?;
-            runs.push(shared_client(work, &run, Load { clients, rate: None }).await?);
+            runs.push(if *kind == OpKind::Scan {
+                shared_client(SingleKeys::scans(args.keys, &values, SCAN_ROWS), &run, load).await?
+            } else {
+                let chooser = KeyChooser::new(Distribution::Uniform, args.keys);
+                shared_client(OneKey { kind: *kind, chooser, values: Arc::clone(&values) }, &run, load).await?
+            });
         }
         series.push(Series { name: (*name).to_owned(), runs });
     }
@@ -188,14 +240,17 @@ impl Report {
             self.series.iter().flat_map(|series| series.runs.iter().map(|run| Row::new(&series.name, run))).collect();
         let header =
             ["operation", "clients", "ops/s", "mean", "node", "queue", "evaluate", "log_sync", "quorum", "rest"];
-        let header = [&header[..], &["server CPU", "client CPU", "fsyncs/s", "background cores"]].concat();
-        writeln!(out, "Latency breakdown and CPU time per operation, in µs\n")?;
+        let costs = ["server CPU", "allocations", "context switches", "client CPU", "fsyncs/s", "background cores"];
+        let header = [&header[..], &costs[..]].concat();
+        writeln!(out, "Latency breakdown and costs per operation, with times in µs\n")?;
         writeln!(out, "{}\n", table(&header, measured.iter().map(Row::cells)))?;
 
-        writeln!(out, "Components in isolation, and the cost of a complete operation as a multiple of each\n")?;
         let header = ["component", "concurrency", "ops/s", "µs/op", "µs CPU/op", "operation", "slowdown", "CPU ratio"];
         let comparisons = self.comparisons();
-        writeln!(out, "{}\n", table(&header, comparisons.iter().map(Comparison::cells)))?;
+        if !comparisons.is_empty() {
+            writeln!(out, "Components in isolation, and the cost of a complete operation as a multiple of each\n")?;
+            writeln!(out, "{}\n", table(&header, comparisons.iter().map(Comparison::cells)))?;
+        }
         for comparison in &comparisons {
             writeln!(out, "{}", comparison.line())?;
         }
@@ -264,6 +319,8 @@ impl<'a> Row<'a> {
         let after = [
             ("rest", or_dash(self.rest, 0)),
             ("server_cpu", or_dash(run.server_cpu_us_per_operation, 1)),
+            ("allocations", or_dash(run.allocations_per_operation, 1)),
+            ("context_switches", or_dash(run.context_switches_per_operation, 2)),
             ("harness_cpu", or_dash(run.client_cpu_us_per_operation, 1)),
             ("syncs_per_second", or_dash(run.fsyncs_per_second, 0)),
             ("others_cores", or_dash(run.other_cpu_cores, 2)),

@@ -1,7 +1,8 @@
-//! `flotilla-bench versus postgres`: runs pgbench and a large join on Flotilla and on replicated PostgreSQL.
+//! `flotilla-bench versus postgres`: runs pgbench, sysbench, TPC-C and a join on Flotilla and on replicated PostgreSQL.
 //!
 //! ```text
-//!  each round, each system:  start ─► pgbench -i ─► each script, with a check ─► load and join ─► stop
+//!  each round, each system:  start ─► pgbench ─► sysbench ─► TPC-C ─► load and join ─► stop
+//!  each load generator:      load its tables ─► each workload at each isolation level, with a check
 //! ```
 //!
 //! These rules keep the comparison fair:
@@ -12,13 +13,15 @@
 //! - Both systems get the same statements, random seeds and isolation level, over TCP without TLS.
 
 mod join;
+mod measurement;
 mod outcome;
 mod pgbench;
+mod sysbench;
+mod tpcc;
 
 use std::path::Path;
 
 use bytes::Bytes;
-use clap::ValueEnum as _;
 use serde::Serialize;
 
 use super::{round_order, version};
@@ -28,7 +31,10 @@ use crate::cluster::{self, Servers, sql};
 use crate::error::{BenchError, ServerError};
 use crate::runner::scrape::total_cpu_with_children;
 use crate::target::Session;
+use measurement::{Driver, Measurement, measure_all};
 use pgbench::Pgbench;
+use sysbench::Sysbench;
+use tpcc::Tpcc;
 
 /// A system under comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +57,7 @@ impl System {
 /// The results of one system in one round.
 #[derive(Debug, Serialize)]
 struct Results {
-    pgbench: Vec<pgbench::Measurement>,
+    transactions: Vec<Measurement>,
     /// `None` if the join was not selected.
     join: Option<join::Measurement>,
 }
@@ -66,9 +72,11 @@ struct Round {
 /// Runs the comparison. Returns `false` if a check failed.
 pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
     let installation = Installation::find(args.postgres_bin.as_deref())?;
+    let uses_sysbench = Sysbench::WORKLOADS.iter().any(|workload| args.workloads.contains(workload));
     let versions = outcome::Versions {
         postgres: version(&installation.path("postgres"), "--postgres-bin").await?,
         flotilla: version(&args.local.program()?, "--flotilla").await?,
+        sysbench: if uses_sysbench { Some(version(&args.sysbench, "--sysbench").await?) } else { None },
     };
     let (environment, rounds) = cluster::with_temp_dir(&args.local, async |dir| {
         let (environment, mut rounds) = (args.local.check_environment(args).await?, Vec::new());
@@ -82,12 +90,11 @@ pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
 }
 
 async fn run_round(args: &Args, installation: &Installation, dir: &Path, round: u32) -> Result<Round, BenchError> {
-    let pgbench = Pgbench::new(installation, args, round);
     let measure = async |system: System| {
         note!("round {} of {}: starting {}", round + 1, args.rounds, system.name());
         remove_stores(dir)?;
         let mut database = Database::start(system, args, installation, dir).await?;
-        let results = run_workloads(args, &pgbench, &mut database).await;
+        let results = run_workloads(args, installation, &mut database, round).await;
         // The log of a server that has exited says more than the error of its client.
         database.servers.check_alive()?;
         results
@@ -106,17 +113,16 @@ fn remove_stores(dir: &Path) -> std::io::Result<()> {
     paths.filter(|path| path.is_dir()).try_for_each(std::fs::remove_dir_all)
 }
 
-async fn run_workloads(args: &Args, pgbench: &Pgbench<'_>, database: &mut Database) -> Result<Results, BenchError> {
-    let mut results = Results { pgbench: Vec::new(), join: None };
-    let scripts = scripts(args);
-    if !scripts.is_empty() {
-        pgbench.initialize(database).await?;
-    }
-    for script in scripts {
-        let measurement = pgbench.measure(database, script).await?;
-        note!("  {measurement}");
-        results.pgbench.push(measurement);
-    }
+async fn run_workloads(
+    args: &Args,
+    installation: &Installation,
+    database: &mut Database,
+    round: u32,
+) -> Result<Results, BenchError> {
+    let mut transactions = measure_all(&Pgbench::new(installation, args), database, args, round).await?;
+    transactions.extend(measure_all(&Sysbench::new(args), database, args, round).await?);
+    transactions.extend(measure_all(&Tpcc::new(args.warehouses)?, database, args, round).await?);
+    let mut results = Results { transactions, join: None };
     if args.workloads.contains(&SqlWorkload::Join) {
         join::load(database, args.join_rows, args.ranges).await?;
         let measurement = join::measure(database).await?;
@@ -126,17 +132,14 @@ async fn run_workloads(args: &Args, pgbench: &Pgbench<'_>, database: &mut Databa
     Ok(results)
 }
 
-/// Returns the selected pgbench workloads, in the order in which they are measured.
-fn scripts(args: &Args) -> Vec<SqlWorkload> {
-    let all = SqlWorkload::value_variants().iter().copied();
-    all.filter(|workload| *workload != SqlWorkload::Join && args.workloads.contains(workload)).collect()
-}
-
 /// A running system, with a connection to its first server. Its methods contain all that differs between the systems.
 struct Database {
     system: System,
     session: Session,
     servers: Servers,
+    /// The addresses among which the clients are divided. PostgreSQL's primary is listed as often as Flotilla has nodes
+    /// here, so that both systems share the machine with the same number of client processes.
+    addresses: Vec<String>,
 }
 
 impl Database {
@@ -145,8 +148,9 @@ impl Database {
             System::Postgres => installation.start(dir, args.clients).await?,
             System::Flotilla => args.local.start_sql(system.name(), dir).await?,
         };
-        let session = sql::connect(system.name(), &servers.sql_addresses()[0], sql::DATABASE).await?;
-        Ok(Self { system, session, servers })
+        let addresses: Vec<String> = servers.sql_addresses().into_iter().cycle().take(args.sql_nodes.into()).collect();
+        let session = sql::connect(system.name(), &addresses[0], sql::DATABASE).await?;
+        Ok(Self { system, session, servers, addresses })
     }
 
     /// Runs `statements` as one simple query, and returns all their rows in text format.
