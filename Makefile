@@ -24,7 +24,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-abuse e2e-backup e2e-console e2e-recover
+.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-recover
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -60,6 +60,8 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
                      builds under faults; the disk space of dropped data. Default: all three, in about ten minutes.
                      SCENARIO=clients|faults|space  ARGS="--help"
+  e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
+                     who waits, while ranges split and leaders move.  ARGS="--help"
   sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
@@ -181,6 +183,9 @@ else
 	@testing/e2e/run sql/space $(ARGS)
 endif
 
+e2e-isolation: build
+	@testing/e2e/run isolation/compare $(ARGS)
+
 sqllogictest: build
 	@testing/e2e/run sql/logictest $(CORPUS) $(ARGS)
 
@@ -214,7 +219,8 @@ packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
-		$(if $(filter e2e-sql sqllogictest versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
+		$(if $(filter e2e-sql e2e-isolation sqllogictest,$(MAKECMDGOALS)),postgresql) \
+		$(if $(filter test-scenarios versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
 		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \

@@ -1,0 +1,170 @@
+"""The differences from PostgreSQL that remain. They are counted by name, and do not fail a run.
+
+Each function recognizes one `Difference`, and its docstring is the explanation. docs/reference/sql.md lists them too.
+"""
+
+import re
+
+from schedule import Step
+from sessions import DEADLOCK, Outcome
+
+KNOWN = {}
+
+
+def known(recognizes):
+    KNOWN[recognizes.__name__] = recognizes
+    return recognizes
+
+
+def name_of(difference, reference):
+    """Returns the name of a known difference, or `None`."""
+    return next((name for name, recognizes in KNOWN.items() if recognizes(difference, reference)), None)
+
+
+def transaction(history, name):
+    """Returns the statements of the last transaction that the session `name` has begun in `history`, without BEGIN."""
+    statements, in_block = [], False
+    for sql in (step.sql for step, _ in history if step.session == name):
+        statements = [*statements, sql] if in_block else [] if sql == "BEGIN" else [sql]
+        in_block = sql == "BEGIN" or (in_block and sql not in ("COMMIT", "ROLLBACK"))
+    return statements
+
+
+def others_have_run(difference, pattern):
+    """Returns whether an open transaction of another session has a statement that starts with `pattern`."""
+    others = set(difference.schedule.sessions) - {difference.step.session}
+    blocks = [transaction(difference.history, name) for name in others]
+    open_blocks = [block for block in blocks if block and block[-1] not in ("COMMIT", "ROLLBACK")]
+    return any(re.match(pattern, sql) for block in open_blocks for sql in block)
+
+
+def is_aborted(difference):
+    """Returns whether the statement has failed because of a conflict or a fault, and not because of its data."""
+    return bool(difference.actual) and difference.actual.text.startswith(("ERROR 40", "ERROR 5", "ERROR X"))
+
+
+def victims(difference):
+    """Returns the transaction of each session that has failed with 40P01, up to that statement."""
+    return [
+        transaction(difference.history[: position + 1], name)
+        for position, (_, outcomes) in enumerate(difference.history)
+        for name, outcome in outcomes.items()
+        if outcome == DEADLOCK
+    ]
+
+
+@known
+def duplicate_key_without_waiting(difference, reference):
+    """A statement that meets a duplicate key does not wait for an uncommitted update of that row which keeps the key.
+    PostgreSQL waits, and then gives the same result, whether the update commits or not."""
+    if difference.expected or difference.actual.text not in ("ERROR 23505", "INSERT 0 0"):
+        return False
+    # The statements that are still waiting come after this one.
+    has_finished = lambda position, name: any(name in outcomes for _, outcomes in difference.history[position:])
+    steps = [step for position, (step, _) in enumerate(difference.history) if has_finished(position, step.session)]
+    position = max(position for position, step in enumerate(steps) if step == difference.step)
+    others = [name for name in difference.schedule.sessions if name != difference.step.session]
+    for ending in ("COMMIT", "ROLLBACK"):
+        ended = [*steps[:position], *steps[position + 1 :], *(Step(name, ending) for name in others), difference.step]
+        for trace in reference.traces(difference.schedule.with_steps(ended)):
+            own = [event.finished.get(event.step.session) for event in trace if event.step == difference.step]
+            if own[-1:] == [difference.actual]:
+                break
+        else:
+            return False
+    return True
+
+
+@known
+def reinserted_row_is_rechecked(difference, _):
+    """A row is identified by its primary key. If it is deleted while a statement waits for it, and another row gets the
+    same key, the statement continues with the new row. PostgreSQL skips it."""
+    steps = [step for step, _ in difference.history]
+    removals = r"(?:DELETE FROM (\w+)|UPDATE (\w+) SET id = \d+) WHERE id = (\d+)"
+    removed = {(match[1] or match[2], match[3]) for step in steps if (match := re.match(removals, step.sql))}
+    insertions = r"(?:INSERT INTO|UPDATE) (\w+) (?:VALUES \(|SET id = )(\d+)"
+    others = [step for step in steps if step.session != difference.step.session]
+    inserted = {match.groups() for step in others if (match := re.match(insertions, step.sql))}
+    has_resumed = steps[-1] != difference.step and difference.expected not in (None, DEADLOCK)
+    return has_resumed and bool(removed & inserted) and not is_aborted(difference)
+
+
+@known
+def moved_row_is_not_locked(difference, _):
+    """If a statement waits for a row that it selects by primary key, and the key changes, the statement skips the row.
+    PostgreSQL does too, but keeps a lock on the row under its new key, for which others then wait."""
+    key = re.search(r"(?:WHERE id = |VALUES \()(\d+)", difference.step.sql)
+    is_blocked = not difference.expected or difference.expected.text == "ERROR 55P03"
+    if not key or not is_blocked or is_aborted(difference):
+        return False
+    moves = [re.match(rf"UPDATE \w+ SET id = {key[1]} WHERE id = (\d+)$", step.sql) for step, _ in difference.history]
+    old_keys = {move[1] for move in moves if move} - {key[1]}
+    resumed = [got for step, outcomes in difference.history for name, got in outcomes.items() if name != step.session]
+    has_skipped = any(outcome.text.endswith(" 0") for outcome in resumed)
+    return has_skipped and any(others_have_run(difference, rf".* WHERE id = {old}\b") for old in old_keys)
+
+
+@known
+def deadlock_ends_whole_transaction(difference, _):
+    """The victim of a deadlock loses its whole transaction with all its locks, because that is what the other members
+    of the cycle abort. In PostgreSQL, it can continue from a savepoint."""
+    failed = victims(difference)
+    if difference.actual and not is_aborted(difference):
+        # Another member can continue before the victim has received its error.
+        others = difference.possible_victims - {difference.step.session}
+        failed += [transaction(difference.history, name) for name in others]
+    return any(sql.startswith("SAVEPOINT") for statements in failed for sql in statements)
+
+
+@known
+def deadlock_is_retried(difference, _):
+    """If the victim of a deadlock is the first statement of its transaction, the server repeats that statement, and no
+    client gets an error."""
+    is_first = lambda name: len(transaction(difference.history, name)) == 1
+    has_continued = bool(difference.history[-1][1])
+    return any(map(is_first, difference.possible_victims)) and has_continued and not is_aborted(difference)
+
+
+@known
+def advisory_upgrade_loses_lock(difference, _):
+    """If two sessions share an advisory lock and both wait for its exclusive mode, the victim of that deadlock loses
+    its shared lock, and with it its session. In PostgreSQL, only its statement fails."""
+    shared = {step.sql[-3:] for step, _ in difference.history if re.search(r"advisory.*_lock_shared", step.sql)}
+    waited_for = [statements[-1] for statements in victims(difference)]
+    return any(re.search(r"advisory.*_lock\(", sql) and sql[-3:] in shared for sql in waited_for)
+
+
+@known
+def holder_passes_advisory_waiters(difference, _):
+    """A session that holds an advisory lock gets it in the other mode from pg_try_advisory_lock and its variants, even
+    if another session is waiting. PostgreSQL lets a holder pass the queue only in the functions that wait."""
+    step, outcomes = difference.step, (difference.expected, difference.actual)
+    if "pg_try_advisory" not in step.sql or outcomes != (Outcome("SELECT 1 (f)"), Outcome("SELECT 1 (t)")):
+        return False
+    own = [earlier.sql for earlier, _ in difference.history[:-1] if earlier.session == step.session]
+    is_waiting = len(difference.history) > sum(len(finished) for _, finished in difference.history)
+    return is_waiting and any("_lock" in sql and sql[-3:] == step.sql[-3:] for sql in own)
+
+
+@known
+def share_mode_conflicts_with_itself(difference, _):
+    """The table lock mode SHARE is taken as SHARE ROW EXCLUSIVE, so CREATE INDEX in a transaction block waits for
+    another one on the same table."""
+    build = "CREATE INDEX (?!CONCURRENTLY)"
+    return re.match(build, difference.step.sql) and not difference.actual and others_have_run(difference, build)
+
+
+@known
+def grant_blocks_no_change(difference, _):
+    """A schema change does not wait for an uncommitted GRANT on its table. PostgreSQL waits for the catalog row, and
+    fails with "tuple concurrently updated" if the GRANT commits."""
+    is_change = re.match("ALTER|CREATE|DROP|TRUNCATE", difference.step.sql)
+    return is_change and not difference.expected and others_have_run(difference, "GRANT")
+
+
+@known
+def index_build_deadlock_is_not_detected(difference, _):
+    """CREATE INDEX CONCURRENTLY waits for a job, which is not part of the wait-for graph. A deadlock through that wait
+    ends only with a timeout."""
+    last = [transaction(difference.history, name)[-1] for name in difference.possible_victims]
+    return not difference.actual and any("CONCURRENTLY" in sql for sql in last)
