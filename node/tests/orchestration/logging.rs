@@ -42,12 +42,15 @@ fn assert_matches_reference(page: &str) {
 
 /// Checks `debug zip` through node 1 while the `absent` nodes do not respond and no range has a quorum.
 async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2]) {
-    // A slow machine can miss the short timeout even for node 1.
+    // A slow machine can miss the short timeout even for node 1. A replica knows its leader until an election timeout.
+    let has_no_leader = |replicas: &String| replicas.contains(r#""leader":null"#);
     let files = eventually("the diagnostics of node 1", || async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("debug.zip");
         assert!(!succeeds(one, &format!("debug zip {} --timeout 1s", path.display())).await);
-        path.exists().then(|| unzip(&path)).filter(|files| files.contains_key("nodes/1/replicas.jsonl"))
+        path.exists()
+            .then(|| unzip(&path))
+            .filter(|files| files.get("nodes/1/replicas.jsonl").is_some_and(has_no_leader))
     })
     .await;
     let absent = absent.map(|node| node.client_address().to_string());
@@ -56,7 +59,6 @@ async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2])
     }
     assert!(files["nodes/1/log.txt"].contains(r#"WARN  peers are unreachable: <redacted> peers="[s2]""#));
     assert!(files["nodes/1/metrics.txt"].contains("\nflotilla_peers_unreachable 2\n"));
-    assert!(files["nodes/1/replicas.jsonl"].contains(r#""leader":null"#));
     assert_absent(&files, &["private-"]);
 }
 
