@@ -34,7 +34,7 @@ pub(super) struct Changes {
 /// Who can no longer work with the old version of a descriptor. Each value includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Impact {
-    /// At most the grants have changed, which each statement reads anew.
+    /// At most the grants have changed, which each statement reads again.
     Nobody,
     /// Other changes of the object, as after `COMMENT`.
     SchemaChanges,

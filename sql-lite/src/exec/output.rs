@@ -104,7 +104,7 @@ impl Output {
         rows
     }
 
-    /// Adds a row. Returns false if the output is held, and has no room for more.
+    /// Adds a row. Returns false if the output is held and its buffer is full.
     pub(super) fn push(&self, row: Vec<Datum>) -> bool {
         let state = &mut *self.0.lock();
         let had_room = state.bytes < HELD_BYTES_MAX;
