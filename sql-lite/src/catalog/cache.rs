@@ -3,10 +3,10 @@
 //! The cache is read again only while statements use it, so an idle node sends nothing. Shortly before it expires, a
 //! background task renews it, so a busy node's statements do not wait.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
@@ -42,6 +42,8 @@ struct Shared {
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
     locks: NodeLocks,
+    /// See [`Catalog::job_turn`].
+    job_turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
     ids: IdAllocator,
     row_ids: IdAllocator,
     /// Whether `skip_lost_ids` has succeeded. Every process restarts after a recovery, so once is enough.
@@ -75,6 +77,7 @@ impl Catalog {
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
             locks: NodeLocks::default(),
+            job_turns: Mutex::default(),
             has_checked_counters: AtomicBool::new(false),
             applied_plan: OnceLock::new(),
             repaired_at: OnceLock::new(),
@@ -93,6 +96,16 @@ impl Catalog {
 
     pub(super) fn locks(&self) -> &NodeLocks {
         &self.0.locks
+    }
+
+    /// Returns the mutex that the sessions of `user` hold while they create a job. All jobs take their id from one
+    /// counter, for which a user with many sessions could otherwise keep the others waiting.
+    pub(crate) fn job_turn(&self, user: &str) -> Arc<AsyncMutex<()>> {
+        let mut turns = self.0.job_turns.lock();
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(user).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(AsyncMutex::new(())));
+        turns.insert(user.to_owned(), Arc::downgrade(&turn));
+        turn
     }
 
     pub(crate) fn scheduler(&self) -> &Scheduler {

@@ -31,6 +31,9 @@ pub(super) async fn write_changes(
     window::open(router, txn.deadline()).await?;
     // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
     txn.begin_statement().await?;
+    // Only one commit of each user queues for the turn, so a user with many delays the others by no more than one.
+    let turn_of_user = keys::turn_of_user(&author(txn, changes));
+    txn.get_many(vec![turn_of_user], Some(Strength::Exclusive), Wait::Block).await?;
     // A waiter for the state record itself would find a newer version at the head of the queue, and start over.
     txn.get_many(vec![keys::commit_turn()], Some(Strength::Exclusive), Wait::Block).await?;
     let now = window::now(router)?;
@@ -56,6 +59,13 @@ pub(super) async fn write_changes(
     let mut writes = descriptor_writes(&changes, next.version)?;
     writes.push(next.to_write()?);
     txn.write_many(writes).await.map(drop)
+}
+
+/// Returns the user of the session that makes `changes`. A job counts as the owner of the object that it changes.
+fn author(txn: &Transaction, changes: &Changes) -> String {
+    let (consumer, changed) = (txn.consumer(), changes.ids.iter().find_map(|id| changes.snapshot.get(*id)));
+    let owner = changed.map_or("", |descriptor| descriptor.header().owner.as_str());
+    consumer.name().unwrap_or(owner).to_owned()
 }
 
 /// Returns the writes that store the changes as catalog version `version`, and invalidate the guards that they must.

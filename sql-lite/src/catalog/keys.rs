@@ -32,6 +32,11 @@ pub(super) fn commit_turn() -> Key {
     key(b'c', &[])
 }
 
+/// Returns the key that the schema changes of one user lock before [`commit_turn`]. It never has a value.
+pub(super) fn turn_of_user(user: &str) -> Key {
+    key(b'u', user.as_bytes())
+}
+
 /// Returns the key that is deleted when an epoch of a relation's readers or writers ends. It never has a value.
 pub(super) fn epoch(relation: Oid, writes: bool, epoch: u64) -> Key {
     let mut suffix = [u8::from(writes); 13];

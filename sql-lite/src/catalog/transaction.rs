@@ -280,7 +280,7 @@ impl TxnCatalog {
         // The user may have no privilege on the relations.
         let scope = locks.begin_scope();
         let acquired = locks.acquire(needed, txn.limits().lock_timeout).await;
-        locks.release_scope(scope, false);
+        locks.release_scope(scope, false).await;
         acquired?;
         let current = catalog.current(txn.deadline()).await?;
         descriptors.iter().find(|it| has_changed(it, &current)).map_or(Ok(()), |changed| Err(changed.conflict()))
@@ -313,6 +313,16 @@ impl TxnCatalog {
         let Some(epochs) = self.lockable(id).map(|descriptor| descriptor.header().epochs) else { return Ok(()) };
         let needed = (epochs.writers_min..epochs.writers).map(|epoch| (LockId::Writers(id, epoch), Access::Exclusive));
         self.0.locks.acquire(needed.collect(), self.0.txn.limits().lock_timeout).await.map(drop)
+    }
+
+    /// Waits for the same transactions as [`Self::wait_for_earlier_writers`], but keeps no lock, and is the victim if
+    /// the wait is part of a deadlock.
+    pub(crate) async fn probe_earlier_writers(&self, id: Oid) -> Result<()> {
+        let Some(epochs) = self.lockable(id).map(|descriptor| descriptor.header().epochs) else { return Ok(()) };
+        for epoch in epochs.writers_min..epochs.writers {
+            self.0.locks.probe(&LockId::Writers(id, epoch)).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the transactions that are giving a role an object or a privilege, and makes later ones wait.
@@ -463,8 +473,8 @@ impl TxnCatalog {
     }
 
     /// Releases the table locks of `scope` after [`Self::rollback_to`], except those whose guards that has kept.
-    pub(crate) fn release_lock_scope(&self, scope: LockScope) {
-        self.0.locks.release_scope(scope.0, !self.is_read_committed());
+    pub(crate) async fn release_lock_scope(&self, scope: LockScope) {
+        self.0.locks.release_scope(scope.0, !self.is_read_committed()).await;
     }
 
     /// Writes the changes, if any, commits the KV transaction, and releases the table locks. Fails with a retryable

@@ -1,5 +1,6 @@
 //! `LOCK TABLE`, and the lock of `DROP INDEX CONCURRENTLY`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pg_query::protobuf::LockStmt;
@@ -8,7 +9,7 @@ use super::TxnPosition;
 use super::editor::Editor;
 use super::tree::{self, nodes};
 use crate::catalog::LockMode;
-use crate::error::{Result, SqlError, SqlState, error};
+use crate::error::{Result, SqlState, error};
 use crate::schema::{Oid, Privilege, Relation};
 
 /// The time for which `NOWAIT` waits after all. A transaction releases its locks only after its end has been reported.
@@ -18,7 +19,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) async fn execute(editor: &Editor<'_>, statement: &LockStmt) -> Result<()> {
-    use Privilege::{Delete, Insert, Select, Truncate, Update};
     if editor.position != TxnPosition::InBlock {
         return Err(error!(NO_ACTIVE_SQL_TRANSACTION, "LOCK TABLE can only be used in transaction blocks"));
     }
@@ -33,29 +33,52 @@ pub(super) async fn execute(editor: &Editor<'_>, statement: &LockStmt) -> Result
         8 => LockMode::AccessExclusive,
         _ => return Err(tree::malformed()),
     };
+    let timeout = if statement.nowait { Some(NOWAIT_TIMEOUT) } else { editor.txn().limits().lock_timeout };
+    let user: &str = &editor.env().user;
+    for name in nodes!(statement.relations, RangeVar)? {
+        let relation = editor.relation(name, None)?;
+        if !is_lockable(relation) {
+            return Err(error!(WRONG_OBJECT_TYPE, "cannot lock relation \"{}\"", name.relname));
+        }
+        // A view is locked with the relations that it reads, each with the role whose privileges count.
+        let (mut pending, mut seen) = (vec![(relation, user)], BTreeSet::new());
+        while let Some((relation, role)) = pending.pop() {
+            let header = relation.header();
+            if !seen.insert((header.id, role)) {
+                continue;
+            }
+            check_privilege(editor, role, header.id, mode)?;
+            match editor.context.catalog.lock_relation(header.id, mode, timeout).await {
+                Err(error) if statement.nowait && error.state == SqlState::LOCK_NOT_AVAILABLE => {
+                    return Err(error!(LOCK_NOT_AVAILABLE, "could not obtain lock on relation \"{}\"", header.name));
+                }
+                result => result?,
+            }
+            if let Relation::View(view) = relation {
+                let role = if view.options.security_invoker == Some(true) { user } else { header.owner.as_str() };
+                let sources = view.sources.iter().rev().filter_map(|it| editor.snapshot().relation(it.relation));
+                pending.extend(sources.filter(|source| is_lockable(*source)).map(|source| (source, role)));
+            }
+        }
+    }
+    Ok(())
+}
+
+const fn is_lockable(relation: Relation<'_>) -> bool {
+    matches!(relation, Relation::Table(_) | Relation::View(_))
+}
+
+/// Checks that `role` may lock a relation in `mode`.
+fn check_privilege(editor: &Editor<'_>, role: &str, id: Oid, mode: LockMode) -> Result<()> {
+    use Privilege::{Delete, Insert, Select, Truncate, Update};
     let sufficient: &[Privilege] = match mode {
         LockMode::AccessShare => &[Select],
         LockMode::RowExclusive => &[Insert, Update, Delete, Truncate],
         _ => &[Update, Delete, Truncate],
     };
-    let timeout = if statement.nowait { Some(NOWAIT_TIMEOUT) } else { editor.txn().limits().lock_timeout };
-    for name in nodes!(statement.relations, RangeVar)? {
-        let id = match editor.relation(name, None)? {
-            Relation::Table(table) => table.header.id,
-            Relation::View(_) => return Err(SqlError::unsupported("LOCK on a view")),
-            _ => return Err(error!(WRONG_OBJECT_TYPE, "cannot lock relation \"{}\"", name.relname)),
-        };
-        if !sufficient.iter().any(|privilege| editor.check_privilege(id, *privilege).is_ok()) {
-            editor.check_privilege(id, sufficient[0])?;
-        }
-        match editor.context.catalog.lock_relation(id, mode, timeout).await {
-            Err(error) if statement.nowait && error.state == SqlState::LOCK_NOT_AVAILABLE => {
-                return Err(error!(LOCK_NOT_AVAILABLE, "could not obtain lock on relation \"{}\"", name.relname));
-            }
-            result => result?,
-        }
-    }
-    Ok(())
+    let descriptor = editor.descriptor(id)?;
+    let check = |privilege: Privilege| editor.env().check_privilege(role, &descriptor, privilege);
+    if sufficient.iter().any(|privilege| check(*privilege).is_ok()) { Ok(()) } else { check(sufficient[0]) }
 }
 
 /// Locks a table exclusively, in attempts that are so short that no new user waits behind it for an idle transaction.

@@ -127,17 +127,18 @@ impl JobRunner {
         }
     }
 
-    /// Adopts the oldest job that needs an owner and whose kind is below its limit. Starts no transaction if there is
-    /// none.
+    /// Adopts a job that needs an owner and whose kind is below its limit: the oldest among those whose user has the
+    /// fewest running here. Starts no transaction if there is none.
     async fn adopt_any(&self) -> Result<Option<(Job, Reservation)>, SystemError> {
         let paused = metrics::gauge!("flotilla_jobs_paused_after_failures");
         if !self.jobs.runner.is_adopting() {
             paused.set(0.0);
             return Ok(None);
         }
-        let jobs = self.jobs.unfinished(self.deadline()).await?;
+        let mut jobs = self.jobs.unfinished(self.deadline()).await?;
         paused.set(jobs.iter().filter(|job| job.is_paused_after_failures()).count() as f64);
         self.correct_failed_owners(&jobs).await?;
+        jobs.sort_by_cached_key(|job| self.running_for_user_of(job));
         for job in jobs {
             if let Some(kind) = self.kinds.get(job.kind.as_str())
                 && job.is_adoptable(self.now())
@@ -149,6 +150,12 @@ impl JobRunner {
             }
         }
         Ok(None)
+    }
+
+    /// Returns how many jobs of the kind of `job` this node runs for its user, or 0 if it has no user.
+    fn running_for_user_of(&self, job: &Job) -> usize {
+        let (Some(kind), Some(user)) = (self.kinds.get(job.kind.as_str()), &job.user) else { return 0 };
+        kind.running.share(&Consumer::user(user, false)).held()
     }
 
     fn has_owned(&self, id: JobId, epoch: u64) -> bool {

@@ -44,6 +44,12 @@ impl Holder {
         self.txn.get_many(vec![keys::lock(&keys::encode(id)?)], Some(strength), wait).await.map(drop)
     }
 
+    /// Makes an exclusive lock shared, without releasing it in between. It must be the holder's only lock.
+    pub(super) async fn weaken(&self, id: &LockId) -> Result<()> {
+        let key = keys::lock(&keys::encode(id)?);
+        self.txn.weaken_lock(key, Strength::Shared).await
+    }
+
     pub(super) fn wait_handle(&self) -> WaitHandle {
         self.txn.wait_handle()
     }

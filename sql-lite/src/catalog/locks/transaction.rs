@@ -181,6 +181,14 @@ impl TxnLocks {
         Ok(has_waited)
     }
 
+    /// Waits until nobody holds a lock, without keeping it. In a deadlock, this is the wait that fails with 40P01.
+    pub(in crate::catalog) async fn probe(&self, id: &LockId) -> Result<()> {
+        let locks = BTreeMap::from([(id.clone(), Access::Exclusive)]);
+        let _request = self.request(&locks).await?;
+        let probe = self.0.new_holder(Priority::Low)?;
+        self.wait_for(&probe, id, Access::Exclusive, TimeLimits::default()).await?
+    }
+
     /// Has all nodes transfer their shares of the locks that are about to be taken exclusively, if there can be any.
     async fn request(&self, locks: &BTreeMap<LockId, Access>) -> Result<Option<Arc<Request>>> {
         let ids: Vec<&LockId> =
@@ -206,9 +214,11 @@ impl TxnLocks {
     async fn lock_directly(&self, id: &LockId, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
         // Only the holder of the shared lock can upgrade it. It also goes ahead of the transactions that wait for it.
         let sharer = self.0.state.lock().held.get_mut(id).and_then(|held| held.holder.take());
-        let is_upgrade = sharer.is_some();
+        // The holder of an upgraded lock must have no other, so that it can weaken the lock again.
+        let is_upgrade = self.0.state.lock().held.contains_key(id);
         let holder = match sharer {
             Some(holder) => holder,
+            None if is_upgrade => self.0.new_holder(Priority::High)?,
             None => match self.lock_with_reusable(id, access).await? {
                 Some(holder) => return Ok(holder),
                 None => self.0.new_holder(Priority::High)?,
@@ -305,22 +315,34 @@ impl TxnLocks {
     }
 
     /// Releases the locks since the start of `scope`, which is 0 for all, except the shared ones if `keeps_shared`.
-    pub(in crate::catalog) fn release_scope(&self, scope: u64, keeps_shared: bool) {
-        let mut state = self.0.state.lock();
+    /// A lock that has been upgraded since becomes shared again.
+    pub(in crate::catalog) async fn release_scope(&self, scope: u64, keeps_shared: bool) {
+        for (id, holder) in self.release(scope, keeps_shared) {
+            // After a failure, the lock stays exclusive until the transaction ends.
+            let _ = Box::pin(holder.weaken(&id)).await;
+        }
+    }
+
+    /// Releases locks for [`Self::release_scope`], and returns those that have to be weakened.
+    fn release(&self, scope: u64, keeps_shared: bool) -> Vec<(LockId, Arc<Holder>)> {
+        let (mut state, mut upgraded) = (self.0.state.lock(), Vec::new());
         state.reusable = None;
         state.held.retain(|id, held| {
             let is_older = held.scope < scope;
             if held.exclusive_scope.is_some_and(|exclusive| exclusive >= scope) {
-                // A holder cannot downgrade its lock. If the lock is still requested, the node transfers it again.
-                *held = Held::in_memory(held.scope);
+                // The holder of a lock without a fast path may have other locks too, and then cannot weaken it.
+                let holder = held.holder.take().filter(|_| is_older && id.has_fast_path());
+                upgraded.extend(holder.clone().map(|holder| (id.clone(), holder)));
+                *held = Held { holder, ..Held::in_memory(held.scope) };
                 return is_older;
             }
             is_older || (keeps_shared && id.has_fast_path())
         });
+        upgraded
     }
 
     pub(in crate::catalog) fn release_all(&self) {
-        self.release_scope(0, false);
+        self.release(0, false);
         self.0.state.lock().memory = None;
         let registration = self.0.state.lock().registration.take();
         if let Some(number) = registration {

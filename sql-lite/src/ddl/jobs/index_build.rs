@@ -26,7 +26,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
+use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions, WaitHandle};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
 use flotilla_types::{Key, Strength, Wait};
@@ -61,6 +61,10 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Time for which the removal of an index waits for other transactions before the statement is allowed to return.
 const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a running batch checks whether its index still needs it.
+const OBSOLETE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which `CREATE INDEX` waits for its job before each search for a deadlock.
+const DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The job's payload: the index to build.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -107,12 +111,37 @@ pub(in crate::ddl) struct StartedBuild {
     job: JobId,
     catalog: Catalog,
     work: Work,
+    /// The holders of the session's advisory locks, which cannot end while the statement waits.
+    dependents: Vec<WaitHandle>,
 }
 
 impl StartedBuild {
     /// Waits until the build has ended, and returns its error.
     pub(in crate::ddl) async fn wait(&self, jobs: &Jobs) -> Result<()> {
-        wait(jobs, self.catalog.router(), self.job).await
+        let built = pin!(wait(jobs, self.catalog.router(), self.job));
+        if self.dependents.is_empty() {
+            return built.await;
+        }
+        let deadlock = match select(built, Box::pin(self.find_deadlock())).await {
+            Either::Left((result, _)) => return result,
+            Either::Right((deadlock, _)) => deadlock,
+        };
+        if self.cancel(jobs).await? { Err(deadlock) } else { Ok(()) }
+    }
+
+    /// Returns when a writer for which the job waits is itself waiting for the session. The job may run on another
+    /// node, so the session puts itself into the wait-for graph by waiting for the same writers.
+    async fn find_deadlock(&self) -> SqlError {
+        let build = Build { catalog: &self.catalog, router: self.catalog.router(), work: self.work };
+        loop {
+            build.router.clock().sleep(DEADLOCK_CHECK_INTERVAL).await;
+            let Ok(catalog) = build.begin_transaction().await else { continue };
+            catalog.txn().set_dependents(self.dependents.clone());
+            match catalog.probe_earlier_writers(self.work.table).await {
+                Err(error) if error.state == SqlState::DEADLOCK_DETECTED => return error,
+                _ => {}
+            }
+        }
     }
 
     /// Cancels the job and removes the index. Returns false if the index has already become public, and so stays.
@@ -153,7 +182,8 @@ pub(in crate::ddl) async fn start(
             let lock_timeout = context.txn().limits().lock_timeout;
             let work = Work { table: after.header.id, index: index.id, storage: index.storage, lock_timeout };
             let job = create(services, context, KIND, description, work).await?;
-            builds.push(StartedBuild { job, catalog: context.catalog.catalog().clone(), work });
+            let (catalog, dependents) = (context.catalog.catalog().clone(), context.txn().dependents());
+            builds.push(StartedBuild { job, catalog, work, dependents });
         }
     }
     Ok(builds)
@@ -390,7 +420,7 @@ impl Build<'_> {
             let (keys, next) = retry(|| self.list_rows(progress.resume.clone())).await?;
             let (catalog, router, work, rows) = (self.catalog.clone(), self.router.clone(), self.work, keys.len());
             let backfill = async move { Build { catalog: &catalog, router: &router, work }.backfill(&keys).await };
-            in_own_task(self.router, Box::pin(backfill)).await?;
+            self.unless_obsolete(Box::pin(backfill)).await?;
             (progress.resume, progress.rows) = (next, progress.rows + rows as u64);
             if progress.resume.is_none() {
                 break;
@@ -399,6 +429,27 @@ impl Build<'_> {
         match &progress.resume {
             Some(resume) => retry(|| self.fraction_before(resume)).await,
             None => Ok(FRACTION_BACKFILLED),
+        }
+    }
+
+    /// Runs `work` with [`in_own_task`]. Stops it and returns `None` if the index is dropped or becomes public. A step
+    /// would notice that only at its next request, and may evaluate expressions for hours before it.
+    async fn unless_obsolete<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T>>) -> Result<Option<T>> {
+        let (work, obsolete) = (pin!(in_own_task(self.router, work)), pin!(self.wait_until_obsolete()));
+        match select(work, obsolete).await {
+            Either::Left((result, _)) => result.map(Some),
+            Either::Right(_) => Ok(None),
+        }
+    }
+
+    async fn wait_until_obsolete(&self) {
+        loop {
+            self.router.clock().sleep(OBSOLETE_CHECK_INTERVAL).await;
+            let Ok(snapshot) = self.catalog.current(deadline(self.router)).await else { continue };
+            let index = snapshot.table(self.work.table).and_then(|table| table.index(self.work.index));
+            if index.is_none_or(|index| index.state == IndexState::Public) {
+                return;
+            }
         }
     }
 
@@ -418,7 +469,7 @@ impl Build<'_> {
             let build = Build { catalog: &catalog, router: &router, work };
             retry(|| build.is_complete()).await
         };
-        let is_complete = in_own_task(self.router, Box::pin(check)).await?;
+        let is_complete = self.unless_obsolete(Box::pin(check)).await?.unwrap_or(true);
         if is_complete {
             retry(|| self.publish()).await?;
         }

@@ -102,8 +102,9 @@ async fn create(
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;
     txn.flush().await?;
     let (jobs, job) = (&services.jobs, &job);
-    let created =
-        records::transact(txn.router(), txn.deadline(), |txn| async move { jobs.create_in(&txn, job.clone()).await });
+    let (limit, turn) = (txn.deadline(), context.catalog.catalog().job_turn(&context.env.session_user));
+    let _turn = turn.lock().await;
+    let created = records::transact(txn.router(), limit, |txn| async move { jobs.create_in(&txn, job.clone()).await });
     created.await.map(|job| job.id).map_err(|error| SqlError::from(error).of_auxiliary_transaction())
 }
 

@@ -374,3 +374,79 @@ fn the_locks_of_many_tables_are_charged_to_the_session() {
         assert!(with_locks > memory_bytes(&session) + 100_000, "{with_locks}");
     });
 }
+
+#[test]
+fn the_many_schema_changes_of_one_user_delay_that_of_another_by_few_commits() {
+    with_stack(|| {
+        let (mut sql, [root, _, _]) = with_tables();
+        for statement in ["CREATE USER ann", "CREATE USER eve", "GRANT CREATE ON SCHEMA public TO ann, eve"] {
+            sql.run(&root, statement);
+        }
+        sql.cluster.run_for(WINDOW_CLOSED);
+        let ann = sql.connect_as(1, "ann", "flotilla").unwrap();
+        let eves: Vec<_> = (0..30).map(|number| sql.connect_as(number % 3 + 1, "eve", "flotilla").unwrap()).collect();
+        for (number, session) in eves.iter().chain([&ann]).enumerate() {
+            sql.run(session, &format!("{BEGIN}; CREATE TABLE new{number} ()"));
+        }
+        let flood: Vec<_> = eves.iter().map(|eve| sql.start(eve, "COMMIT", Recorder::default())).collect();
+        let committed = || flood.iter().filter(|pending| pending.is_complete()).count();
+        sql.cluster.run_until(sql.cluster.now() + WINDOW_CLOSED, || committed() > 0);
+        let before = committed();
+        sql.run(&ann, "COMMIT");
+        // A few more commit while Ann's is on its way to the queue.
+        assert!(before > 0 && committed() <= 8, "{before} commits before, and {} after", committed());
+        for pending in &flood {
+            assert_eq!(code(sql.wait(pending)), None);
+        }
+    });
+}
+
+#[test]
+fn a_rollback_to_a_savepoint_keeps_the_lock_that_was_upgraded() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        sql.run(&a, &format!("{BEGIN}; INSERT INTO t VALUES (3, 3); SAVEPOINT s; LOCK t"));
+        let select = start_blocked(&mut sql, &b, "TABLE t");
+        sql.run(&a, "ROLLBACK TO s");
+        sql.wait(&select).unwrap();
+        sql.run(&a, "LOCK t");
+        let change = start_blocked(&mut sql, &b, "ALTER TABLE t ADD c int");
+        sql.run(&a, "ROLLBACK TO s");
+        sql.cluster.run_for(BLOCKED);
+        assert!(!change.is_complete());
+        sql.run(&a, "COMMIT");
+        sql.wait(&change).unwrap();
+    });
+}
+
+#[test]
+fn a_deadlock_through_the_job_of_an_index_build_fails_the_build() {
+    with_stack(|| {
+        let (mut sql, [migration, writer, _]) = with_tables();
+        sql.run(&migration, "SELECT pg_advisory_lock(1)");
+        sql.run(&writer, &format!("{BEGIN}; UPDATE t SET v = 0"));
+        let build = start_blocked(&mut sql, &migration, "CREATE INDEX CONCURRENTLY i ON t (v)");
+        let lock = sql.start(&writer, "SELECT pg_advisory_xact_lock(1)", Recorder::default());
+        assert_eq!(code(sql.wait(&build)), Some("40P01"));
+        sql.run(&migration, "SELECT pg_advisory_unlock(1)");
+        sql.wait(&lock).unwrap();
+        sql.run(&writer, "COMMIT");
+        assert_eq!(sql.run(&migration, "SELECT count(*) FROM pg_class WHERE relname = 'i'"), ["0"]);
+    });
+}
+
+#[test]
+fn locking_a_view_locks_its_tables_with_the_privileges_of_its_owner() {
+    with_stack(|| {
+        let (mut sql, [root, other, _]) = with_tables();
+        sql.run(&root, "CREATE USER ann");
+        sql.run(&root, "CREATE VIEW w AS TABLE t; CREATE VIEW nested AS TABLE w; GRANT UPDATE ON nested TO ann");
+        let ann = sql.connect_as(1, "ann", "flotilla").unwrap();
+        assert_eq!(sql.error(&ann, "BEGIN; LOCK w"), "42501");
+        sql.run(&ann, "ROLLBACK");
+        sql.run(&ann, "BEGIN; LOCK nested");
+        let select = start_blocked(&mut sql, &other, "TABLE t");
+        sql.run(&ann, "COMMIT");
+        sql.wait(&select).unwrap();
+    });
+}
