@@ -186,6 +186,10 @@ pub enum KvError {
     /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
+    /// A wait of [`crate::Txn::lock_rows`] or [`crate::Txn::lock_absent`] was cancelled to break a deadlock. The
+    /// transaction is usable and keeps its locks, so the others wait until the caller releases them.
+    #[error("deadlock while waiting for {}, which is locked by transaction {}", .0.key, .0.holder)]
+    Deadlock(LockedBy),
     /// A fence of the write or transaction no longer holds. A retry would fail too.
     #[error("{}", describe_fenced(.0))]
     Fenced(Fence),

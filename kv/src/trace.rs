@@ -98,7 +98,9 @@ const fn failure_name(error: &SendError) -> &'static str {
             RangeError::Overloaded { .. } => "overloaded",
             RangeError::Ambiguous { .. } => "not_committed",
             RangeError::DeadlineExceeded { .. } => "queued",
-            RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_)) => "lock_wait",
+            RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_) | TxnRejection::Deadlock(_)) => {
+                "lock_wait"
+            }
             RangeError::Txn(_) | RangeError::Uncertain { .. } => "conflict",
             _ => "rejected",
         },

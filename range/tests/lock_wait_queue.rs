@@ -52,9 +52,20 @@ impl WaitQueue {
 
     /// Returns whether the range confirms that the transaction of request `waiter` waits for that of `holder`.
     fn is_waiting(&mut self, waiter: usize, holder: usize) -> bool {
+        self.query_wait(waiter, holder) != TxnOpResult::Waiting(false)
+    }
+
+    fn query_wait(&mut self, waiter: usize, holder: usize) -> TxnOpResult {
         let op = TxnOp::Locks { keys: vec![user("k")], op: LockOp::QueryWait { holder: self.submitted[holder].0.id } };
         let query = txn(&self.submitted[waiter].0, now(&self.world), 0, op);
-        exec(&mut self.world, query) == Reply::Txn { result: TxnOpResult::Waiting(true), locked: None }
+        let Reply::Txn { result, .. } = exec(&mut self.world, query) else { panic!("unexpected reply type") };
+        result
+    }
+
+    fn cancel_wait(&mut self, waiter: usize, holder: usize, seq: u32) {
+        let op = LockOp::CancelWait { holder: self.submitted[holder].0.id };
+        let cancel = txn(&self.submitted[waiter].0, now(&self.world), seq, TxnOp::Locks { keys: vec![user("k")], op });
+        exec(&mut self.world, cancel);
     }
 
     /// Asserts that, after a while, exactly these transactions have been granted the lock.
@@ -89,6 +100,26 @@ fn waiters_are_served_in_order_without_waking_the_rest() {
     }
     let more = queue.waits() - waits;
     assert!(more <= 3 * 8, "{more} waits for 8 releases: every release wakes all waiters");
+}
+
+#[test]
+fn a_cancellation_fails_only_the_request_that_it_names() {
+    let mut queue = WaitQueue::new();
+    queue.request_row_lock(Strength::Exclusive, None);
+    queue.request_lock(Strength::Exclusive);
+    queue.assert_granted(&[0]);
+    assert_eq!(queue.query_wait(2, 0), TxnOpResult::Waiting(true));
+    let TxnOpResult::CancellableWait(seq) = queue.query_wait(1, 0) else { panic!("a row lock must be cancellable") };
+
+    queue.cancel_wait(1, 0, seq.0 + 1);
+    assert!(queue.is_waiting(1, 0));
+    queue.cancel_wait(1, 0, seq.0);
+    let response = queue.world.responses.get(&queue.submitted[1].1);
+    assert!(matches!(response, Some(Err(RangeError::Txn(TxnRejection::Deadlock(_))))), "{response:?}");
+    assert_eq!(queue.world.counts.get("flotilla_txn_deadlocks_total").copied(), Some(1));
+
+    queue.abort(0);
+    queue.assert_granted(&[0, 2]);
 }
 
 #[test]

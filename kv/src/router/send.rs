@@ -104,6 +104,7 @@ impl From<Failed> for KvError {
             // Only reads at a gateway timestamp can be uncertain, and their callers normally restart them.
             Failed::Uncertain(at) => Self::FutureTimestamp { timestamp: at },
             Failed::Rejected(TxnRejection::LockHeld(by) | TxnRejection::LockTimeout(by)) => Self::Locked(by),
+            Failed::Rejected(TxnRejection::Deadlock(by)) => Self::Deadlock(by),
             Failed::Rejected(TxnRejection::AlreadyCommitted { at, succeeded }) => {
                 Self::AlreadyCommitted { at, succeeded }
             }

@@ -7,12 +7,16 @@
 //!
 //! The registered waits are only hints. A lost edge delays detection. An edge may also outlast its wait, so each edge
 //! of a cycle is verified at the range of its key before the victim is chosen.
+//!
+//! A victim that waits for a row lock of SQL loses only that request, as in PostgreSQL. Any other victim is aborted.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use flotilla_types::{LockOp, QueryTxn, RecordOp, Reply, Seq, TxnHeader, TxnId, TxnMeta, TxnOpResult, WaitsFor};
+use flotilla_types::{
+    LockOp, PushKind, QueryTxn, RecordOp, Reply, Seq, TxnHeader, TxnId, TxnMeta, TxnOpResult, WaitsFor,
+};
 use futures::future::join_all;
 
 use super::reported_waits;
@@ -20,6 +24,17 @@ use crate::Router;
 
 /// Maximum number of transactions that one search visits. A longer cycle lasts until one of its members gives up.
 const VISITED_MAX: usize = 256;
+
+/// What the range of an edge's key says about the wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WaitState {
+    /// The wait has ended, or the range cannot be reached. A later push checks again.
+    Unconfirmed,
+    /// The wait goes on, and only an abort can end it.
+    Confirmed,
+    /// The wait goes on, and the request with this sequence number can fail without its transaction.
+    Cancellable(Seq),
+}
 
 /// One breadth-first search of the wait-for graph.
 struct Search {
@@ -80,8 +95,9 @@ impl Router {
         status.is_some_and(|status| status.has_ended())
     }
 
-    /// Searches for a cycle through `waiter`, given its edge `wait` and the holder's outgoing `edges`. Returns the
-    /// edge that points to the victim.
+    /// Searches for a cycle through `waiter`, given its edge `wait` and the holder's outgoing `edges`. If the victim's
+    /// wait can be cancelled, does so and returns `None`. Otherwise returns the edge that points to the victim, which
+    /// the caller must push by force.
     pub(super) async fn find_victim(
         &self,
         waiter: &TxnMeta,
@@ -108,28 +124,55 @@ impl Router {
         }
         let (cycle, mut checks) = (found?, Vec::new());
         for (index, wait) in cycle.iter().enumerate() {
-            checks.push(self.is_waiting(&cycle[(index + 1) % cycle.len()].holder, wait, deadline));
+            checks.push(self.wait_state(&cycle[(index + 1) % cycle.len()].holder, wait, deadline));
         }
-        let is_deadlock = join_all(checks).await.into_iter().all(|is_waiting| is_waiting);
-        if is_deadlock { victim(cycle) } else { None }
+        let states: Vec<WaitState> = join_all(checks).await;
+        if states.contains(&WaitState::Unconfirmed) {
+            return None;
+        }
+        let chosen = victim(cycle.clone())?;
+        let position = cycle.iter().position(|wait| wait.holder.id == chosen.holder.id)?;
+        let outgoing = (position + cycle.len() - 1) % cycle.len();
+        // If only a reader waits for the victim, a push of its timestamp breaks the cycle, and nothing has to fail.
+        let (WaitState::Cancellable(seq), PushKind::End) = (states[outgoing], chosen.kind) else { return Some(chosen) };
+        let op = LockOp::CancelWait { holder: cycle[outgoing].holder.id };
+        // If this fails, a later push finds the cycle again.
+        self.send_about_wait(&chosen.holder, seq, &cycle[outgoing], op, deadline).await;
+        None
     }
 
-    /// Returns whether the range of the edge's key confirms that `waiter` is still waiting. If the range cannot be
-    /// reached, a later push checks again. No range knows of the waits in [`reported_waits`].
-    async fn is_waiting(&self, waiter: &TxnMeta, wait: &WaitsFor, deadline: Duration) -> bool {
+    /// Asks the range of the edge's key whether `waiter` is still waiting. No range knows of the waits in
+    /// [`reported_waits`].
+    async fn wait_state(&self, waiter: &TxnMeta, wait: &WaitsFor, deadline: Duration) -> WaitState {
         if wait.key == reported_waits::key() {
-            return true;
+            return WaitState::Confirmed;
         }
-        let header = TxnHeader::new(waiter.clone(), waiter.min_ts, Seq::default());
-        let (keys, op) = (std::slice::from_ref(&wait.key), LockOp::QueryWait { holder: wait.holder.id });
+        let op = LockOp::QueryWait { holder: wait.holder.id };
+        match self.send_about_wait(waiter, Seq::default(), wait, op, deadline).await {
+            Some(TxnOpResult::Waiting(true)) => WaitState::Confirmed,
+            Some(TxnOpResult::CancellableWait(seq)) => WaitState::Cancellable(seq),
+            _ => WaitState::Unconfirmed,
+        }
+    }
+
+    /// Sends `op` to the range of the edge's key, on behalf of `waiter`. Returns `None` if that fails.
+    async fn send_about_wait(
+        &self,
+        waiter: &TxnMeta,
+        seq: Seq,
+        wait: &WaitsFor,
+        op: LockOp,
+        deadline: Duration,
+    ) -> Option<TxnOpResult> {
+        let (header, keys) = (TxnHeader::new(waiter.clone(), waiter.min_ts, seq), std::slice::from_ref(&wait.key));
         let reply = self.send_lock_op(&header, keys, &BTreeMap::new(), op, deadline).await;
-        matches!(reply, Ok(Some(Reply::Txn { result: TxnOpResult::Waiting(true), .. })))
+        if let Ok(Some(Reply::Txn { result, .. })) = reply { Some(result) } else { None }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Isolation, Priority, PushKind, RequestId, Timestamp, keys};
+    use flotilla_types::{Isolation, Priority, RequestId, Timestamp, keys};
 
     use super::*;
 

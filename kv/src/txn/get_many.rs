@@ -95,14 +95,15 @@ impl Txn {
         self.get_many_with(request, LockOptions::default(), wait, deadline).await
     }
 
-    /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in three ways:
+    /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in four ways:
     ///
     /// - An absent key is not locked, and its read does not wait for the locks of others.
     /// - The request does not queue behind other waiters if no holder of the key blocks it.
     /// - At READ COMMITTED it returns the newest committed versions, even above the snapshot, which stays as it is.
+    /// - If the transaction is the victim of a deadlock, only the request fails.
     ///
     /// # Errors
-    /// See [`Self::get_many`].
+    /// Returns `Deadlock` in that case, which leaves the transaction usable. See [`Self::get_many`] for the rest.
     pub async fn lock_rows(
         &mut self,
         request: GetManyRequest,
@@ -118,7 +119,7 @@ impl Txn {
     /// [`Self::lock_rows`].
     ///
     /// # Errors
-    /// See [`Self::get_many`].
+    /// See [`Self::lock_rows`].
     pub async fn lock_absent(
         &mut self,
         request: GetManyRequest,

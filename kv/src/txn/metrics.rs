@@ -19,7 +19,7 @@ impl From<&KvError> for Cause {
     fn from(error: &KvError) -> Self {
         match error {
             KvError::RetryTxn { reason, .. } => Self::Restart(reason.as_str()),
-            KvError::TxnAborted { .. } => Self::Restart("aborted"),
+            KvError::TxnAborted { .. } | KvError::Deadlock(_) => Self::Restart("aborted"),
             KvError::AlreadyCommitted { .. } => Self::Other("duplicate"),
             KvError::TxnTooLarge { .. } | KvError::OutOfMemory { .. } => Self::Other("too_large"),
             KvError::TxnTooOld { .. } => Self::Other("too_old"),

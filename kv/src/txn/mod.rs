@@ -415,7 +415,8 @@ impl Txn {
     fn ignore(&mut self, rolled_back: SeqRange) {
         let (SeqRange { from, to }, seq) = (rolled_back, self.seq);
         assert!(from <= to && to <= seq, "cannot roll back {rolled_back:?}: the last operation was {seq:?}");
-        self.ignored.retain(|range| range.from < rolled_back.from);
+        let earlier = self.ignored.partition_point(|range| range.from < from);
+        self.ignored.truncate(earlier);
         match self.ignored.last_mut() {
             Some(last) if last.to.next() >= rolled_back.from => last.to = last.to.max(rolled_back.to),
             _ => self.ignored.push(rolled_back),

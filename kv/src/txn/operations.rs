@@ -670,7 +670,11 @@ pub(super) fn step_error(failed: Failed, key: &Key) -> KvError {
 const fn leaves_usable(error: &KvError) -> bool {
     matches!(
         error,
-        KvError::Locked(_) | KvError::Invalid { .. } | KvError::KeyExists { .. } | KvError::ResultTooLarge { .. }
+        KvError::Locked(_)
+            | KvError::Deadlock(_)
+            | KvError::Invalid { .. }
+            | KvError::KeyExists { .. }
+            | KvError::ResultTooLarge { .. }
     )
 }
 

@@ -136,7 +136,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         // The router runs a batch that spans ranges as a transaction, so this error should never reach a client.
         KvError::CrossesRanges { .. } => Reason::Internal,
         KvError::RetryTxn { .. } | KvError::AlreadyCommitted { .. } => Reason::RetryTxn,
-        KvError::TxnAborted { .. } => Reason::TxnAborted,
+        KvError::TxnAborted { .. } | KvError::Deadlock(_) => Reason::TxnAborted,
         KvError::Fenced(_) => Reason::Fenced,
         KvError::Locked(_) => Reason::Locked,
         KvError::KeyExists { .. } => Reason::KeyExists,

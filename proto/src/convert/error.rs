@@ -121,6 +121,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             | Kind::TxnAborted
             | Kind::LockHeld
             | Kind::LockTimeout
+            | Kind::Deadlock
             | Kind::StaleWrite
             | Kind::AlreadyCommitted => return Err(WireError::new("unexpected transaction rejection kind")),
         })

@@ -1,7 +1,7 @@
 //! Conversions for `RangeReply`.
 
 use flotilla_types::{
-    Key, PushResult, RangeReply, Reply, Row, ScanResult, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
+    Key, PushResult, RangeReply, Reply, Row, ScanResult, Seq, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
 };
 
 use super::{WireError, key_out, required, txn};
@@ -153,6 +153,7 @@ fn op_result_out(result: TxnOpResult) -> txn_reply::Result {
         }
         TxnOpResult::IntentFound(found) => OpResult::IntentFound(found),
         TxnOpResult::Waiting(is_waiting) => OpResult::Waiting(is_waiting),
+        TxnOpResult::CancellableWait(seq) => OpResult::CancellableWait(seq.0),
     }
 }
 
@@ -173,6 +174,7 @@ fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
         }
         OpResult::IntentFound(found) => TxnOpResult::IntentFound(found),
         OpResult::Waiting(is_waiting) => TxnOpResult::Waiting(is_waiting),
+        OpResult::CancellableWait(seq) => TxnOpResult::CancellableWait(Seq(seq)),
     })
 }
 

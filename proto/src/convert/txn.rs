@@ -381,6 +381,7 @@ fn lock_op_out(op: LockOp) -> txn_locks::Op {
         LockOp::Validate { at } => txn_locks::Op::Validate(at.into()),
         LockOp::Release => txn_locks::Op::Release(true),
         LockOp::QueryWait { holder } => txn_locks::Op::QueryWait(id_out(holder)),
+        LockOp::CancelWait { holder } => txn_locks::Op::CancelWait(id_out(holder)),
     }
 }
 
@@ -389,6 +390,7 @@ fn lock_op_in(op: txn_locks::Op) -> Result<LockOp, WireError> {
         txn_locks::Op::Validate(at) => LockOp::Validate { at: at.into() },
         txn_locks::Op::Release(_) => LockOp::Release,
         txn_locks::Op::QueryWait(holder) => LockOp::QueryWait { holder: id_in(&holder)? },
+        txn_locks::Op::CancelWait(holder) => LockOp::CancelWait { holder: id_in(&holder)? },
     })
 }
 
@@ -704,6 +706,7 @@ pub(super) fn rejection_out(rejection: TxnRejection) -> wire::RangeError {
         TxnRejection::Aborted => of(Kind::TxnAborted),
         TxnRejection::LockHeld(locked) => by(Kind::LockHeld, &locked),
         TxnRejection::LockTimeout(locked) => by(Kind::LockTimeout, &locked),
+        TxnRejection::Deadlock(locked) => by(Kind::Deadlock, &locked),
         TxnRejection::StaleWrite { key } => about(Kind::StaleWrite, &key),
         TxnRejection::AlreadyCommitted { at: committed, succeeded } => {
             wire::RangeError { succeeded, ..at(Kind::AlreadyCommitted, committed) }
@@ -725,6 +728,7 @@ pub(super) fn rejection_in(error: &wire::RangeError) -> Result<Option<TxnRejecti
         Kind::TxnAborted => TxnRejection::Aborted,
         Kind::LockHeld => TxnRejection::LockHeld(by()?),
         Kind::LockTimeout => TxnRejection::LockTimeout(by()?),
+        Kind::Deadlock => TxnRejection::Deadlock(by()?),
         Kind::StaleWrite => TxnRejection::StaleWrite { key: key()? },
         Kind::AlreadyCommitted => TxnRejection::AlreadyCommitted { at: timestamp()?, succeeded: error.succeeded },
         _ => return Ok(None),

@@ -83,6 +83,7 @@ impl SystemError {
                     | KvError::RetryTxn { .. }
                     | KvError::TxnAborted { .. }
                     | KvError::Locked(_)
+                    | KvError::Deadlock(_)
                     | KvError::Clock(_)
             ) | Self::StorageUnavailable(_)
         )

@@ -5,16 +5,17 @@
 //!
 //! While one of a session's transactions waits, the others cannot end. They are declared as its dependents, so a
 //! deadlock is detected even if it involves both advisory locks and row locks. Its victim is the youngest transaction,
-//! which is one that waits: a lock's holder is older than the transactions that queue behind it.
+//! which is one that waits: a lock's holder is older than the transactions that queue behind it. The exception is a
+//! holder that waits for the exclusive mode. It uses a request that can fail in a deadlock without its transaction.
 
 use std::collections::BTreeMap;
 
-use flotilla_kv::{Router, TxnOptions, WaitHandle};
+use flotilla_kv::{Router, Savepoint, TxnOptions, WaitHandle};
 use flotilla_types::{Key, Strength, Wait};
 use futures::FutureExt;
 
 use super::keys;
-use crate::context::{MemoryBudget, Reservation, Transaction};
+use crate::context::{KeyLock, MemoryBudget, Reservation, Transaction};
 use crate::error::{Result, SqlState, error};
 use crate::schema::Oid;
 
@@ -48,6 +49,8 @@ struct Held {
     txn: Transaction,
     /// Whether the KV lock is exclusive.
     is_exclusive: bool,
+    /// The state of `txn` before a request for the exclusive mode that has not succeeded.
+    upgrade: Option<Savepoint>,
     shared: Holds,
     exclusive: Holds,
     _memory: Reservation,
@@ -71,6 +74,37 @@ impl Holds {
 impl Held {
     const fn holds(&mut self, shared: bool) -> &mut Holds {
         if shared { &mut self.shared } else { &mut self.exclusive }
+    }
+
+    /// Makes the transaction usable again after a request for the exclusive mode has failed or was cancelled.
+    async fn undo_upgrade(&mut self) {
+        let Some(savepoint) = self.upgrade.take() else { return };
+        // After a failure, `check` finds that the lock is lost.
+        let _ = Box::pin(self.txn.rollback_and_unlock(savepoint)).await;
+        self.txn.release(savepoint).await;
+    }
+}
+
+/// Declares that a statement of `caller` waits in the transaction `txn`, until it is dropped.
+struct Delegation<'a> {
+    caller: &'a Transaction,
+    txn: &'a Transaction,
+}
+
+impl<'a> Delegation<'a> {
+    fn begin(caller: &'a Transaction, txn: &'a Transaction, mut dependents: Vec<WaitHandle>) -> Self {
+        dependents.push(caller.wait_handle());
+        txn.set_limits(caller.limits());
+        txn.set_dependents(dependents);
+        caller.set_delegate(Some(txn.wait_handle()));
+        Self { caller, txn }
+    }
+}
+
+impl Drop for Delegation<'_> {
+    fn drop(&mut self) {
+        self.caller.set_delegate(None);
+        self.txn.set_dependents(Vec::new());
     }
 }
 
@@ -109,18 +143,38 @@ impl AdvisoryLocks {
         if !self.held.get(&key).is_some_and(|held| held.is_exclusive || shared) {
             let strength = if shared { Strength::Shared } else { Strength::Exclusive };
             let policy = if wait { Wait::Block } else { Wait::Error };
-            txn.set_limits(caller.limits());
-            txn.set_dependents([self.holders(), vec![caller.wait_handle()]].concat());
-            caller.set_delegate(Some(txn.wait_handle()));
-            let result = txn.get_many(vec![self.stored_key(key)], Some(strength), policy).await;
-            caller.set_delegate(None);
-            txn.set_dependents(Vec::new());
+            if let Some(held) = self.held.get_mut(&key) {
+                held.undo_upgrade().await;
+                held.upgrade = Some(txn.savepoint().await?);
+            }
+            let delegation = Delegation::begin(caller, &txn, self.holders());
+            let stored = vec![self.stored_key(key)];
+            let result = if self.held.contains_key(&key) {
+                txn.lock_keys(stored, KeyLock::Absent, policy).await.map(drop)
+            } else {
+                txn.get_many(stored, Some(strength), policy).await.map(drop)
+            };
+            drop(delegation);
+            if let Some(held) = self.held.get_mut(&key) {
+                if result.is_err() {
+                    held.undo_upgrade().await;
+                } else if let Some(savepoint) = held.upgrade.take() {
+                    txn.release(savepoint).await;
+                }
+            }
             match result {
                 Err(error) if !wait && error.state == SqlState::LOCK_NOT_AVAILABLE => return Ok(false),
                 result => result?,
-            };
+            }
         }
-        let new = Held { txn, is_exclusive: false, shared: Holds::default(), exclusive: Holds::default(), _memory };
+        let new = Held {
+            txn,
+            is_exclusive: false,
+            upgrade: None,
+            shared: Holds::default(),
+            exclusive: Holds::default(),
+            _memory,
+        };
         let held = self.held.entry(key).or_insert(new);
         held.is_exclusive |= !shared;
         let holds = held.holds(shared);
@@ -177,6 +231,9 @@ impl AdvisoryLocks {
 
     /// Unlike a rollback, a commit waits for the release, so the next `pg_try_advisory_lock` of any session succeeds.
     async fn release_unused(&mut self) {
+        for held in self.held.values_mut() {
+            held.undo_upgrade().await;
+        }
         let is_used = |held: &Held| held.shared.is_held() || held.exclusive.is_held();
         let (used, unused): (_, BTreeMap<_, _>) =
             std::mem::take(&mut self.held).into_iter().partition(|(_, held)| is_used(held));
@@ -196,7 +253,9 @@ impl AdvisoryLocks {
 
     /// Fails if a lock was lost, for example during a long partition. The session must then end.
     pub(crate) fn check(&self) -> Result<()> {
-        match self.held.values().find_map(|held| held.txn.begin_statement().now_or_never()?.err()) {
+        // A cancelled upgrade is undone when its statement has failed.
+        let mut settled = self.held.values().filter(|held| held.upgrade.is_none());
+        match settled.find_map(|held| held.txn.begin_statement().now_or_never()?.err()) {
             Some(cause) => Err(error!(ADMIN_SHUTDOWN, "terminating connection because it has lost an advisory lock")
                 .with_detail(format!("The transaction that held the lock has ended: {}.", cause.message))),
             None => Ok(()),

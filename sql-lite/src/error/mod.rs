@@ -344,7 +344,7 @@ impl From<KvError> for SqlError {
     fn from(error: KvError) -> Self {
         let state = match &error {
             KvError::RetryTxn { reason, key, .. } => return retry_error(*reason, key.clone()),
-            KvError::TxnAborted { cause: Some(AbortCause::Deadlock), .. } => {
+            KvError::Deadlock(_) | KvError::TxnAborted { cause: Some(AbortCause::Deadlock), .. } => {
                 return error!(DEADLOCK_DETECTED, "deadlock detected")
                     .with_detail("The transaction waited for a lock whose holder, in turn, waited for it.")
                     .with_hint(RETRY_HINT);

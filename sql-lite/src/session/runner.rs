@@ -5,8 +5,8 @@
 //!
 //! After a serialization failure or a deadlock, the runner repeats the smallest unit that it can:
 //!
-//! 1. The statement, if it runs under READ COMMITTED, or if no earlier statement has begun the KV transaction. A
-//!    deadlock ends the KV transaction, so only the second case applies to it.
+//! 1. The statement, if it runs under READ COMMITTED, or if no earlier statement has begun the KV transaction. Only
+//!    the second case applies to a deadlock, which would recur because the transaction keeps its locks.
 //! 2. The transaction, if it began in the current message, so that the runner still has all of its statements.
 //!
 //! Either retry also requires that the client cannot notice it (see [`Request::may_retry`]). Otherwise the client gets

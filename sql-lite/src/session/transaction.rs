@@ -328,7 +328,7 @@ impl SqlTransaction {
         let Some(savepoint) = self.savepoints.last() else { return Ok(()) };
         if let (Some(work), Some(mark)) = (&mut self.work, &savepoint.mark) {
             Box::pin(work.roll_back_and_unlock(mark)).await?;
-            work.catalog.release_lock_scope(savepoint.lock_scope);
+            work.catalog.release_lock_scope(savepoint.lock_scope).await;
         }
         session.advisory_locks.lock().await.rollback_to(savepoint.advisory).await;
         Ok(())

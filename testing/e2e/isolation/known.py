@@ -106,14 +106,18 @@ def moved_row_is_not_locked(difference, _):
 
 @known
 def deadlock_ends_whole_transaction(difference, _):
-    """The victim of a deadlock loses its whole transaction with all its locks, because that is what the other members
-    of the cycle abort. In PostgreSQL, it can continue from a savepoint."""
+    """The victim of a deadlock can lose its whole transaction with all its locks if it waits in a plain read, or if the
+    cycle includes a table lock or an advisory lock. In PostgreSQL, it can always continue from a savepoint."""
     failed = victims(difference)
     if difference.actual and not is_aborted(difference):
         # Another member can continue before the victim has received its error.
         others = difference.possible_victims - {difference.step.session}
         failed += [transaction(difference.history, name) for name in others]
-    return any(sql.startswith("SAVEPOINT") for statements in failed for sql in statements)
+    other_locks = r"ALTER|CREATE|DROP|TRUNCATE|LOCK|.*advisory"
+    has_other_locks = any(re.match(other_locks, step.sql) for step, _ in difference.history)
+    is_plain_read = lambda sql: sql.startswith("SELECT") and " FOR " not in sql
+    with_savepoint = [statements for statements in failed if any(sql.startswith("SAVEPOINT") for sql in statements)]
+    return any(has_other_locks or is_plain_read(statements[-1]) for statements in with_savepoint)
 
 
 @known
@@ -127,8 +131,8 @@ def deadlock_is_retried(difference, _):
 
 @known
 def advisory_upgrade_loses_lock(difference, _):
-    """If two sessions share an advisory lock and both wait for its exclusive mode, the victim of that deadlock loses
-    its shared lock, and with it its session. In PostgreSQL, only its statement fails."""
+    """If a deadlock of several locks includes a wait for the exclusive mode of a shared advisory lock, its victim can
+    lose an advisory lock, and with it its session. In PostgreSQL, only its statement fails."""
     shared = {step.sql[-3:] for step, _ in difference.history if re.search(r"advisory.*_lock_shared", step.sql)}
     waited_for = [statements[-1] for statements in victims(difference)]
     return any(re.search(r"advisory.*_lock\(", sql) and sql[-3:] in shared for sql in waited_for)
@@ -164,7 +168,7 @@ def grant_blocks_no_change(difference, _):
 
 @known
 def index_build_deadlock_is_not_detected(difference, _):
-    """CREATE INDEX CONCURRENTLY waits for a job, which is not part of the wait-for graph. A deadlock through that wait
-    ends only with a timeout."""
+    """CREATE INDEX CONCURRENTLY waits for a job, whose waits for locked rows and for other schema changes are not
+    part of the wait-for graph. A deadlock through such a wait ends only with a timeout."""
     last = [transaction(difference.history, name)[-1] for name in difference.possible_victims]
     return not difference.actual and any("CONCURRENTLY" in sql for sql in last)

@@ -117,6 +117,14 @@ pub struct LockOptions {
     pub omit_values: bool,
 }
 
+impl LockOptions {
+    /// Returns whether a deadlock fails only the request, and not its transaction. This is so for the row locks of SQL.
+    #[must_use]
+    pub fn survives_deadlock(self) -> bool {
+        self.condition != LockIf::Always && !self.omit_values
+    }
+}
+
 /// An operation on existing locks or waits of a transaction. All of them are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockOp {
@@ -131,6 +139,12 @@ pub enum LockOp {
     /// Checks whether the transaction is waiting, at this moment, for a lock of `holder` on one of the keys.
     QueryWait {
         /// The transaction that is thought to block it.
+        holder: TxnId,
+    },
+    /// Fails the request `TxnHeader::seq` with `TxnRejection::Deadlock`, if it is still waiting for a lock of `holder`
+    /// on one of the keys.
+    CancelWait {
+        /// The next transaction in the deadlock's cycle.
         holder: TxnId,
     },
 }

@@ -41,10 +41,10 @@ pub struct SeqRange {
     pub to: Seq,
 }
 
-/// Returns whether the write with sequence number `seq` was rolled back.
+/// Returns whether the write with sequence number `seq` was rolled back. `ignored` is sorted, and has no overlaps.
 #[must_use]
 pub fn is_ignored(ignored: &[SeqRange], seq: Seq) -> bool {
-    ignored.iter().any(|range| range.from <= seq && seq <= range.to)
+    ignored.get(ignored.partition_point(|range| range.to < seq)).is_some_and(|range| range.from <= seq)
 }
 
 /// The isolation level of a transaction (Adya 1999; docs/design/transactions.md, "Isolation").

@@ -242,6 +242,8 @@ pub enum TxnOpResult {
     IntentFound(bool),
     /// The result of `LockOp::QueryWait`: whether the transaction is waiting.
     Waiting(bool),
+    /// The result of `LockOp::QueryWait` if `LockOp::CancelWait` may end the wait: the request that is waiting.
+    CancellableWait(Seq),
 }
 
 /// An operation on a transaction record. Sent to the range that owns the transaction's anchor key.
@@ -478,6 +480,9 @@ pub enum TxnRejection {
     /// The deadline expired while the request was waiting for a lock.
     #[error("timed out waiting for {}, which is locked by transaction {}", .0.key, .0.holder)]
     LockTimeout(LockedBy),
+    /// The request's wait for a lock was cancelled to break a deadlock. The transaction keeps its locks.
+    #[error("deadlock while waiting for {}, which is locked by transaction {}", .0.key, .0.holder)]
+    Deadlock(LockedBy),
     /// The request is a delayed duplicate: the transaction has since written the key with a higher sequence number. No
     /// caller is waiting for this response.
     #[error("stale write: a later step of the same transaction has already written {key}")]
@@ -502,7 +507,7 @@ impl TxnRejection {
     pub const fn key(&self) -> Option<&Key> {
         match self {
             Self::WriteTooOld { key, .. } | Self::RefreshFailed { key, .. } | Self::StaleWrite { key } => Some(key),
-            Self::LockHeld(by) | Self::LockTimeout(by) => Some(&by.key),
+            Self::LockHeld(by) | Self::LockTimeout(by) | Self::Deadlock(by) => Some(&by.key),
             Self::Pushed { .. } | Self::LocksLost | Self::Aborted | Self::AlreadyCommitted { .. } => None,
         }
     }
@@ -512,7 +517,7 @@ impl TxnRejection {
     pub const fn other(&self) -> Option<TxnId> {
         match self {
             Self::WriteTooOld { other, .. } | Self::RefreshFailed { other, .. } => *other,
-            Self::LockHeld(by) | Self::LockTimeout(by) => Some(by.holder),
+            Self::LockHeld(by) | Self::LockTimeout(by) | Self::Deadlock(by) => Some(by.holder),
             _ => None,
         }
     }

@@ -1,11 +1,11 @@
-//! Validates and releases a transaction's locks, and checks its waits (docs/design/transactions.md, "Lost locks",
-//! "Savepoints and locks" and "Deadlocks"). These operations need the leader's memory, so they never run in the read
-//! pool.
+//! Validates and releases a transaction's locks, and checks and cancels its waits (docs/design/transactions.md, "Lost
+//! locks", "Savepoints and locks" and "Deadlocks"). These operations need the leader's memory, so they never run in the
+//! read pool.
 
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    Key, KeySpan, LockOp, LockRecord, RangeError, RangeReply, Reply, Timestamp, TxnHeader, TxnId, TxnOpResult,
-    TxnRejection, is_ignored,
+    Key, KeySpan, LockOp, LockRecord, LockedBy, RangeError, RangeReply, Reply, Timestamp, TxnHeader, TxnId,
+    TxnOpResult, TxnRejection, is_ignored,
 };
 
 use super::evaluator::Evaluator;
@@ -29,12 +29,20 @@ impl Evaluator<'_> {
             LockOp::Validate { at } => self.validate_locks(header, keys, at, proof),
             LockOp::Release => self.release_locks(header, keys, effects),
             LockOp::QueryWait { holder } => {
-                let mut is_waiting = false;
                 for key in keys {
-                    is_waiting |=
-                        self.lock_waits.is_waiting(header.meta.id, key, holder) && self.lock_of(holder, key)?.is_some();
+                    if let Some(result) = self.lock_waits.query_wait(header.meta.id, key, holder)
+                        && self.lock_of(holder, key)?.is_some()
+                    {
+                        return Ok(Evaluated::Respond(reply(header, result)));
+                    }
                 }
-                Ok(Evaluated::Respond(reply(header, TxnOpResult::Waiting(is_waiting))))
+                Ok(Evaluated::Respond(reply(header, TxnOpResult::Waiting(false))))
+            }
+            LockOp::CancelWait { holder } => {
+                for key in keys {
+                    self.lock_waits.cancel_wait(header, &LockedBy { key: key.clone(), holder }, effects);
+                }
+                Ok(Evaluated::Respond(reply(header, TxnOpResult::Written)))
             }
         }
     }

@@ -404,11 +404,39 @@ impl LockWaits {
         }
     }
 
-    /// Returns whether a request of `txn` is waiting for the lock of `holder` on `key`.
-    pub(super) fn is_waiting(&self, txn: TxnId, key: &Key, holder: TxnId) -> bool {
-        let is_of_txn = |waiter: &&Waiter| txn_of(&waiter.pending).is_some_and(|meta| meta.id == txn);
-        let mut blockers = self.waiters.values().filter(is_of_txn).flat_map(|waiter| waiter.blockers(&self.queues));
-        blockers.any(|blocker| blocker.txn.id == holder && blocker.key == *key)
+    /// Returns the newest request of `txn` that is waiting for the lock of `holder` on `key`.
+    fn find_wait(&self, txn: TxnId, key: &Key, holder: TxnId) -> Option<(Arrival, &TxnHeader)> {
+        let waits = self.waiters.iter().filter_map(|(arrival, waiter)| {
+            let RangeCommand::Txn { header, .. } = &waiter.pending.request.command else { return None };
+            let is_blocked = header.meta.id == txn
+                && waiter.blockers(&self.queues).any(|blocker| blocker.txn.id == holder && blocker.key == *key);
+            is_blocked.then_some((*arrival, &**header))
+        });
+        waits.max_by_key(|(_, header)| header.seq)
+    }
+
+    /// Reports whether a request of `txn` is waiting for the lock of `holder` on `key`.
+    pub(super) fn query_wait(&self, txn: TxnId, key: &Key, holder: TxnId) -> Option<TxnOpResult> {
+        let (_, header) = self.find_wait(txn, key, holder)?;
+        let is_cancellable = header.locking.survives_deadlock();
+        Some(if is_cancellable { TxnOpResult::CancellableWait(header.seq) } else { TxnOpResult::Waiting(true) })
+    }
+
+    /// Fails all copies of the request `header.seq` that are waiting for the lock `by`. The sequence number keeps a
+    /// delayed or repeated cancellation from ending a later wait.
+    pub(super) fn cancel_wait(&mut self, header: &TxnHeader, by: &LockedBy, effects: &mut Vec<Effect>) {
+        let mut is_cancelled = false;
+        while let Some((arrival, waiting)) = self.find_wait(header.meta.id, &by.key, by.holder) {
+            if waiting.seq != header.seq {
+                break;
+            }
+            let Some(pending) = self.remove(arrival) else { break };
+            effects.push(pending.reject(RangeError::Txn(TxnRejection::Deadlock(by.clone()))));
+            is_cancelled = true;
+        }
+        if is_cancelled {
+            effects.push(Effect::Count("flotilla_txn_deadlocks_total", 1));
+        }
     }
 
     /// Lets the queue on `key` advance at the next `take_queue_heads`.

@@ -175,6 +175,31 @@ fn a_deadlock_fails_one_transaction_with_40p01() {
 }
 
 #[test]
+fn a_deadlock_victim_continues_from_its_savepoint() {
+    with_stack(|| {
+        let update = |id: u32| format!("UPDATE parent SET n = n + 1 WHERE id = {id}");
+        let (mut sql, a, b) = setup();
+        for locks_before_savepoint in [false, true] {
+            sql.run(&a, RESET);
+            sql.run(&a, &format!("BEGIN; {}", update(1)));
+            // The transaction of `b` is younger, which makes it the victim.
+            sql.cluster.run_for(Duration::from_secs(1));
+            let (kept, undone) = if locks_before_savepoint { (2, 3) } else { (3, 2) };
+            sql.run(&b, &format!("BEGIN; {}; SAVEPOINT s; {}", update(kept), update(undone)));
+            let survivor = sql.start_and_pause(&a, &update(2));
+            assert_eq!(sql.error(&b, &update(1)), "40P01");
+            sql.run(&b, "ROLLBACK TO s");
+            sql.cluster.run_for(Duration::from_secs(1));
+            assert_eq!(survivor.is_complete(), !locks_before_savepoint);
+            sql.run(&b, "COMMIT");
+            sql.wait(&survivor).unwrap();
+            let expected = if locks_before_savepoint { ["1", "2", "0"] } else { ["1", "1", "1"] };
+            assert_eq!(sql.run(&a, "COMMIT; SELECT n FROM parent ORDER BY id"), expected);
+        }
+    });
+}
+
+#[test]
 fn a_failed_block_releases_the_locks_since_its_last_savepoint_at_once() {
     const FREE: &str = "
         SELECT ARRAY(SELECT id FROM parent FOR UPDATE SKIP LOCKED),
@@ -209,5 +234,40 @@ fn an_advisory_lock_becomes_shared_when_its_exclusive_mode_is_released() {
             sql.run(&a, "SELECT pg_advisory_unlock_shared(1)");
             assert_eq!(sql.run(&b, probe), ["t t"], "{both}");
         }
+    });
+}
+
+#[test]
+fn a_shared_advisory_lock_outlasts_a_cancelled_wait_for_its_exclusive_mode() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, "SELECT pg_advisory_lock_shared(1)");
+        sql.run(&b, "SELECT pg_advisory_lock_shared(1)");
+        let cancel = a.session.try_lock().unwrap().cancel_handle();
+        let upgrade = sql.start_and_pause(&a, "SELECT pg_advisory_lock(1)");
+        cancel.cancel();
+        assert_eq!(sql.wait(&upgrade).unwrap_err().state.code(), "57014");
+
+        sql.run(&b, "SELECT pg_advisory_unlock_shared(1)");
+        let probe = "SELECT pg_try_advisory_xact_lock_shared(1), pg_try_advisory_xact_lock(1)";
+        assert_eq!(sql.run(&b, probe), ["t f"]);
+        assert_eq!(sql.run(&a, "SELECT pg_advisory_unlock_shared(1)"), ["t"]);
+        assert_eq!(sql.run(&b, probe), ["t t"]);
+    });
+}
+
+#[test]
+fn a_shared_advisory_lock_outlasts_a_deadlock_over_its_exclusive_mode() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, "SELECT pg_advisory_lock_shared(1)");
+        sql.cluster.run_for(Duration::from_secs(1));
+        sql.run(&b, "SELECT pg_advisory_lock_shared(1)");
+        let upgrade = sql.start_and_pause(&a, "SELECT pg_advisory_lock(1)");
+        assert_eq!(sql.error(&b, "SELECT pg_advisory_lock(1)"), "40P01");
+        sql.cluster.run_for(Duration::from_secs(2));
+        assert!(!upgrade.is_complete());
+        assert_eq!(sql.run(&b, "SELECT pg_advisory_unlock_shared(1)"), ["t"]);
+        sql.wait(&upgrade).unwrap();
     });
 }
