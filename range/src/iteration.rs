@@ -95,6 +95,9 @@ impl IterationOutput {
         // A task must see the engine as the iteration saw it when it checked the read. The iteration's own writes may
         // already destroy the replica.
         let mut effects = self.engine_effects;
+        // Effects are large, so growing the list step by step would be a noticeable part of an iteration.
+        let sends = self.messages.len() + self.heartbeats.len() + self.heartbeat_responses.len();
+        effects.reserve(sends + self.effects.len() + self.replies.len() + 2);
         effects.splice(..0, self.effects.extract_if(.., |effect| matches!(effect, Effect::Read(_))));
         effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flushes.count_change());
         flushes.push(self.post_flush);

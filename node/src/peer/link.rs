@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 
 use super::outbox::{ByteSize, Outbox};
+use super::raft::writer::IdleWriter;
 use super::reachability::Reachability;
 use crate::store::{RangeMemory, ResultOwner};
 
@@ -41,12 +42,13 @@ pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_BYTES_MIN: u64 = 16 << 10;
 const SCAN_LIMIT_DOUBLING: Duration = Duration::from_secs(5);
 
-/// An item queued for the Raft connection.
+/// An item queued for the Raft connection. `Flush` has no content, and makes the connection's task complete a write.
 pub(super) enum RaftItem {
     Envelope(Envelope),
     Release { range: RangeId, replica: ReplicaId, term: Term },
     Removed { range: RangeId, next: ReplicaId },
     Request(Box<ForwardedRequest>),
+    Flush,
 }
 
 /// An item queued for the heartbeat connection.
@@ -60,7 +62,7 @@ impl ByteSize for RaftItem {
     fn byte_size(&self) -> usize {
         match self {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
-            Self::Release { .. } | Self::Removed { .. } => 48,
+            Self::Release { .. } | Self::Removed { .. } | Self::Flush => 48,
             Self::Request(request) => 48 + request.encoded_len(),
         }
     }
@@ -120,6 +122,7 @@ impl Unacknowledged {
 pub(super) struct Link {
     pub(super) peer: StoreId,
     pub(super) raft: Outbox<RaftItem>,
+    pub(super) idle_writer: IdleWriter,
     /// Size of `raft` above which requests are no longer forwarded. The remainder is reserved for Raft messages.
     requests_bytes_max: usize,
     pub(super) heartbeats: Outbox<HeartbeatItem>,
@@ -147,6 +150,7 @@ impl Link {
         Self {
             peer,
             raft: Outbox::new(RAFT_ITEMS_MAX, raft_bytes_max),
+            idle_writer: IdleWriter::default(),
             requests_bytes_max: raft_bytes_max / 2,
             heartbeats: Outbox::new(HEARTBEAT_ITEMS_MAX, HEARTBEAT_BYTES_MAX),
             liveness: Outbox::new(64, HEARTBEAT_BYTES_MAX),
@@ -190,6 +194,16 @@ impl Link {
         due
     }
 
+    /// Sends items on the Raft connection without blocking, and returns how many were rejected because it is down or
+    /// its queue is full. The calling thread may write a single item itself. It does not while several requests are in
+    /// flight, because their callers are likely to send more, which the connection's task can combine.
+    pub(super) fn send(&self, items: impl IntoIterator<Item = RaftItem, IntoIter: ExactSizeIterator>) -> usize {
+        let mut items = items.into_iter();
+        let is_alone = items.len() == 1 && self.waiting.lock().len() <= 1;
+        let first = if is_alone { items.next().and_then(|item| self.idle_writer.try_write(self, item)) } else { None };
+        self.raft.push(first.into_iter().chain(items)).len()
+    }
+
     /// Queues a request for the peer. The returned channel yields the response, or an error if the request cannot be
     /// queued or the connection fails. With `relay_to`, the peer passes the request on to that store.
     pub(super) fn forward(
@@ -208,7 +222,7 @@ impl Link {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
             self.fail(id, SendError::Range(error));
-        } else if !self.raft.push([RaftItem::Request(Box::new(request))]).is_empty() {
+        } else if self.send([RaftItem::Request(Box::new(request))]) > 0 {
             let reason = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
             self.fail(id, SendError::NotSent(format!("{}: {reason}", self.peer)));
         }

@@ -107,16 +107,25 @@ impl<T: ByteSize> Outbox<T> {
     /// Waits for items, and takes up to `bytes_max` bytes of them, but at least one. Returns `None` once the queue is
     /// shut or has been reopened with a newer incarnation.
     pub(super) async fn take(&self, incarnation: u64, bytes_max: usize) -> Option<Vec<T>> {
-        loop {
-            {
-                let mut state = self.state();
-                if !state.open || state.incarnation != incarnation {
-                    return None;
-                }
-                if !state.items.is_empty() {
-                    return Some(state.take(bytes_max));
-                }
-            }
+        self.wait_while_drained(incarnation).await;
+        self.take_now(incarnation, bytes_max)
+    }
+
+    /// Like [`Outbox::take`], but returns no items if there are none.
+    pub(super) fn take_now(&self, incarnation: u64, bytes_max: usize) -> Option<Vec<T>> {
+        let mut state = self.state();
+        state.is_open_for(incarnation).then(|| state.take(bytes_max))
+    }
+
+    /// Returns whether the queue is open in this incarnation and has no items.
+    pub(super) fn is_drained(&self, incarnation: u64) -> bool {
+        let state = self.state();
+        state.is_open_for(incarnation) && state.items.is_empty()
+    }
+
+    /// Waits until the queue has items, is shut, or has been reopened with a newer incarnation.
+    pub(super) async fn wait_while_drained(&self, incarnation: u64) {
+        while self.is_drained(incarnation) {
             self.filled.notified().await;
         }
     }
@@ -127,6 +136,10 @@ impl<T: ByteSize> Outbox<T> {
 }
 
 impl<T: ByteSize> State<T> {
+    const fn is_open_for(&self, incarnation: u64) -> bool {
+        self.open && self.incarnation == incarnation
+    }
+
     fn take(&mut self, bytes_max: usize) -> Vec<T> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(&(byte_size, _)) = self.items.front() {

@@ -1,18 +1,20 @@
-//! Adapters around the Raft log: an observer that tracks the log writer's progress and failures, and a reader for Raft
-//! groups.
+//! Adapters around the Raft log: an observer that tracks the log writer's progress and failures and sends its
+//! acknowledgements, and a reader for Raft groups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use flotilla_range::message::PeerMessage;
 use flotilla_range::raft::LogRead;
 use flotilla_storage::log::writer::LogObserver;
 use flotilla_storage::log::{LogEntry, LogFatal, LogStore, ReadLogError};
-use flotilla_types::{LogIndex, RangeId};
+use flotilla_types::{LogIndex, RangeId, StoreId};
 use parking_lot::Mutex;
 
 use super::fatal::OnFailure;
 use super::metrics::LogMetrics;
+use crate::ports::Network;
 
 /// The time constant of the moving average of log write durations.
 const MEAN_TIME_CONSTANT: Duration = Duration::from_secs(5);
@@ -62,6 +64,31 @@ impl WriteTimer {
     }
 }
 
+/// The acknowledgements of the appends in the batch that was just synced. They are sent together, so that a sync costs
+/// one frame per leader's store however many appends it covers.
+pub(crate) struct DurableAcks {
+    network: Arc<dyn Network>,
+    unsent: Mutex<Vec<(StoreId, PeerMessage)>>,
+}
+
+impl DurableAcks {
+    pub(crate) fn new(network: Arc<dyn Network>) -> Self {
+        Self { network, unsent: Mutex::default() }
+    }
+
+    /// Adds the acknowledgements of an append. Call this only from the append's callback, when it is durable.
+    pub(crate) fn add(&self, acks: Vec<(StoreId, PeerMessage)>) {
+        self.unsent.lock().extend(acks);
+    }
+
+    fn send(&self) {
+        let acks = std::mem::take(&mut *self.unsent.lock());
+        if !acks.is_empty() {
+            self.network.send(acks);
+        }
+    }
+}
+
 /// Publishes the log writer's progress, records its metrics, and treats its errors as fatal.
 pub(crate) struct Observer {
     pub(crate) metrics: LogMetrics,
@@ -70,6 +97,7 @@ pub(crate) struct Observer {
     /// Sequence number of the latest synced batch. Peers record it to detect a rolled-back disk (`peer::directory`).
     pub(crate) synced: Arc<AtomicU64>,
     pub(crate) write_timer: Arc<WriteTimer>,
+    pub(crate) acks: Arc<DurableAcks>,
 }
 
 impl LogObserver for Observer {
@@ -83,6 +111,10 @@ impl LogObserver for Observer {
         self.metrics.syncs.increment(1);
         self.metrics.sync.record(started.elapsed());
         self.metrics.submissions.record(submissions as f64);
+    }
+
+    fn completed(&mut self) {
+        self.acks.send();
     }
 
     fn failed(&mut self, error: LogFatal) {
@@ -107,11 +139,44 @@ impl LogRead for LogReader {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use flotilla_range::liveness::LivenessMessage;
+    use flotilla_range::message::SnapshotHeader;
+    use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::log::writer::{LogPriority, LogWriter, Submission};
     use flotilla_storage::log::{LogBatch, LogHead, LogSeq, MetaKey};
 
     use super::*;
+    use crate::ports::SnapshotSink;
     use crate::store::Failure;
+
+    /// A network that records the number of messages in each batch.
+    #[derive(Default)]
+    struct BatchSizes(Mutex<Vec<usize>>);
+
+    impl Network for BatchSizes {
+        fn send(&self, batch: Vec<(StoreId, PeerMessage)>) {
+            self.0.lock().push(batch.len());
+        }
+        fn send_liveness(&self, _: StoreId, _: LivenessMessage) {}
+        fn unacknowledged(&self) -> BTreeMap<StoreId, Duration> {
+            BTreeMap::new()
+        }
+        fn reachable(&self) -> BTreeSet<StoreId> {
+            BTreeSet::new()
+        }
+        fn support_withdrawn(&self, _: StoreId) {}
+        fn open_snapshot(&self, _: StoreId, _: SnapshotHeader) -> Box<dyn SnapshotSink> {
+            unreachable!("the log writer sends no snapshots")
+        }
+    }
+
+    fn start_writer(log: Arc<dyn LogStore>, on_failure: OnFailure, acks: Arc<DurableAcks>) -> LogWriter {
+        let (metrics, synced, write_timer) = (LogMetrics::new(), Arc::default(), Arc::default());
+        let observer = Observer { metrics, on_failure, log: Arc::clone(&log), synced, write_timer, acks };
+        LogWriter::spawn(log, LogPriority::Normal, observer).unwrap()
+    }
 
     /// A log on which every write fails.
     struct FailingLog(LogFatal);
@@ -160,15 +225,37 @@ mod tests {
     }
 
     #[test]
+    fn acknowledgements_of_one_sync_are_sent_together() {
+        let network = Arc::new(BatchSizes::default());
+        let acks = Arc::new(DurableAcks::new(Arc::<BatchSizes>::clone(&network)));
+        let writer = start_writer(Arc::new(MemoryLog::default()), OnFailure::new(|_: Failure| {}), Arc::clone(&acks));
+        // The first callback holds the writer until the other submissions are queued, so that they share a batch.
+        let barrier = Arc::new(std::sync::Barrier::new(2));
+        let held = Arc::clone(&barrier);
+        let hold = Box::new(move |_| {
+            held.wait();
+            held.wait();
+        });
+        writer.submit(Submission { ops: Vec::new(), done: hold }).unwrap();
+        barrier.wait();
+        for _ in 0..3 {
+            let acks = Arc::clone(&acks);
+            let done = Box::new(move |_| acks.add(vec![(StoreId(2), PeerMessage::RaftHeartbeats(Vec::new()))]));
+            writer.submit(Submission { ops: Vec::new(), done }).unwrap();
+        }
+        barrier.wait();
+        drop(writer);
+        assert_eq!(*network.0.lock(), [3]);
+    }
+
+    #[test]
     fn failed_sync_is_fatal_and_not_acknowledged() {
         for (error, code) in [(LogFatal::Io("fdatasync: EIO".to_owned()), 4), (LogFatal::DiskFull, 5)] {
             let (failure_tx, failures) = crossbeam::channel::bounded(1);
             let failure_tx = Mutex::new(failure_tx);
             let on_failure = OnFailure::new(move |failure: Failure| drop(failure_tx.lock().send(failure)));
-            let log: Arc<dyn LogStore> = Arc::new(FailingLog(error));
-            let (metrics, synced) = (LogMetrics::new(), Arc::default());
-            let observer = Observer { metrics, on_failure, log: Arc::clone(&log), synced, write_timer: Arc::default() };
-            let writer = LogWriter::spawn(log, LogPriority::Normal, observer).unwrap();
+            let acks = Arc::new(DurableAcks::new(Arc::new(BatchSizes::default())));
+            let writer = start_writer(Arc::new(FailingLog(error)), on_failure, acks);
             let acknowledged = Arc::new(std::sync::atomic::AtomicBool::new(false));
             let flag = Arc::clone(&acknowledged);
             let done = Box::new(move |_| flag.store(true, Ordering::SeqCst));

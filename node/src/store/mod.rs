@@ -106,6 +106,7 @@ impl Store {
             log: Arc::clone(&wiring.log),
             synced: Arc::clone(&wiring.synced),
             write_timer: Arc::clone(&wiring.write_timer),
+            acks: Arc::clone(&wiring.acks),
         };
         let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, observer);
         let writer = Arc::new(writer.map_err(|source| StartError::System { action: "cannot spawn a thread", source })?);

@@ -18,7 +18,7 @@ use super::config::StoreConfig;
 use super::disk::{LowSpace, Space};
 use super::handle::Shared;
 use super::liveness::{LivenessLoop, LivenessMailbox};
-use super::log::{LogReader, WriteTimer};
+use super::log::{DurableAcks, LogReader, WriteTimer};
 use super::metrics;
 use super::raftstore::event_loop::RaftStoreLoop;
 use super::raftstore::leaderless::Leaderless;
@@ -43,6 +43,7 @@ pub(crate) struct Wiring {
     /// Sequence number of the latest synced log batch.
     pub(crate) synced: Arc<AtomicU64>,
     pub(crate) write_timer: Arc<WriteTimer>,
+    pub(crate) acks: Arc<DurableAcks>,
     pub(crate) config: StoreConfig,
     pub(crate) ports: Ports,
     pub(crate) engine: Arc<dyn Engine>,
@@ -82,6 +83,7 @@ impl Wiring {
             recovered: booted.recovered,
             synced: Arc::new(AtomicU64::new(booted.log.seq().0)),
             write_timer: Arc::default(),
+            acks: Arc::new(DurableAcks::new(Arc::clone(&ports.network))),
             mailbox: Arc::new(Mailbox::new(identity.store, config.mailbox_bytes)),
             config,
             ports,
@@ -181,6 +183,7 @@ impl Wiring {
             clock: Arc::clone(&self.ports.clock),
             view: Arc::clone(&self.view),
             log,
+            acks: Arc::clone(&self.acks),
             network: Arc::clone(&self.ports.network),
             range_tasks: Arc::clone(&self.ports.range_tasks),
             liveness: Arc::clone(&self.liveness),

@@ -61,6 +61,8 @@ pub trait LogObserver: Send + 'static {
     fn write_started(&mut self, _started: Instant) {}
     /// Called after a batch has been synced, before the callbacks of its submissions.
     fn synced(&mut self, submissions: usize, started: Instant);
+    /// Called after the callbacks of a batch, to finish any work that they have collected. Must not block.
+    fn completed(&mut self) {}
     /// Called when the log can no longer be written. No further submission completes, and the process must exit.
     fn failed(&mut self, error: LogFatal);
 }
@@ -160,6 +162,7 @@ fn run(
         let seq = log.write(&batch)?;
         observer.synced(done.len(), started);
         done.into_iter().for_each(|done| done(seq));
+        observer.completed();
     }
     Ok(())
 }

@@ -4,20 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{Clock as _, SendError};
+use flotilla_kv::SendError;
 use flotilla_proto::internal as wire;
 use flotilla_types::{RangeError, RangeReply};
-use futures::{SinkExt as _, StreamExt as _};
+use futures::StreamExt as _;
 use tokio::io::{ReadHalf, WriteHalf};
-use tokio::time::timeout;
-use tokio_util::codec::{FramedRead, FramedWrite};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio_util::codec::FramedRead;
 use tonic::Status;
 
-use super::{PREFACE, ProtoCodec, is_read_only};
+use super::writer::{FrameWriter, frame_of};
+use super::{ProtoCodec, is_read_only};
 use crate::listener::Stream;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
-use crate::peer::link::{Link, PROGRESS_INTERVAL, RaftItem};
-use crate::peer::{Peers, clock_offset_error, convert, handshake};
+use crate::peer::link::{Link, PROGRESS_INTERVAL};
+use crate::peer::{Peers, clock_offset_error, handshake};
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
 pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<Link>) -> Status {
@@ -29,7 +30,7 @@ pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     cause
 }
 
-async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
+async fn run_until_failure(peers: &Arc<Peers>, link: &Link) -> Status {
     let connection = match dial(peers, link.peer).await {
         Ok(connection) => connection,
         Err(status) => return status,
@@ -45,37 +46,39 @@ async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
     }
 }
 
-async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<Stream>) -> Status {
-    let failed = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
+async fn send(peers: &Arc<Peers>, link: &Link, incarnation: u64, to: WriteHalf<Stream>) -> Status {
     let Some(local_node) = peers.local_node() else { return Status::unavailable("this node is not a member yet") };
-    let mut frames = FramedWrite::new(to, ProtoCodec::new(usize::MAX));
-    frames.write_buffer_mut().extend_from_slice(PREFACE);
+    let mut writer = FrameWriter::new(Arc::clone(peers), incarnation, to);
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
     let mut frame = wire::RaftFrame { handshake: Some(local_node.handshake(link.peer)), ..wire::RaftFrame::default() };
+    let mut is_batch = false;
     loop {
-        // Read the clock last, so that the timestamp is above everything in the frame (docs/design/leases.md, 1.2).
         // If the clock cannot issue a timestamp, wait for one: closing the connection would fail all requests in
         // flight.
-        frame.now = Some(peers.clock.wait_for_now().await.into());
-        if local_node.is_gateway() {
-            frame.physical_ns = peers.clock.physical().wall;
+        let now = peers.clock.wait_for_now().await;
+        if let Err(error) = writer.write(link, frame, now).await {
+            return Status::unavailable(format!("connection failed: {error}"));
         }
-        if frame.number > 0 {
-            link.sent(incarnation, frame.number, peers.clock.mono());
-            link.sent_requests(frame.number, &frame.requests);
+        let next_frame_is_due = async {
+            tokio::select! {
+                biased;
+                () = link.raft.wait_while_drained(incarnation) => {}
+                _ = pings.tick() => {}
+            }
+        };
+        if is_batch {
+            next_frame_is_due.await;
+        } else {
+            writer = link.idle_writer.lend(writer, next_frame_is_due).await;
         }
-        peers.metrics(link.peer).raft_frame_sent(&frame);
-        // `send` also flushes, so no part of the frame stays in the TLS buffer.
-        if let Err(error) = frames.send(&frame).await {
-            return failed(error);
-        }
-        frame = wire::RaftFrame { number: frame.number + 1, ..wire::RaftFrame::default() };
-        match timeout(PING_INTERVAL, link.raft.take(incarnation, FRAME_BYTES)).await {
-            Ok(Some(items)) => items.into_iter().for_each(|item| add_to_frame(&mut frame, item)),
-            Ok(None) => return Status::cancelled("the send queue was closed"),
-            // The queue is idle. Send an empty frame as a ping.
-            Err(_) => {}
-        }
+        // An empty frame serves as a ping.
+        let Some(items) = link.raft.take_now(incarnation, FRAME_BYTES) else {
+            return Status::cancelled("the send queue was closed");
+        };
+        is_batch = items.len() > 1;
+        frame = frame_of(items);
     }
 }
 
@@ -117,22 +120,10 @@ async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
     }
 }
 
-fn add_to_frame(frame: &mut wire::RaftFrame, item: RaftItem) {
-    match item {
-        RaftItem::Envelope(envelope) => frame.envelopes.push(convert::envelope_to_wire(envelope)),
-        RaftItem::Release { range, replica, term } => {
-            frame.releases.push(wire::Release { range_id: range.0, replica_id: replica.0, term: term.0 });
-        }
-        RaftItem::Removed { range, next } => {
-            frame.removed.push(wire::Removed { range_id: range.0, next_replica_id: next.0 });
-        }
-        RaftItem::Request(request) => frame.requests.push(*request),
-    }
-}
-
 fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse) {
     let mut clock_ok = true;
-    if !peers.forward_clock(link.peer, response.now) {
+    let is_forwarded = peers.forward_clock(link.peer, response.now);
+    if !is_forwarded {
         // If the peer's clock is too far ahead, its writes have still taken effect. Its read results are discarded,
         // because a read at a timestamp chosen by this node may miss writes that were acknowledged earlier.
         clock_ok = response.now.is_some_and(|now| !peers.is_ahead(now.into()));
@@ -148,7 +139,9 @@ fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse
     }
     for reply in response.replies {
         let result = result_from_wire(reply.result);
-        let discard = !clock_ok && result.as_ref().is_ok_and(is_read_only);
+        // A clock poll takes this response to a probe as proof that the clock is now above the peer's.
+        let may_be_probe = matches!(result, Err(SendError::Range(RangeError::RangeNotFound { .. })));
+        let discard = (!clock_ok && result.as_ref().is_ok_and(is_read_only)) || (!is_forwarded && may_be_probe);
         let result = if discard { Err(clock_offset_error(link.peer).into()) } else { result };
         link.complete(reply.id, result, peers.range_memory());
     }

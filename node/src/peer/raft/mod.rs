@@ -17,11 +17,12 @@ pub(super) mod client;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub(super) mod server;
+pub(super) mod writer;
 
 use std::io;
 use std::marker::PhantomData;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, BytesMut};
 use flotilla_types::{RangeReply, Reply, TxnOpResult};
 use prost::Message;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
@@ -38,8 +39,8 @@ struct ProtoCodec<M> {
 }
 
 impl<M> ProtoCodec<M> {
-    /// Creates a codec for messages of up to `bytes_max` bytes. A longer incoming message is rejected before memory is
-    /// allocated for it.
+    /// Creates a codec that accepts incoming messages of up to `bytes_max` bytes. A longer one is rejected before
+    /// memory is allocated for it.
     fn new(bytes_max: usize) -> Self {
         let frames = LengthDelimitedCodec::builder().length_field_type::<u32>().max_frame_length(bytes_max).new_codec();
         Self { frames, message: PhantomData }
@@ -54,7 +55,10 @@ impl<M: Message> Encoder<&M> for ProtoCodec<M> {
     type Error = io::Error;
 
     fn encode(&mut self, message: &M, to: &mut BytesMut) -> io::Result<()> {
-        self.frames.encode(Bytes::from(message.encode_to_vec()), to)
+        let length = message.encoded_len();
+        to.reserve(size_of::<u32>() + length);
+        to.put_u32(u32::try_from(length).map_err(io::Error::other)?);
+        message.encode(to).map_err(io::Error::other)
     }
 }
 

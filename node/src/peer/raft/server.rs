@@ -36,8 +36,9 @@ const REQUESTS_MAX: usize = 4096;
 const RESPONSES_MAX: usize = 4 * REQUESTS_MAX;
 /// Maximum frame size before the caller's handshake has been accepted.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
-/// How long an acknowledgement is delayed, so that one covers many frames.
-const ACK_DELAY: Duration = Duration::from_millis(20);
+/// How long an acknowledgement is delayed, so that one covers many frames. It only shows that the connection is not
+/// stuck, which takes a support duration, and so at least a second, to have any effect.
+const ACK_DELAY: Duration = Duration::from_millis(100);
 /// A connection is closed after this long without any data. The timeout is generous, because a client with a stalled
 /// log disk sends nothing but still waits for responses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

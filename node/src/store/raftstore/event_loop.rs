@@ -41,6 +41,7 @@ use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::liveness::LivenessMailbox;
+use crate::store::log::DurableAcks;
 use crate::store::metrics::RaftStoreMetrics;
 use crate::store::range_memory::{RangeMemory, ResultOwner};
 use crate::store::workers::background::Background;
@@ -74,6 +75,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) log: Arc<LogWriter>,
+    pub(crate) acks: Arc<DurableAcks>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) range_tasks: Arc<dyn RangeTasks>,
     pub(crate) liveness: Arc<LivenessMailbox>,
@@ -220,6 +222,7 @@ impl RaftStoreLoop {
                 self.background.reads.release(read);
             }
         }
+        events.reserve(batch.messages.len() + batch.requests.len());
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
         for queued in batch.requests.drain(..) {
@@ -407,14 +410,12 @@ impl RaftStoreLoop {
             sample.submitted = Some(Instant::now());
             Arc::clone(&sample.durable)
         });
-        let (mailbox, network) = (Arc::clone(&self.mailbox), Arc::clone(&self.network));
+        let (mailbox, durable_acks) = (Arc::clone(&self.mailbox), Arc::clone(&self.acks));
         let done = Box::new(move |_| {
             if let Some(durable) = sampled {
                 let _ = durable.set(Instant::now());
             }
-            if !acks.is_empty() {
-                network.send(acks);
-            }
+            durable_acks.add(acks);
             mailbox.persisted(seq);
         });
         // `await_log` keeps the queue from filling up. The writer stops only after a failure, which ends the process.
