@@ -24,7 +24,7 @@ use crate::transport::discovery;
 use crate::transport::grpc::{admin_client, kv_client};
 use crate::transport::pool::Pool;
 use crate::transport::progress::{Channel, Progress};
-use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, execute};
+use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, call_near, execute};
 
 /// Delay between status requests while waiting for a node that can report the cluster time.
 const CLUSTER_TIME_POLL: Duration = Duration::from_millis(50);
@@ -261,13 +261,14 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>> + Send,
         T: Send + 'static,
     {
-        Ok(self.kv_completed(safety, message, method).await?.response)
+        Ok(self.kv_completed(safety, None, message, method).await?.response)
     }
 
-    /// Like [`Self::kv`], but also returns which node responded.
+    /// Like [`Self::kv`], but prefers the leader of `key`, and also returns which node responded.
     pub(crate) async fn kv_completed<M, T, F, Fut>(
         &self,
         safety: RetrySafety,
+        key: Option<&Bytes>,
         message: M,
         method: F,
     ) -> Result<Completed<T>, Error>
@@ -280,7 +281,7 @@ impl Client {
         let policy = self.policy(safety, self.shared.options.attempt_timeout);
         let bytes_max = self.shared.options.message_bytes_max;
         let attempt = |channel, request| method(kv_client(channel, bytes_max), request);
-        self.check_clock_drift(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await)
+        self.check_clock_drift(call_near(&self.shared.pool, &self.shared.options, policy, key, message, attempt).await)
     }
 
     /// Calls an RPC of the Admin service with retries.

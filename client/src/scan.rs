@@ -184,7 +184,9 @@ impl Scan {
             chunk_bytes: 0,
             at: self.options.at.map(Into::into),
         };
-        let opened = client.kv_completed(RetrySafety::Idempotent, request, |mut kv, request| async move {
+        // A short scan lies in one range, whichever its direction. Its rows then need not cross a second connection.
+        let key = Some(&self.rest.start);
+        let opened = client.kv_completed(RetrySafety::Idempotent, key, request, |mut kv, request| async move {
             Opened::read(kv.scan(request)).await
         });
         opened.await

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Client, Error, Options, Reason};
+use flotilla_client::{Client, Error, Options, Reason, ScanOptions, Span};
 use tokio::task::JoinSet;
 
 use crate::fake::{Cluster, Fault};
@@ -92,6 +92,19 @@ async fn operations_go_to_the_leader_until_it_dies() {
         client.put("a", "2").await.unwrap();
         assert_eq!(client.get("a").await.unwrap().unwrap().value, Bytes::from_static(b"2"));
     }
+}
+
+#[tokio::test]
+async fn scans_go_to_the_leader() {
+    let cluster = Cluster::start(3).await;
+    cluster.world().leader = Some(2);
+    let client = cluster.client().await;
+    for _ in 0..10 {
+        client.scan(Span::all(), ScanOptions::default()).collect().await.unwrap();
+    }
+    let requests = cluster.world().requests.clone();
+    let nodes: Vec<usize> = requests.iter().filter(|request| request.1 == "scan").map(|request| request.0).collect();
+    assert!(nodes[2..].iter().all(|node| *node == 2), "{nodes:?}");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use crate::test_node::{Process, get, ports, put, text};
 const GET_MAX: u64 = 76;
 const PUT_MAX: u64 = 118;
 const SELECT_MAX: u64 = 146;
-const SCAN_MAX: u64 = 556;
+const SCAN_MAX: u64 = 145;
 /// The number of requests in one measurement.
 const REQUESTS: u64 = 200;
 /// The node's periodic work only ever adds allocations, so a measurement above the bound is repeated.

@@ -1,4 +1,4 @@
-//! Leader hints in the response metadata of unary RPCs. Streams carry them in `StreamResponse.leaders` instead.
+//! Leader hints in the response metadata of unary RPCs and scans. `Kv.Stream` has them in `StreamResponse.leaders`.
 
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};

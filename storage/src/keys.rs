@@ -314,12 +314,12 @@ pub fn decode_version(physical: &[u8]) -> Result<(Key, Timestamp), KeyError> {
     decoded.ok_or_else(|| KeyError { expected: "a version", key: physical.to_vec() })
 }
 
-/// Decodes a [`version_prefix`] into the logical key.
+/// Decodes a [`version_prefix`], and appends the logical key to `key`.
 ///
 /// # Errors
 /// Fails if `prefix` is not the prefix of a version key.
-pub fn decode_version_prefix(prefix: &[u8]) -> Result<Key, KeyError> {
-    let decoded = prefix.strip_prefix(&[VERSION]).and_then(decode_escaped);
+pub fn decode_version_prefix(prefix: &[u8], key: &mut Vec<u8>) -> Result<(), KeyError> {
+    let decoded = prefix.strip_prefix(&[VERSION]).and_then(|escaped| unescape(escaped, key));
     decoded.ok_or_else(|| KeyError { expected: "a version", key: prefix.to_vec() })
 }
 
@@ -380,8 +380,14 @@ fn encoded(region: u8, key: &Key) -> Vec<u8> {
 
 /// Reverses `enc`. Returns `None` if an escape is invalid or the input does not end with the terminator.
 fn decode_escaped(escaped: &[u8]) -> Option<Key> {
+    let mut key = Vec::new();
+    unescape(escaped, &mut key).map(|()| Key::new(key))
+}
+
+/// Like [`decode_escaped`], but appends the result to `key`.
+fn unescape(escaped: &[u8], key: &mut Vec<u8>) -> Option<()> {
     let body = escaped.strip_suffix(&[0, 1])?;
-    let mut key = Vec::with_capacity(body.len());
+    key.reserve_exact(body.len());
     let mut bytes = body.iter();
     while let Some(byte) = bytes.next() {
         key.push(*byte);
@@ -389,7 +395,7 @@ fn decode_escaped(escaped: &[u8]) -> Option<Key> {
             return None;
         }
     }
-    Some(Key::new(key))
+    Some(())
 }
 
 #[cfg(test)]

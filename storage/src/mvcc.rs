@@ -8,6 +8,7 @@
 //! The functions work on any [`Reader`], live or snapshot. They ignore locks and intents, which are stored separately
 //! (see [`crate::locks`]) and which the caller must check.
 
+mod blocks;
 mod changes;
 mod key_cursor;
 
@@ -237,7 +238,7 @@ pub struct ScanBounds {
 /// Returns the rows in `span` that are visible in `window`.
 ///
 /// The scan is complete only if `resume` is `None`. A scan that skips many invisible keys may return a resume key and
-/// no rows.
+/// no rows. Short keys share their allocations, and so do short values. Use [`Key::detached`] to keep a single key.
 ///
 /// # Errors
 /// Returns [`MvccError::Uncertain`] for the first uncertain key reached within the limits, or an engine error.

@@ -528,18 +528,23 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
+    /// A copy of the current key. The wrappers of a cursor read it several times for each move, and each read from
+    /// the iterator takes two calls into RocksDB.
+    key: Vec<u8>,
     counter: SkipCounter,
 }
 
 impl<'a> RocksCursor<'a> {
     fn new(iterator: DBRawIterator<'a>) -> Self {
-        Self { iterator, counter: SkipCounter::start() }
+        Self { iterator, key: Vec::new(), counter: SkipCounter::start() }
     }
 
-    /// Returns whether the iterator is on a key. An iterator also becomes invalid when it hits a corrupt block, and
-    /// only its status distinguishes that from the end of the data.
-    fn is_valid(&self) -> Result<bool, EngineError> {
-        if self.iterator.valid() {
+    /// Completes a move, and returns whether the iterator is on a key. An iterator also becomes invalid when it hits a
+    /// corrupt block, and only its status distinguishes that from the end of the data.
+    fn finish_move(&mut self) -> Result<bool, EngineError> {
+        self.key.clear();
+        if let Some(key) = self.iterator.key() {
+            self.key.extend_from_slice(key);
             return Ok(true);
         }
         self.iterator.status().map_err(|error| engine_error("iterate over keys", &error))?;
@@ -550,7 +555,7 @@ impl<'a> RocksCursor<'a> {
 impl Cursor for RocksCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         self.iterator.seek(key);
-        self.is_valid()
+        self.finish_move()
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
@@ -559,25 +564,25 @@ impl Cursor for RocksCursor<'_> {
         if self.iterator.valid() && self.iterator.key() == Some(key) {
             self.iterator.prev();
         }
-        self.is_valid()
+        self.finish_move()
     }
 
     fn next(&mut self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             self.iterator.next();
         }
-        self.is_valid()
+        self.finish_move()
     }
 
     fn prev(&mut self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             self.iterator.prev();
         }
-        self.is_valid()
+        self.finish_move()
     }
 
     fn key(&self) -> &[u8] {
-        self.iterator.key().unwrap_or_default()
+        &self.key
     }
 
     fn value(&self) -> &[u8] {
@@ -585,6 +590,6 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn deleted_skipped(&self) -> u64 {
-        self.counter.skipped().deleted
+        self.counter.deleted()
     }
 }

@@ -132,11 +132,29 @@ where
     Fut: Future<Output = Result<Response<T>, Status>> + Send,
     T: Send + 'static,
 {
+    call_near(pool, options, policy, None, message, method).await
+}
+
+/// Like [`call`], but prefers the cached leader of the range that contains `key`.
+pub(crate) async fn call_near<M, T, F, Fut>(
+    pool: &Pool,
+    options: &Options,
+    policy: RetryPolicy,
+    key: Option<&Bytes>,
+    message: M,
+    method: F,
+) -> Result<Completed<T>, Error>
+where
+    M: Clone + Sync,
+    F: Fn(Channel, Request<M>) -> Fut + Sync,
+    Fut: Future<Output = Result<Response<T>, Status>> + Send,
+    T: Send + 'static,
+{
     let method = |channel, request: Request<()>| {
         let response = method(channel, request.map(|()| message.clone()));
         response.map_ok(|response| response.map(|body| Box::new(body) as AnyResponse)).boxed()
     };
-    let Completed { response, ambiguous, node, connections } = call_erased(pool, options, policy, &method).await?;
+    let Completed { response, ambiguous, node, connections } = call_erased(pool, options, policy, key, &method).await?;
     let response = *response.downcast().expect("every attempt returns the response type of `method`");
     Ok(Completed { response, ambiguous, node, connections })
 }
@@ -151,9 +169,10 @@ fn call_erased<'a>(
     pool: &'a Pool,
     options: &'a Options,
     policy: RetryPolicy,
+    key: Option<&'a Bytes>,
     method: &'a (dyn Fn(Channel, Request<()>) -> AnyAttempt<'a> + Sync),
 ) -> BoxFuture<'a, Result<Completed<AnyResponse>, Error>> {
-    Box::pin(retry(pool, options, policy, None, move |node, timeout| attempt_rpc(pool, node, timeout, (), method)))
+    Box::pin(retry(pool, options, policy, key, move |node, timeout| attempt_rpc(pool, node, timeout, (), method)))
 }
 
 /// Executes an operation with retries, over the shared stream where possible.

@@ -127,7 +127,7 @@ impl Session {
         let bounded = client.with_time_left(time_left(client, deadline));
         // Beginning a transaction has no side effects, so it can be retried on any node.
         let Completed { response: stream, node, connections, .. } =
-            bounded.kv_completed(RetrySafety::Idempotent, first, TxnStream::open).await?;
+            bounded.kv_completed(RetrySafety::Idempotent, None, first, TxnStream::open).await?;
         Ok(Self {
             client: client.clone(),
             node,

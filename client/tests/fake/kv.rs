@@ -112,7 +112,10 @@ impl Kv for Node {
         if rows.is_empty() {
             chunks.push(Ok(v1::ScanResponse { rows, resume: None, timestamp: Some(at) }));
         }
-        Ok(Response::new(tokio_stream::iter(chunks)))
+        drop(world);
+        let mut response = Response::new(tokio_stream::iter(chunks));
+        self.leaders().iter().for_each(|leader| leader.write_to(response.metadata_mut()));
+        Ok(response)
     }
 
     async fn compare_and_swap(

@@ -137,7 +137,8 @@ pub async fn serve<H, F>(
         if info.is_authenticated() { Either::Left(response) } else { Either::Right(requests.limit(response)) }
     });
     let progress = Progress::default();
-    let stream = Keepalive::new(Coalescing::from(input), progress.clone(), pings.interval + pings.timeout);
+    // The keepalive is below the buffer, because it would count a flush that yields as progress.
+    let stream = Coalescing::from(Keepalive::new(input, progress.clone(), pings.interval + pings.timeout));
     settings.timer(PingTimer(progress)).keep_alive_interval(pings.interval).keep_alive_timeout(PING_TIMEOUT_DISABLED);
     let mut connection = pin!(settings.serve_connection(TokioIo::new(stream), service));
     let (mut closing, mut is_closing) = (pin!(control.closing.cancelled()), false);

@@ -9,12 +9,16 @@
 //! `ReadyForQuery`, at `Flush`, after an error, before a wait for `COPY` data, and when it is full.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use bytes::Bytes;
 use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
+use futures::StreamExt as _;
 use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
 use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
 use pgwire::messages::startup::ParameterStatus;
@@ -57,20 +61,33 @@ pub(super) async fn run(
         skips_to_sync: false,
         is_ready: true,
     };
+    let is_closing = AtomicBool::new(false);
     let drain_expired = async {
         closing.cancelled().await;
+        is_closing.store(true, Ordering::Relaxed);
         tokio::time::sleep(server.config.drain_timeout).await;
     };
-    // Reads the socket, and terminates the session on a disconnect, an invalid credential or the drain timeout. This
-    // future never completes, because `select!` would then drop `serve`, possibly in the middle of a commit.
-    let read_and_terminate = async {
-        let reason = tokio::select! {
-            error = input.run(&sender) => error,
+    let rare_events = async {
+        tokio::select! {
+            biased;
+            reason = cancel.terminated() => reason,
             denial = principal.credential_ended() => {
                 let message = format!("terminating connection: {denial}");
                 SqlError::new(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, message)
             }
             () = drain_expired => shutting_down(),
+        }
+    };
+    // Reads the socket, and terminates the session on a disconnect, an invalid credential or the drain timeout. This
+    // future never completes, because `select!` would then drop `serve`, possibly in the middle of a commit.
+    let read_and_terminate = async {
+        // This set polls its future only after that has been woken, and not for each message and each KV response.
+        // Polling it takes locks that all connections share.
+        let mut rare_events: FuturesUnordered<_> = std::iter::once(rare_events).collect();
+        let reason = tokio::select! {
+            biased;
+            Some(reason) = rare_events.next() => reason,
+            error = input.run(&sender) => error,
         };
         cancel.terminate(reason);
         // Closing the channel wakes a `COPY FROM STDIN` that waits for data.
@@ -79,8 +96,8 @@ pub(super) async fn run(
     };
     let result = {
         let timer = PollTimer::default();
-        let serve = pin!(connection.serve(closing, &timer));
-        // `Transport::next` relies on this order.
+        let serve = pin!(connection.serve(&is_closing, &timer));
+        // `Transport::next` and `Connection::serve` rely on this order.
         tokio::select! {
             biased;
             result = read_and_terminate => result,
@@ -120,7 +137,7 @@ impl Transport {
             }
             // The sender runs in this task and is polled first, so no waker is needed. A task that wakes itself is
             // polled once more, and makes tokio wake another thread for it.
-            let receive = std::future::poll_fn(|_| match self.batches.try_recv() {
+            let receive = poll_fn(|_| match self.batches.try_recv() {
                 Ok(batch) => Poll::Ready(Ok(batch)),
                 Err(TryRecvError::Empty) => Poll::Pending,
                 Err(TryRecvError::Disconnected) => Poll::Ready(Err(connection_lost("end of file"))),
@@ -181,7 +198,7 @@ struct Connection<'a> {
     transport: Transport,
     principal: Principal,
     buffers: Buffers,
-    /// Whether the output is charged to an administrator, or `None` before the first request.
+    /// Whether the output is charged to an administrator, or `None` before the first statement.
     was_admin: Option<bool>,
     /// Set after an error in the extended protocol, which requires that requests are discarded until the next `Sync`.
     skips_to_sync: bool,
@@ -191,7 +208,7 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Charges the output to the share that the user's current roles give.
+    /// Charges the rows of the output to the share that the user's current roles give.
     fn follow_roles(&mut self) {
         let is_admin = self.principal.privileges().is_ok_and(|privileges| privileges.is_admin());
         if self.was_admin.replace(is_admin) != Some(is_admin) {
@@ -200,9 +217,8 @@ impl Connection<'_> {
     }
 
     /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
-    async fn serve(&mut self, closing: &CancellationToken, timer: &PollTimer) -> Result<(), SqlError> {
+    async fn serve(&mut self, is_closing: &AtomicBool, timer: &PollTimer) -> Result<(), SqlError> {
         let cancel = self.session.cancel_handle();
-        let mut terminated = pin!(cancel.terminated());
         self.send_ready().await?;
         loop {
             let is_idle = self.is_ready && self.session.status() == TransactionStatus::Idle;
@@ -210,16 +226,19 @@ impl Connection<'_> {
                 tokio::time::sleep(timeout).await;
                 error
             });
+            // This needs no waker, because the caller waits for both events in the same task.
+            let must_end = poll_fn(|_| {
+                let closed = || (is_idle && is_closing.load(Ordering::Relaxed)).then(shutting_down);
+                cancel.termination().or_else(closed).map_or(Poll::Pending, Poll::Ready)
+            });
             let frame = tokio::select! {
                 biased;
-                error = &mut terminated => return Err(error),
-                () = closing.cancelled(), if is_idle => return Err(shutting_down()),
+                error = must_end => return Err(error),
                 frame = self.transport.next() => frame?,
                 Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
             };
             // A pipeline of messages that need no I/O would otherwise never yield.
             self.session.wait_for_turn(timer.take_was_slow()).await;
-            self.follow_roles();
             match frame.tag {
                 tag::TERMINATE => return Ok(()),
                 tag::SYNC => {
@@ -292,6 +311,9 @@ impl Connection<'_> {
     }
 
     async fn execute(&mut self, request: &Request) -> Result<(), SqlError> {
+        if matches!(request, Request::Query(_) | Request::Execute { .. }) {
+            self.follow_roles();
+        }
         let Self { server, session, transport, .. } = self;
         // HAZARD: with a wrong clock, a read could miss acknowledged writes. `Parse` and `Bind` need the check too,
         // because they read the catalog as of the current time.

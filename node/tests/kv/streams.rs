@@ -254,6 +254,9 @@ async fn non_leader_returns_leader_hint() {
         }
     };
     assert_eq!(hint, v1::RangeLeader { start: Bytes::new(), end: None, address: first });
+    let scanned = server.kv.scan(v1::ScanRequest::default()).await.unwrap();
+    assert_eq!(v1::RangeLeader::from_metadata(scanned.metadata()), Some(hint));
+    drop(scanned);
     other.stop().await.unwrap();
     server.node.stop().await.unwrap();
 }

@@ -117,7 +117,9 @@ impl TryFrom<wire::RangeReply> for RangeReply {
 
 impl From<ScanResult> for wire::ScanReply {
     fn from(scan: ScanResult) -> Self {
-        Self { rows: scan.rows.into_iter().map(Into::into).collect(), resume: scan.resume.map(Key::into_bytes) }
+        let (walls, logicals) = scan.rows.iter().map(|row| (row.timestamp.wall, row.timestamp.logical)).unzip();
+        let (keys, values) = scan.rows.into_iter().map(|row| (row.key.into_bytes(), row.value)).unzip();
+        Self { keys, values, walls, logicals, resume: scan.resume.map(Key::into_bytes) }
     }
 }
 
@@ -125,8 +127,14 @@ impl TryFrom<wire::ScanReply> for ScanResult {
     type Error = WireError;
 
     fn try_from(scan: wire::ScanReply) -> Result<Self, WireError> {
-        let rows = scan.rows.into_iter().map(Row::try_from).collect::<Result<_, _>>()?;
-        Ok(Self { rows, resume: scan.resume.map(retained_key) })
+        let wire::ScanReply { keys, values, walls, logicals, resume } = scan;
+        if [values.len(), walls.len(), logicals.len()] != [keys.len(); 3] {
+            return Err(WireError::new("a scan's keys, values and timestamps differ in number"));
+        }
+        let timestamps = walls.into_iter().zip(logicals).map(|(wall, logical)| Timestamp { wall, logical });
+        let parts = keys.into_iter().zip(values).zip(timestamps);
+        let rows = parts.map(|((key, value), timestamp)| Row { key: Key::new(key), value, timestamp }).collect();
+        Ok(Self { rows, resume: resume.map(retained_key) })
     }
 }
 
@@ -181,8 +189,8 @@ fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
 fn pushed_out(result: PushResult) -> push_reply::Result {
     match result {
         PushResult::Passed => push_reply::Result::Passed(wire::Empty {}),
-        PushResult::Waiting { waits_for } => {
-            push_reply::Result::Waiting(wire::PushWaiting { waits_for: txn::wait_edges_out(&waits_for) })
+        PushResult::Waiting { waits_for, is_staged } => {
+            push_reply::Result::Waiting(wire::PushWaiting { waits_for: txn::wait_edges_out(&waits_for), is_staged })
         }
         PushResult::PusherAborted => push_reply::Result::PusherAborted(wire::Empty {}),
         PushResult::Indeterminate(staged) => push_reply::Result::Indeterminate(txn::staged_out(&staged)),
@@ -198,7 +206,7 @@ fn pushed_in(result: push_reply::Result) -> Result<PushResult, WireError> {
     Ok(match result {
         push_reply::Result::Passed(wire::Empty {}) => PushResult::Passed,
         push_reply::Result::Waiting(waiting) => {
-            PushResult::Waiting { waits_for: txn::wait_edges_in(waiting.waits_for)? }
+            PushResult::Waiting { waits_for: txn::wait_edges_in(waiting.waits_for)?, is_staged: waiting.is_staged }
         }
         push_reply::Result::PusherAborted(wire::Empty {}) => PushResult::PusherAborted,
         push_reply::Result::Indeterminate(staged) => PushResult::Indeterminate(txn::staged_in(staged)?),
@@ -260,8 +268,15 @@ mod tests {
     #[test]
     fn resume_key_does_not_keep_its_frame() {
         let frame = bytes::Bytes::from(vec![0x10; 1024]);
-        let scan = ScanResult::try_from(wire::ScanReply { rows: Vec::new(), resume: Some(frame.slice(..4)) }).unwrap();
+        let reply = wire::ScanReply { resume: Some(frame.slice(..4)), ..wire::ScanReply::default() };
+        let scan = ScanResult::try_from(reply).unwrap();
         assert!(frame.is_unique());
         assert_eq!(scan.resume, Some(Key::new(vec![0x10; 4])));
+    }
+
+    #[test]
+    fn scan_with_an_incomplete_row_is_rejected() {
+        let reply = wire::ScanReply { keys: vec!["k".into()], values: vec!["v".into()], ..wire::ScanReply::default() };
+        assert!(ScanResult::try_from(reply).is_err());
     }
 }

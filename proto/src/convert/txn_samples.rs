@@ -190,7 +190,7 @@ pub(super) fn replies() -> Vec<Reply> {
         Reply::Ended(Outcome::Aborted),
         Reply::Alive,
         Reply::Pushed(PushResult::Passed),
-        Reply::Pushed(PushResult::Waiting { waits_for: vec![waits_for()] }),
+        Reply::Pushed(PushResult::Waiting { waits_for: vec![waits_for()], is_staged: true }),
         Reply::Pushed(ended(Outcome::Aborted)),
         Reply::Pushed(ended(Outcome::Committed { at: at(3) })),
         queried(None),

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Timestamp};
 
+use super::blocks::Blocks;
 use super::{SCAN_BUDGET_BYTES, SCAN_BUDGET_DELETED, SCAN_BUDGET_KEYS, Version, corrupt, decode};
 use crate::engine::{Cursor, EngineError, Reader};
 use crate::keys;
@@ -29,6 +30,11 @@ pub(super) struct KeyCursor<'a> {
     /// The keys that the caller skipped, and the bytes of the versions that were not returned.
     skipped_keys: usize,
     skipped_bytes: usize,
+    /// Keys have blocks of their own, because callers such as a range deletion keep them without the values.
+    key_blocks: Blocks,
+    value_blocks: Blocks,
+    /// Scratch space for decoding a key.
+    logical_key: Vec<u8>,
 }
 
 impl<'a> KeyCursor<'a> {
@@ -37,7 +43,18 @@ impl<'a> KeyCursor<'a> {
         let (lower, upper) = keys::version_span(span);
         let mut cursor = reader.cursor(&lower, &upper);
         let valid = if reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
-        Ok(Self { cursor, reverse, valid, prefix: Vec::new(), steps_max: STEPS_MAX, skipped_keys: 0, skipped_bytes: 0 })
+        Ok(Self {
+            cursor,
+            reverse,
+            valid,
+            prefix: Vec::new(),
+            steps_max: STEPS_MAX,
+            skipped_keys: 0,
+            skipped_bytes: 0,
+            key_blocks: Blocks::default(),
+            value_blocks: Blocks::default(),
+            logical_key: Vec::new(),
+        })
     }
 
     /// Returns whether the span has another key.
@@ -61,8 +78,11 @@ impl<'a> KeyCursor<'a> {
     }
 
     /// Returns the key that was read last.
-    pub(super) fn key(&self) -> Result<Key, EngineError> {
-        keys::decode_version_prefix(&self.prefix).map_err(|error| corrupt(&error.to_string()))
+    pub(super) fn key(&mut self) -> Result<Key, EngineError> {
+        let key = &mut self.logical_key;
+        key.clear();
+        keys::decode_version_prefix(&self.prefix, key).map_err(|error| corrupt(&error.to_string()))?;
+        Ok(Key::new(self.key_blocks.copy(key)))
     }
 
     /// Charges the key that was read last to the budget.
@@ -80,12 +100,17 @@ impl<'a> KeyCursor<'a> {
     fn read_from_newest(&mut self, after: Option<Timestamp>, upto: Timestamp) -> Result<Option<Version>, EngineError> {
         let (mut steps, mut found, mut is_decided) = (0, None, false);
         while let Some(timestamp) = self.timestamp()? {
+            let (physical, value) = (self.cursor.key(), self.cursor.value());
+            let (size, mut is_skipped) = (physical.len() + value.len(), true);
             if !is_decided && timestamp <= upto {
-                (found, is_decided) = (self.version_above(after, timestamp)?, true);
-                self.inspect(found.as_ref().is_none_or(|version| version.value.is_none()));
-            } else {
-                self.inspect(true);
+                is_decided = true;
+                if after.is_none_or(|after| timestamp > after) {
+                    let version = decode(physical, value, |payload| self.value_blocks.copy(payload))?;
+                    is_skipped = version.value.is_none();
+                    found = Some(version);
+                }
             }
+            self.account(size, is_skipped);
             steps += 1;
             self.valid = if steps <= self.steps_max {
                 self.cursor.next()?
@@ -102,7 +127,7 @@ impl<'a> KeyCursor<'a> {
         let (mut steps, mut found) = (0, None);
         while let Some(timestamp) = self.timestamp()? {
             // Only the next step shows whether this version is the newest one, so each counts as skipped.
-            self.inspect(true);
+            self.account(self.cursor.key().len() + self.cursor.value().len(), true);
             steps += 1;
             if timestamp <= upto && steps <= self.steps_max {
                 found = self.version_above(after, timestamp)?;
@@ -125,15 +150,15 @@ impl<'a> KeyCursor<'a> {
         Ok(position.filter(|(prefix, _)| *prefix == self.prefix).map(|(_, timestamp)| timestamp))
     }
 
-    /// Decodes the version at the cursor, which has the given timestamp, if that is above `after`.
+    /// Decodes the version at the cursor, which has the given timestamp, if that is above `after`. A newer version may
+    /// still replace it, so its value takes no space in the blocks.
     fn version_above(&self, after: Option<Timestamp>, timestamp: Timestamp) -> Result<Option<Version>, EngineError> {
         let copy = || decode(self.cursor.key(), self.cursor.value(), Bytes::copy_from_slice);
         after.is_none_or(|after| timestamp > after).then(copy).transpose()
     }
 
-    /// Accounts for the version at the cursor.
-    fn inspect(&mut self, is_skipped: bool) {
-        let size = self.cursor.key().len() + self.cursor.value().len();
+    /// Accounts for a version whose key and value have `size` bytes.
+    const fn account(&mut self, size: usize, is_skipped: bool) {
         if is_skipped {
             self.skipped_bytes += size;
         }

@@ -86,6 +86,13 @@ impl PointReader {
         *slot = Some(cached);
         Ok(found)
     }
+
+    /// Repeats a slow lookup, and returns whether it is slow again. On a busy machine, the first one has usually just
+    /// been preempted, which would otherwise keep the reader on bounded iterators.
+    fn is_slow_again(&self, seek: &[u8]) -> bool {
+        let started = Instant::now();
+        self.seek_cached(seek).is_err() || started.elapsed() >= SLOW_LOOKUP
+    }
 }
 
 impl Reader for PointReader {
@@ -115,7 +122,7 @@ impl Reader for PointReader {
             }
             let now = Instant::now();
             let has_failed = found.as_ref().is_err_and(|error| *error != EngineError::WouldBlock);
-            if has_failed || now.duration_since(started) >= SLOW_LOOKUP {
+            if has_failed || (now.duration_since(started) >= SLOW_LOOKUP && self.is_slow_again(seek)) {
                 self.bounded_until.set(Some(now + BOUNDED_FOR));
             }
             if found.is_ok() {

@@ -31,7 +31,12 @@ impl SkipCounter {
         Self { before: total(&context), context }
     }
 
-    pub(super) fn skipped(&self) -> Skipped {
+    /// Returns [`Skipped::deleted`] alone, which a scan reads for every row.
+    pub(super) fn deleted(&self) -> u64 {
+        self.context.metric(PerfMetric::InternalDeleteSkippedCount) - self.before.deleted
+    }
+
+    fn skipped(&self) -> Skipped {
         let Skipped { deleted, entries } = total(&self.context);
         Skipped { deleted: deleted - self.before.deleted, entries: entries - self.before.entries }
     }

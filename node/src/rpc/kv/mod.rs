@@ -118,9 +118,14 @@ impl Kv for KvService {
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
         let timeout = admitted.deadline.saturating_sub(admitted.router.clock().mono());
         let memory = admitted.memory.reservation();
+        let leader = self.admission.leader_hint(&admitted.router, &admitted.principal, Some(&scan.start));
         let scan =
             Scan { unauthorized, request: scan, next: Some(first), timeout, memory, meter: ScanMeter::default() };
-        Ok(response(scan.into_stream(), Reserved::UntilDropped))
+        let mut response = response(scan.start().await, Reserved::UntilDropped);
+        if let Some(leader) = leader {
+            leader.write_to(response.metadata_mut());
+        }
+        Ok(response)
     }
 
     async fn compare_and_swap(

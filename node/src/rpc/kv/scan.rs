@@ -4,7 +4,7 @@
 //! Each chunk gets the full timeout of the request, and the time that the client takes to receive it does not count.
 //! The scan stops if the client disconnects, or is no longer allowed to read the span.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,11 @@ use tonic::Status;
 use crate::rpc::admission::{Method, Unauthorized};
 use crate::rpc::buffers::Reservation;
 use crate::rpc::status::{internal, kv_status};
+
+/// How long the headers of a response wait for its first chunk.
+const HEADERS_DELAY_MAX: Duration = Duration::from_millis(20);
+
+type Chunks = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
 /// A scan in progress.
 pub(super) struct Scan {
@@ -35,7 +40,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub(super) fn into_stream(self) -> BoxStream<'static, Result<v1::ScanResponse, Status>> {
+    pub(super) fn start(self) -> impl Future<Output = Chunks> + Send {
         let chunks = stream::unfold((self, true), |(mut scan, is_first)| async move {
             let next = scan.next.take()?;
             if !is_first {
@@ -45,7 +50,7 @@ impl Scan {
             }
             Some((scan.read_chunk(next).await, (scan, false)))
         });
-        chunks.boxed()
+        await_first(chunks.boxed(), HEADERS_DELAY_MAX)
     }
 
     async fn read_chunk(&mut self, mut next: ScanRequest) -> Result<v1::ScanResponse, Status> {
@@ -77,6 +82,14 @@ impl Scan {
     }
 }
 
+/// Waits for the first of `chunks`, so that it shares a packet with the headers, and returns all of them.
+async fn await_first(chunks: Chunks, delay_max: Duration) -> Chunks {
+    let mut chunks = chunks.peekable();
+    // After a timeout the read continues, because its future is part of the stream.
+    let _ = tokio::time::timeout(delay_max, Pin::new(&mut chunks).peek()).await;
+    chunks.boxed()
+}
+
 pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
     let row = |row: flotilla_types::Row| {
         Ok(v1::Row { key: user_body(&row.key)?, value: row.value, timestamp: Some(row.timestamp.into()) })
@@ -89,4 +102,23 @@ pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status
 /// Strips the user keyspace prefix from `key`.
 pub(crate) fn user_body(key: &Key) -> Result<Bytes, Status> {
     keys::user_body(key).ok_or_else(|| internal("response contains a key outside the user keyspace"))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn headers_wait_for_the_first_chunk_unless_it_is_late() {
+        let soon = tokio::spawn(async { Ok(v1::ScanResponse::default()) }).map(Result::unwrap);
+        let mut chunks = await_first(stream::once(soon).boxed(), Duration::from_secs(3600)).await;
+        assert!(chunks.next().now_or_never().flatten().is_some());
+
+        let (sender, late) = tokio::sync::oneshot::channel();
+        let mut chunks = await_first(stream::once(late.map(Result::unwrap)).boxed(), Duration::ZERO).await;
+        sender.send(Ok(v1::ScanResponse::default())).unwrap();
+        assert!(chunks.next().await.is_some());
+    }
 }
