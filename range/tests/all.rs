@@ -25,6 +25,7 @@ mod read_pool;
 mod reads;
 mod recovery;
 mod reports;
+mod shared_entries;
 mod sleep;
 mod snapshots_on_disk;
 mod splits;

@@ -138,6 +138,17 @@ fn waiters_push_only_a_holder_that_keeps_the_lock() {
 }
 
 #[test]
+fn row_lock_pushes_only_a_holder_that_keeps_the_lock_for_100_ms() {
+    let mut queue = WaitQueue::new();
+    let pushes = |queue: &WaitQueue| queue.world.counts.get("flotilla_txn_pushes_total").copied().unwrap_or_default();
+    queue.request_row_lock(Strength::Exclusive, None);
+    (0..19).for_each(|_| queue.world.tick());
+    assert_eq!(pushes(&queue), 0);
+    (0..4).for_each(|_| queue.world.tick());
+    assert_eq!(pushes(&queue), 1);
+}
+
+#[test]
 fn waiter_keeps_its_position_across_retries() {
     let mut queue = WaitQueue::new();
     (0..2).for_each(|_| queue.request_lock(Strength::Exclusive));

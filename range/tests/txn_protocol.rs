@@ -143,15 +143,13 @@ fn staged_record_is_unchanged_by_restaging_heartbeats_and_pushes() {
     // The commit may have been acknowledged at `locked`. A reader that began at or above it must wait; an earlier
     // reader may pass.
     let above = PushKind::Timestamp { above: locked, limit: locked };
-    assert_eq!(exec(&mut world, push(&meta, above)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
-    assert_eq!(
-        exec(&mut world, push(&meta, PushKind::Uncertainty { limit: locked })),
-        Reply::Pushed(PushResult::Waiting { waits_for: vec![] })
-    );
+    let waiting = Reply::Pushed(PushResult::Waiting { waits_for: vec![], is_staged: true });
+    assert_eq!(exec(&mut world, push(&meta, above)), waiting);
+    assert_eq!(exec(&mut world, push(&meta, PushKind::Uncertainty { limit: locked })), waiting);
     let below = locked.minus(Duration::from_millis(1));
     let passes = PushKind::Timestamp { above: below, limit: below };
     assert_eq!(exec(&mut world, push(&meta, passes)), Reply::Pushed(PushResult::Passed));
-    assert_eq!(exec(&mut world, push(&meta, PushKind::End)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
+    assert_eq!(exec(&mut world, push(&meta, PushKind::End)), waiting);
     // The coordinator has stopped heartbeating, so a pusher must recover the transaction.
     world.run_for(Duration::from_secs(7));
     let indeterminate = Reply::Pushed(PushResult::Indeterminate(Staged { at: locked, in_flight }));
@@ -199,7 +197,7 @@ fn readers_push_a_pending_txn_until_its_commit_is_rejected() {
     let rejected = try_exec(&mut world, end(&writer, EndKind::Commit(locked), &["k"]));
     assert_eq!(rejected, Err(RangeError::Txn(TxnRejection::Pushed { above: limit })), "above the reader's uncertainty");
     let later = now(&world);
-    let waiting = Reply::Pushed(PushResult::Waiting { waits_for: vec![] });
+    let waiting = Reply::Pushed(PushResult::Waiting { waits_for: vec![], is_staged: false });
     assert_eq!(exec(&mut world, push(&writer, PushKind::Timestamp { above: later, limit: later })), waiting);
     assert_eq!(exec(&mut world, end(&writer, EndKind::Commit(limit.next()), &["k"])), ended(limit.next()));
 }

@@ -31,14 +31,15 @@ impl Account {
     }
 }
 
-/// The CPU priority of a scan. Only the code of a node chooses this, never a client. Other requests ignore it, because
-/// they are short or hold latches. The variants are ordered from the higher priority to the lower.
+/// The priority of a scan or a lock resolution. Only the code of a node chooses this, never a client. Other requests
+/// ignore it, because they are short or hold latches. The variants are ordered from the higher priority to the lower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum WorkClass {
     /// A scan that is short so far, or whose transaction holds locks that others may wait for.
     #[default]
     Foreground,
-    /// A large scan, or the scan of a job. It yields busy CPUs to all other work.
+    /// A large scan, or the scan of a job, which yields busy CPUs to all other work. Also the resolution of locks after
+    /// a commit, which may wait briefly in order to share a Raft entry.
     Background,
 }
 
@@ -49,6 +50,6 @@ pub struct Origin {
     pub account: Account,
     /// What its writes are for.
     pub purpose: Purpose,
-    /// The priority of its scans.
+    /// The priority of its scans and lock resolutions.
     pub class: WorkClass,
 }

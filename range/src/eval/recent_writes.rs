@@ -131,6 +131,13 @@ impl RecentWrites {
         (floor > self.complete_above).then(|| self.complete_above.max(self.old.newest).max(self.young.newest))
     }
 
+    /// Returns whether the summary has a version of `key` at or above `since`. This is only an estimate, because of
+    /// collisions and because the summary may be incomplete.
+    pub(crate) fn was_written_since(&self, key: &Key, since: Timestamp) -> bool {
+        let key = fingerprint(key.as_bytes());
+        [&self.young, &self.old].iter().any(|generation| generation.keys.get(&key).is_some_and(|at| *at >= since))
+    }
+
     /// Returns the hint for a blind write to `keys`. Earlier attempts, and all versions that matter to the write, must
     /// be above `above`.
     pub(crate) fn hint<'a>(

@@ -11,8 +11,9 @@ use crate::{RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
 const VERSION: u8 = 2;
 
-/// Maximum number of superseded values in a lock.
-pub const HISTORY_MAX: usize = 64;
+/// Maximum number of superseded values in a lock. It exceeds the number of savepoints that a SQL transaction can have,
+/// because some drivers create one for each statement and release none.
+pub const HISTORY_MAX: usize = 16 << 10;
 
 /// The strength of a lock, from weakest to strongest. The first four are PostgreSQL's row-level locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

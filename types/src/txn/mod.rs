@@ -9,6 +9,8 @@ mod one_phase;
 mod record;
 mod request;
 
+use std::time::Duration;
+
 pub use conditional::{Compare, ConditionalOp, ConditionalTxn};
 pub use lock::{Grants, HISTORY_MAX, LockIf, LockOp, LockOptions, LockRecord, OwnValue, Strength};
 pub use one_phase::OnePhaseCommit;
@@ -112,6 +114,17 @@ impl TxnMeta {
     #[must_use]
     pub fn is_one_shot(&self) -> bool {
         RequestId::from(self.id) != self.commit_id
+    }
+
+    /// Returns how long the transaction may hold back a historical read or a watch before its push is forced. A
+    /// SERIALIZABLE commit may wait for an idle transaction, or for a long refresh. At the weaker levels the written
+    /// keys are already locked and reads are not refreshed, so only a stalled coordinator takes this long.
+    #[must_use]
+    pub const fn force_push_age(&self) -> Duration {
+        match self.isolation {
+            Isolation::Serializable => Duration::from_secs(1),
+            Isolation::Snapshot | Isolation::ReadCommitted => Duration::from_secs(5),
+        }
     }
 
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {

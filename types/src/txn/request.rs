@@ -389,6 +389,8 @@ pub enum PushResult {
     Waiting {
         /// The locks that the pushee itself is known to be waiting for.
         waits_for: Vec<WaitsFor>,
+        /// Whether the pushee's record is staged, so that its client may already have been told of the commit.
+        is_staged: bool,
     },
     /// The pusher itself has been aborted and must stop waiting.
     PusherAborted,

@@ -411,7 +411,13 @@ impl Evaluation<'_> {
         let conflict = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
         let (mut blockers, mut result) = (Vec::new(), TxnOpResult::Refreshed { done: spans.len(), resume: None });
         for (done, read) in spans.iter().enumerate() {
-            let mut checked = match mvcc::changed_in(self.reader, &read.span, read.from, to)? {
+            let changed = if read.from > to {
+                // The leader knows that the span has no later version.
+                Changed::Nothing { resume: None }
+            } else {
+                mvcc::changed_in(self.reader, &read.span, read.from, to)?
+            };
+            let mut checked = match changed {
                 Changed::First(key, version) => {
                     return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
                 }

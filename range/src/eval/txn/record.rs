@@ -62,8 +62,8 @@ pub(crate) enum Decision {
     /// The pushing reader may proceed, and the transaction must commit above `min_commit_ts` from now on. The response
     /// counts as a read up to `up_to`, so the lease must cover that timestamp.
     Pass { min_commit_ts: Timestamp, up_to: Timestamp },
-    /// The pusher must keep waiting.
-    Wait,
+    /// The pusher must keep waiting. `is_staged` is set if the transaction's record is STAGING.
+    Wait { is_staged: bool },
 }
 
 /// The state of a transaction that may be committing in one phase.
@@ -370,7 +370,7 @@ impl RecordContext {
                 }
                 // Recovery may abort the transaction, so a reader starts it only if it cannot pass.
                 _ if expired || wins => self.respond(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
-                _ => Ok(Decision::Wait),
+                _ => Ok(Decision::Wait { is_staged: true }),
             };
         }
         match push.kind {
@@ -383,7 +383,7 @@ impl RecordContext {
             }
             // The pushee has not ended, so it was not acknowledged before the reader began.
             PushKind::Uncertainty { limit } => Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit }),
-            PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait),
+            PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait { is_staged: false }),
         }
     }
 

@@ -309,7 +309,7 @@ impl ChangeTracker {
                 pusher: None,
                 priority: Priority::Normal,
                 lock_acquired_at: txn.acquired_at,
-                force: true,
+                force: now.since(txn.commits_above().max(txn.acquired_at)) >= txn.meta.force_push_age(),
             };
             (!keys.is_empty()).then_some((push, keys))
         };

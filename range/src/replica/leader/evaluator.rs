@@ -22,11 +22,12 @@ use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
     BatchOp, Command as RangeCommand, ConditionalOp, EndKind, Isolation, Key, KeySpan, Outcome, PushKind, PushResult,
     PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget,
-    Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+    Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
 use super::gc::{self, GarbageTracker};
+use super::large_spans::LargeSpans;
 use super::lock_waits::LockWaits;
 use super::metered_reader::MeteredReader;
 use super::offline;
@@ -64,6 +65,7 @@ pub(super) struct LeaseCaches {
     pub(super) sequences: SequenceCounters,
     pub(super) txns: TxnState,
     pub(super) refreshing_writers: RefreshingWriters,
+    pub(super) large_spans: LargeSpans,
 }
 
 impl LeaseCaches {
@@ -71,6 +73,7 @@ impl LeaseCaches {
     pub(super) fn on_lease_applied(&mut self, lease_start: Timestamp, max_offset: Duration) {
         self.reads.raise_low_water(lease_start);
         self.writes.reset(lease_start.plus(max_offset * 4));
+        self.large_spans = LargeSpans::default();
         self.txns.min_commit_ts.raise_low_water(lease_start);
     }
 
@@ -80,16 +83,28 @@ impl LeaseCaches {
             Command::Write(versions) => {
                 for (key, value) in &versions.changes {
                     self.writes.record(id, key, value.as_ref(), versions.timestamp, mono);
+                    self.large_spans.record_write(key, versions.timestamp);
                 }
             }
             Command::Edit(edits) => {
                 for edit in edits {
                     if let Edit::Version { key, timestamp, value, request } = edit {
                         self.writes.record(*request, key, value.as_ref(), *timestamp, mono);
+                        self.large_spans.record_write(key, *timestamp);
                     }
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Starts to follow the writes to a span if its refresh in the read pool needs another request.
+    pub(super) fn on_pooled_read(&mut self, command: &RangeCommand, reply: &RangeReply) {
+        if let RangeCommand::Txn { op: TxnOp::Refresh { spans, .. }, .. } = command
+            && let Reply::Txn { result: TxnOpResult::Refreshed { done, resume: Some(_) }, .. } = &reply.reply
+            && let Some((read, newest)) = spans.get(*done).zip(self.writes.newest(Timestamp::MAX))
+        {
+            self.large_spans.insert(&read.span, newest);
         }
     }
 
@@ -99,6 +114,7 @@ impl LeaseCaches {
         self.reads.shrink();
         self.txns.shrink();
         self.requests = RequestIndex::default();
+        self.large_spans = LargeSpans::default();
     }
 }
 
@@ -438,8 +454,10 @@ impl Evaluator<'_> {
                 return Ok(Evaluated::NeedsReadIndex(window));
             }
             let (locks, requests) = (self.caches.txns.locks(&engine, may_have_locks), &self.caches.requests);
+            let shortened = self.caches.large_spans.shorten(op);
             let result =
-                Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks, requests }.run(op);
+                Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks, requests }
+                    .run(shortened.as_ref().unwrap_or(op));
             if let Err(EvalError::Rejected(
                 RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
             )) = &result
@@ -524,8 +542,8 @@ impl Evaluator<'_> {
                 self.core.record_served(min_commit_ts);
                 Ok(pushed(PushResult::Passed))
             }
-            Decision::Wait => {
-                Ok(pushed(PushResult::Waiting { waits_for: txns.wait_graph.waits_of(meta.id, ctx.mono) }))
+            Decision::Wait { is_staged } => {
+                Ok(pushed(PushResult::Waiting { waits_for: txns.wait_graph.waits_of(meta.id, ctx.mono), is_staged }))
             }
             Decision::Evaluated(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, .. } })) => {
                 let is_open = status.as_ref().is_some_and(|status| !status.has_ended());
@@ -593,11 +611,14 @@ impl Evaluator<'_> {
         if isolation == Isolation::Serializable {
             return None;
         }
-        let is_written =
-            |key: &Key| edits.iter().any(|edit| matches!(edit, Edit::Version { key: written, .. } if written == key));
         let released =
             edits.iter().filter_map(|edit| if let Edit::Release { key, .. } = edit { Some(key) } else { None });
-        let released: Vec<&Key> = released.filter(|key| !is_written(key)).collect();
+        let mut released: BTreeSet<&Key> = released.collect();
+        for edit in edits {
+            if let Edit::Version { key, .. } = edit {
+                released.remove(key);
+            }
+        }
         let window = ReadWindow::exactly(commit);
         if !released.is_empty() && !self.core.can_serve(self.ctx, window, proof) {
             return Some(window);

@@ -37,14 +37,17 @@ use crate::replica::request::{MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
 /// completing a deadlock, so it pushes early. Any other waiter only needs to notice a dead holder.
 const DEADLOCK_PUSH_PAUSES_MS: [u64; 4] = [5, 25, 100, 250];
 const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
+/// The same for a row lock of SQL that waits in a queue. Applications order those locks, so deadlocks are rare, while a
+/// holder that has to reach its client first usually outlasts the other pauses. PostgreSQL checks after a second.
+const ROW_LOCK_PUSH_PAUSES_MS: [u64; 2] = [100, 250];
 /// A push is not postponed beyond this time after the previous one. A waiter may also be blocked on other keys, and
 /// the list of lock waits that operators see is built from pushes.
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for the result of a push before it is repeated.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// A historical read forces its push once both its timestamp and the intent are this old. Shorter transactions are
-/// never aborted, and a pushed one has this long to refresh and commit before another forced push can overtake it.
-const FORCE_PUSH_AGE: Duration = Duration::from_secs(1);
+/// NOWAIT and SKIP LOCKED wait for a staged holder for this many pushes, which take less than a second. The limit is
+/// needed because a write of that commit may itself be waiting for an idle transaction.
+const STAGED_PUSHES_MAX: usize = 5;
 
 /// When one attempt of a request times out, the gateway sends another. Its queue position is kept for this long.
 const POSITION_TTL: Duration = Duration::from_secs(2);
@@ -144,6 +147,12 @@ impl LockWaits {
     /// Returns whether `take_queue_heads` has a queue to advance.
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.overtaking.is_empty()
+    }
+
+    /// Returns whether a request may be waiting for the locks of `holder` on `keys`.
+    pub(super) fn is_awaited(&self, holder: TxnId, keys: &[Key]) -> bool {
+        self.by_blocker.range((holder, 0)..=(holder, Arrival::MAX)).next().is_some()
+            || keys.iter().any(|key| self.queues.contains_key(key))
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -505,6 +514,8 @@ impl LockWaits {
             PushResult::PusherAborted => {
                 Some(LockWaitOutcome::Finished(self.remove(arrival)?, Err(RangeError::Txn(TxnRejection::Aborted))))
             }
+            // The commit may have been acknowledged, and then the lock must not be reported as held.
+            PushResult::Waiting { is_staged: true, .. } if waiter.pending.lock_wait.pushes < STAGED_PUSHES_MAX => None,
             PushResult::Waiting { .. } | PushResult::Indeterminate(_) if is_nowait(&waiter.pending) => {
                 let key = waiter.blockers.iter().find(|blocker| blocker.txn.id == txn)?.key.clone();
                 let pending = self.remove(arrival)?;
@@ -668,6 +679,9 @@ fn may_hold_locks(pending: &PendingRequest) -> bool {
 }
 
 fn push_pauses_ms(pending: &PendingRequest) -> &'static [u64] {
+    if is_row_lock(pending) && pending.lock_wait.queue.is_some() {
+        return &ROW_LOCK_PUSH_PAUSES_MS;
+    }
     if may_hold_locks(pending) { &DEADLOCK_PUSH_PAUSES_MS } else { &LIVENESS_PUSH_PAUSES_MS }
 }
 
@@ -678,13 +692,16 @@ fn push_pause(pending: &PendingRequest) -> Duration {
 
 /// Returns whether the request is a historical read that has waited long enough for `blocker`, whatever its priority.
 /// A non-transactional scan counts as one: it may be a backup, and its later chunks are historical reads anyway.
+///
+/// Both the read's timestamp and the intent must be old enough. Shorter transactions are never aborted, and a pushed
+/// one has that long to refresh and commit before another forced push can overtake it.
 fn forces_push(pending: &PendingRequest, blocker: &Blocker, now: Timestamp) -> bool {
     let command = &pending.request.command;
     let (PushKind::Timestamp { above: read, .. } | PushKind::Uncertainty { limit: read }) = blocker.kind else {
         return false;
     };
     (command.historical_timestamp().is_some() || matches!(command, RangeCommand::Read { read: Read::Scan { .. }, .. }))
-        && now.since(read.max(blocker.acquired_at)) >= FORCE_PUSH_AGE
+        && now.since(read.max(blocker.acquired_at)) >= blocker.txn.force_push_age()
 }
 
 /// Returns whether the request uses NOWAIT or SKIP LOCKED. It still pushes once, immediately, because the lock may

@@ -31,6 +31,7 @@ mod dedup_gc;
 mod evaluator;
 mod gc;
 mod invariants;
+mod large_spans;
 mod lock_ops;
 mod lock_waits;
 mod metered_reader;
@@ -67,7 +68,7 @@ use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
 use self::pool_tasks::DetachedRequest;
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
-use self::sequencer::{Requests, Sequencer};
+use self::sequencer::{Batching, Requests, Sequencer};
 use self::write_group::WriteGroup;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
@@ -186,18 +187,24 @@ impl Leader {
     ) {
         match self.admit(core, ctx, &pending) {
             Ok(spans) => {
-                // While the node is CPU-bound, a non-transactional write waits for the entries in flight, so that it
-                // can share the next entry with other writes. Transactional operations never wait: a client issues many
-                // of them in sequence, so the delays would add up.
-                let is_write = matches!(pending.request.command, RangeCommand::Write { .. });
-                let batch = ctx.busy && is_write && !self.proposals.is_empty();
-                self.sequencer.enqueue(spans, pending, batch, ctx.mono);
+                let batching = self.batching_of(ctx, &pending.request);
+                self.sequencer.enqueue(spans, pending, batching, ctx.mono);
             }
             Err(error) => {
                 self.sequencer.lock_waits.on_rejected(&pending);
                 effects.push(pending.reject(error));
             }
         }
+    }
+
+    /// Returns how long `request` waits in order to share a Raft entry, or `None` if it is evaluated at once.
+    fn batching_of(&self, ctx: &Ctx<'_>, request: &RangeRequest) -> Option<Batching> {
+        // A watch gets its events from the resolution.
+        if self.changes.is_none() && self.sequencer.is_unawaited_resolution(request, &self.caches.writes) {
+            return Some(Batching::UntilAwaited);
+        }
+        let waits = ctx.busy && !self.proposals.is_empty() && sequencer::may_wait_for_proposals(&request.command);
+        waits.then_some(Batching::BehindProposals)
     }
 
     /// Checks that this leader can serve the request and returns the spans that it must latch. The only admin command
@@ -266,10 +273,15 @@ impl Leader {
         let has_budget =
             |entry: &EntryBuilder| entry.total_bytes() + cached.cost() + blocking.cost() < MAX_ITERATION_BYTES;
         // Requests that are granted their latches during this loop wait for the next iteration.
-        for _ in 0..self.sequencer.granted_len() {
-            if !has_budget(&entry) {
+        let mut remaining = self.sequencer.granted_len();
+        while has_budget(&entry) {
+            if !entry.is_empty() {
+                remaining += self.sequencer.release_into_entry();
+            }
+            if remaining == 0 {
                 break;
             }
+            remaining -= 1;
             let Some((latch, requests)) = self.sequencer.pop_granted() else { continue };
             let engine = match self.sequencer.take_prefetch(latch) {
                 None => &cached,
@@ -361,6 +373,7 @@ impl Leader {
             Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
             Ok(Evaluated::NeedsPool(window)) => {
                 let request = DetachedRequest::new(core, &self.caches.txns, ctx.now, &pending);
+                let request = request.checking(&self.caches.large_spans);
                 let (task, handle) = request.into_read(Waiter::Read(pending.caller), window);
                 self.sequencer.pooled.insert(pending.caller, pending.deadline, pending, handle);
                 effects.push(Effect::Read(task));
@@ -402,7 +415,10 @@ impl Leader {
     ) {
         let Some((mut pending, result)) = self.sequencer.pooled.take_finished(caller) else { return };
         match result.unwrap_or_else(|full| Err(EvalError::Rejected(full.into()))) {
-            Ok(Evaluated::Respond(reply)) => core.reply(ctx, caller, reply, pending.deadline, effects),
+            Ok(Evaluated::Respond(reply)) => {
+                self.caches.on_pooled_read(&pending.request.command, &reply);
+                core.reply(ctx, caller, reply, pending.deadline, effects);
+            }
             Ok(Evaluated::Blocked(mut blockers)) => {
                 let locks = self.caches.txns.locks(engine, !core.has_no_replicated_locks());
                 blockers.retain(|blocker| pool_tasks::still_blocks(core, locks, blocker));

@@ -12,6 +12,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{Command as RangeCommand, RangeError, RangeId, ReadAt, Timestamp, TxnHeader, TxnOp};
 
+use super::large_spans::{LargeSpan, LargeSpans};
 use super::txn_state::TxnState;
 use crate::concurrency::latches::LatchId;
 use crate::eval::recent_writes::WriteHint;
@@ -39,6 +40,8 @@ pub(super) struct DetachedRequest {
     aborted: AbortedTxns,
     /// Empty, so a dry run reads at least the versions that the leader's index lacks.
     requests: RequestIndex,
+    /// A span whose check continues along with this refresh.
+    large_span: Option<LargeSpan>,
 }
 
 impl DetachedRequest {
@@ -52,7 +55,16 @@ impl DetachedRequest {
             pushed_txns: pending.lock_wait.pushed_txns.clone(),
             aborted: txns.aborted().clone(),
             requests: RequestIndex::default(),
+            large_span: None,
         }
+    }
+
+    /// Makes a refresh also continue the check of one of `spans`.
+    pub(super) fn checking(mut self, spans: &LargeSpans) -> Self {
+        if let RangeCommand::Txn { op, .. } = &self.command {
+            self.large_span = spans.needing_check(op);
+        }
+        self
     }
 
     /// Returns the task that evaluates this non-locking read in `window`.
@@ -93,6 +105,9 @@ impl DetachedRequest {
     }
 
     fn read(&self, reader: &dyn Reader, window: ReadWindow) -> EvalResult {
+        if let Some(span) = &self.large_span {
+            span.check(reader);
+        }
         match &self.command {
             RangeCommand::Read { read, .. } => {
                 reads::unless_blocked(self.locks(reader), read, window, &self.pushed_txns)

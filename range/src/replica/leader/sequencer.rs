@@ -13,24 +13,39 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Command as RangeCommand, EndTxn, Key, KeySpan, QueryTxn, RecordOp, ResolveTarget, RestoreOp, TxnMeta,
-    TxnOp, Write,
+    Command, Command as RangeCommand, EndTxn, Key, KeySpan, Outcome, QueryTxn, RangeRequest, RecordOp, ResolveTarget,
+    RestoreOp, TxnMeta, TxnOp, WorkClass, Write,
 };
 
 use super::lock_waits::LockWaits;
 use super::read_waits::ReadWaits;
 use crate::concurrency::latches::{Access, LatchId, Latches};
+use crate::eval::recent_writes::RecentWrites;
 use crate::eval::{EvalError, Evaluated};
 use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
 
 /// Longest time that a write is held back for batching, however far away the quorum is.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// Longest time that a lock resolution waits for an entry to share.
+const MAX_RESOLVE_DELAY: Duration = Duration::from_millis(10);
+/// A key that is written twice within this time is probably needed again during that delay. The request that needs it
+/// would then wait for a whole round of consensus, so its resolution is not delayed.
+const HOT_KEY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Writes that hold their latches but wait in order to share a Raft entry, as in a group commit.
+/// How long a request that holds its latches waits in order to share a Raft entry, as in a group commit. Each entry has
+/// a fixed cost in CPU time, messages and syncs on every replica.
 ///
-/// Each entry has a fixed CPU cost on every replica. While the store is short of CPU, a write that arrives when the
-/// range already has entries in flight therefore waits until they are applied, or for at most `MAX_BATCH_DELAY`.
+/// Either wait also ends when the range proposes an entry for another request, which the waiting ones then join.
+#[derive(Clone, Copy)]
+pub(super) enum Batching {
+    /// Until the entries in flight are applied, or for `MAX_BATCH_DELAY`.
+    BehindProposals,
+    /// Until another request has to wait for a latch, or for `MAX_RESOLVE_DELAY`.
+    UntilAwaited,
+}
+
+/// The latches of the requests that wait with one kind of [`Batching`].
 #[derive(Default)]
 struct ProposalBatcher {
     writes: Vec<LatchId>,
@@ -38,9 +53,9 @@ struct ProposalBatcher {
 }
 
 impl ProposalBatcher {
-    fn push(&mut self, latch: LatchId, mono: Duration) {
+    fn push(&mut self, latch: LatchId, until: Duration) {
         if self.writes.is_empty() {
-            self.until = mono + MAX_BATCH_DELAY;
+            self.until = until;
         }
         self.writes.push(latch);
     }
@@ -80,7 +95,8 @@ pub(super) struct Sequencer {
     prefetches: BTreeMap<LatchId, ReadHandle<()>>,
     /// The outcomes of finished prefetches, whose latches are in `granted`.
     prefetched: BTreeMap<LatchId, Result<(), PoolFull>>,
-    batcher: ProposalBatcher,
+    behind_proposals: ProposalBatcher,
+    until_awaited: ProposalBatcher,
     pub(super) lock_waits: LockWaits,
     pub(super) read_waits: ReadWaits,
     /// Reads that the read pool is evaluating. They hold no latches.
@@ -88,12 +104,24 @@ pub(super) struct Sequencer {
 }
 
 impl Sequencer {
-    /// Requests latches on `spans`. With `batch`, a request that gets them immediately still waits for `release_batch`.
+    /// Returns whether `request` resolves the locks of a commit in the background, and no request is waiting for one of
+    /// them or is likely to do so soon.
+    pub(super) fn is_unawaited_resolution(&self, request: &RangeRequest, writes: &RecentWrites) -> bool {
+        let RangeCommand::Resolve(resolve) = &request.command else { return false };
+        let (ResolveTarget::Keys(keys), Outcome::Committed { at }) = (&resolve.target, resolve.outcome) else {
+            return false;
+        };
+        request.origin.class == WorkClass::Background
+            && !self.lock_waits.is_awaited(resolve.meta.id, keys)
+            && !keys.iter().any(|key| writes.was_written_since(key, at.minus(HOT_KEY_INTERVAL)))
+    }
+
+    /// Requests latches on `spans`. `batching` applies only if the request gets them immediately.
     pub(super) fn enqueue(
         &mut self,
         spans: Vec<(KeySpan, Access)>,
         pending: PendingRequest,
-        batch: bool,
+        batching: Option<Batching>,
         mono: Duration,
     ) {
         let is_open = can_share_latch(&pending.request.command);
@@ -102,10 +130,11 @@ impl Sequencer {
         let (latch, granted) = shared.map_or_else(|| self.latches.acquire(spans), |latch| (latch, false));
         self.lock_waits.on_latch_requested(latch, &pending);
         self.insert(latch, Latched { pending: Box::new(pending), is_open });
-        if granted && batch {
-            self.batcher.push(latch, mono);
-        } else if granted {
-            self.granted.push_back(latch);
+        match batching {
+            _ if !granted => self.granted.extend(self.until_awaited.writes.drain(..)),
+            Some(Batching::BehindProposals) => self.behind_proposals.push(latch, mono + MAX_BATCH_DELAY),
+            Some(Batching::UntilAwaited) => self.until_awaited.push(latch, mono + MAX_RESOLVE_DELAY),
+            None => self.granted.push_back(latch),
         }
     }
 
@@ -198,12 +227,23 @@ impl Sequencer {
         }
     }
 
-    /// Lets the writes that were held back for batching be evaluated.
+    /// Lets the writes that have waited for the entries in flight be evaluated.
     pub(super) fn release_batch(&mut self) {
-        self.granted.extend(self.batcher.writes.drain(..));
+        self.granted.extend(self.behind_proposals.writes.drain(..));
     }
 
-    /// Removes and returns the latched and pooled requests whose deadline has passed, and releases the batch if its
+    /// Makes all requests that were held back for batching the next ones to be evaluated, and returns their number.
+    pub(super) fn release_into_entry(&mut self) -> usize {
+        let before = self.granted.len();
+        for batcher in [&mut self.until_awaited, &mut self.behind_proposals] {
+            while let Some(latch) = batcher.writes.pop() {
+                self.granted.push_front(latch);
+            }
+        }
+        self.granted.len() - before
+    }
+
+    /// Removes and returns the latched and pooled requests whose deadline has passed, and releases the batches whose
     /// delay is over.
     pub(super) fn poll(&mut self, mono: Duration) -> Vec<PendingRequest> {
         let mut expired = Vec::new();
@@ -215,8 +255,10 @@ impl Sequencer {
             self.abandon(slot.0);
         }
         expired.extend(std::iter::from_fn(|| self.pooled.pop_expired(mono)));
-        if self.batcher.next_wake().is_some_and(|until| until <= mono) {
-            self.release_batch();
+        for batcher in [&mut self.behind_proposals, &mut self.until_awaited] {
+            if batcher.next_wake().is_some_and(|until| until <= mono) {
+                self.granted.extend(batcher.writes.drain(..));
+            }
         }
         expired
     }
@@ -230,7 +272,8 @@ impl Sequencer {
         }
         self.deadlines.clear();
         self.granted.clear();
-        self.batcher.writes.clear();
+        self.behind_proposals.writes.clear();
+        self.until_awaited.writes.clear();
         requests.extend(self.pooled.take_all());
         requests.extend(self.read_waits.take_all());
         requests.extend(self.lock_waits.take_all());
@@ -262,8 +305,21 @@ impl Sequencer {
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
-        let waits = [self.batcher.next_wake(), self.read_waits.next_wake(), self.lock_waits.next_wake()];
-        waits.into_iter().flatten().chain(deadline).chain(self.pooled.next_wake()).min()
+        let batches = [self.behind_proposals.next_wake(), self.until_awaited.next_wake()];
+        let waits = [deadline, self.read_waits.next_wake(), self.lock_waits.next_wake(), self.pooled.next_wake()];
+        batches.into_iter().chain(waits).flatten().min()
+    }
+}
+
+/// Returns whether `command` may wait for the entries in flight while the store is short of CPU. That excludes the
+/// commands that usually need no entry, and single writes of a transaction, whose delays would add up.
+pub(super) fn may_wait_for_proposals(command: &RangeCommand) -> bool {
+    match command {
+        RangeCommand::Write { write, .. } => !matches!(write, Write::Sequence { .. }),
+        RangeCommand::Txn { op, .. } => matches!(op, TxnOp::Commit(_) | TxnOp::Batch { .. }),
+        RangeCommand::Record(op) => matches!(**op, RecordOp::End(_) | RecordOp::Collect { .. }),
+        RangeCommand::Resolve(_) => true,
+        _ => false,
     }
 }
 
