@@ -18,6 +18,8 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// The router drops the future when the attempt times out. The request may still be executed after that. A
     /// transport postpones that timeout by reporting a slow transfer to `progress`.
+    ///
+    /// `RangeNotFound` must be returned only after this node's clock has been forwarded to that of the response.
     fn send(
         &self,
         to: StoreId,
@@ -37,6 +39,10 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns the state of the connection to every other store, ordered by store id.
     fn peers(&self) -> Vec<PeerStatus>;
+
+    /// Returns the stores that `registry` lists, without the local one and those that were removed from the cluster.
+    /// `registry` is the value of the key `keys::registry`. Returns `None` if it cannot be decoded.
+    fn other_stores(&self, registry: Option<&[u8]>) -> Option<Vec<StoreId>>;
 
     /// Returns the round-trip time to another store, if it has been measured.
     fn round_trip(&self, to: StoreId) -> Option<Duration>;
@@ -102,6 +108,12 @@ pub trait Clock: Send + Sync + 'static {
     /// Fails while the store's durable HLC upper bound is not ahead of the clock: just after startup, or when the log
     /// disk is stalled.
     fn now(&self) -> Result<Timestamp, ClockError>;
+
+    /// On a dedicated gateway, returns the highest clock reading that has come from a store. On a node, whose own clock
+    /// is that of a store, returns [`Timestamp::MAX`].
+    fn reached_by_a_store(&self) -> Timestamp {
+        Timestamp::MAX
+    }
 
     /// Returns the node's physical wall clock time, to which the maximum clock offset applies.
     fn physical(&self) -> Timestamp;

@@ -69,11 +69,7 @@ impl Router {
             let timestamp = match request.timestamp {
                 Some(timestamp) if timestamp > max_cluster_time => return Err(KvError::FutureTimestamp { timestamp }),
                 Some(timestamp) => timestamp,
-                None => {
-                    // Every write acknowledged so far is at or below `max_cluster_time`. Wait until that is in the past.
-                    self.wait_for(max_cluster_time, deadline).await?;
-                    max_cluster_time
-                }
+                None => self.await_poll(&self.join_clock_poll(), max_cluster_time, deadline).await?,
             };
             let expires = now.plus(request.lifetime);
             let insert = |protections: &mut Protections| {

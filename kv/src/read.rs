@@ -4,9 +4,9 @@
 //! which may be up to the maximum clock offset behind the timestamp of an already acknowledged write. Such a scan
 //! handles this uncertainty interval in one of two ways:
 //! - If the result fits in one chunk, a version in the interval restarts the scan at a higher timestamp.
-//! - If more chunks follow, a later restart would be impossible. The scan therefore waits out the interval once and
-//!   reads at its upper end, where nothing is uncertain. Later chunks are historical reads at the first chunk's
-//!   timestamp.
+//! - If more chunks follow, a later restart would be impossible. The scan therefore shortens the interval with a clock
+//!   poll, and reads at its upper end, where nothing is uncertain. Later chunks are historical reads at the first
+//!   chunk's timestamp.
 //!
 //! A scan that has reached its row limit counts as complete and does not wait.
 
@@ -19,7 +19,7 @@ use crate::error::not_empty;
 use crate::router::send::{Action, Failed, Target, scanned};
 use crate::{KvError, Router};
 
-/// Maximum number of uncertainty restarts, after which the scan waits out the whole uncertainty interval.
+/// Maximum number of uncertainty restarts, after which the scan reads at the end of its uncertainty interval.
 const RESTARTS_MAX: u32 = 3;
 /// Maximum number of partial range responses in one chunk. Each may have examined thousands of keys without finding a
 /// row, and a client treats a long gap between chunks as a node failure.
@@ -128,7 +128,7 @@ impl Router {
                     Err(failed) => return Err(failed.into()),
                 }
             }
-            self.wait_for(limit, deadline).await?;
+            let limit = self.await_poll(&self.join_clock_poll(), limit, deadline).await?;
             self.chunk(&request, limit, deadline).await
         })
     }

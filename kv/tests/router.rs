@@ -242,6 +242,19 @@ fn uncertain_scan_restarts_above_all_intervening_writes() {
 }
 
 #[test]
+fn dedicated_gateway_reports_a_commit_only_after_the_clock_of_a_store_has_reached_it() {
+    let world = World::new(1);
+    let (router, at) = (world.router(), world.state().hlc().plus(MAX_OFFSET / 2));
+    world.state().store_reading = Some(Timestamp::ZERO);
+    world.state().down = STORES.to_vec();
+    let reported = world.run(router.await_commit(at, world.deadline(1)));
+    assert!(matches!(reported, Err(KvError::Ambiguous { .. })), "{reported:?}");
+    world.state().down.pop();
+    world.run(router.await_commit(at, world.deadline(1))).unwrap();
+    assert!(world.state().store_reading >= Some(at));
+}
+
+#[test]
 fn empty_chunk_does_not_end_a_scan() {
     let world = World::new(1);
     let router = letters(&world);

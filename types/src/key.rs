@@ -240,6 +240,12 @@ pub mod keys {
         Key::new([b"\x03", name.as_bytes()].concat())
     }
 
+    /// Returns the key of the node registry, which lists all members of the cluster.
+    #[must_use]
+    pub fn registry() -> Key {
+        system("registry")
+    }
+
     /// Returns the key of the counter that holds the lowest unreserved range id, as a big-endian `u64`.
     #[must_use]
     pub fn range_id_counter() -> Key {

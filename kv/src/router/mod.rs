@@ -1,6 +1,7 @@
 //! The [`Router`] type, and how it delivers one request to one range.
 
 mod cache;
+mod clock_poll;
 mod lookup;
 pub(crate) mod relay;
 mod replicas;
@@ -24,6 +25,7 @@ use self::cache::RangeCache;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
+use crate::state::txn::clock_polls::ClockPolls;
 use crate::state::txn::collect::CollectQueue;
 use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
@@ -58,6 +60,7 @@ pub(crate) struct Shared {
     /// Limits the background cleanup of ended transactions.
     pub(crate) cleanup_limiter: CleanupLimiter,
     pub(crate) collect_queue: CollectQueue,
+    pub(crate) clock_polls: ClockPolls,
     pub(crate) txn_memory: TxnMemory,
     pub(crate) watches: Mutex<WatchRegistry>,
     /// The cached results of [`Router::recovered_at`].
@@ -102,6 +105,7 @@ impl Router {
             waits,
             cleanup_limiter,
             collect_queue: CollectQueue::default(),
+            clock_polls: ClockPolls::default(),
             txn_memory,
             cluster_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             request_counter,

@@ -171,8 +171,9 @@ impl Router {
         }
     }
 
-    /// Probes `store` directly or through `via`. Returns that path if the store responds.
-    async fn probe(&self, store: StoreId, via: Option<StoreId>) -> Result<Option<Route>, ()> {
+    /// Probes `store` directly or through `via`. Returns that path if the store responds. A direct probe then has
+    /// moved this node's clock above the store's.
+    pub(super) async fn probe(&self, store: StoreId, via: Option<StoreId>) -> Result<Option<Route>, ()> {
         let (clock, transport) = (&self.shared.clock, &self.shared.transport);
         if via.is_some() {
             clock.sleep(RELAY_PROBE_DELAY).await;

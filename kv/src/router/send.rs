@@ -21,14 +21,15 @@
 //! On a slow link, a retry would only queue behind the attempt that it replaces. An attempt's timeout therefore
 //! restarts whenever the transport reports [`AttemptProgress`], up to the deadline.
 //!
-//! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result.
+//! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result. A
+//! transaction's read that waits for a lock until shortly before its deadline always fails as `Locked`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
-    RestoreOp, ScanResult, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
+    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, LockedBy, RangeDescriptor, RangeError, RangeReply, RangeRequest,
+    Reply, RestoreOp, ScanResult, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
 };
 use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
@@ -179,6 +180,10 @@ struct Attempts {
     maybe_applied: Option<String>,
     /// The error of the last attempt, which is returned if the deadline passes.
     last: Option<KvError>,
+    /// The lock for which a transaction's read was still waiting shortly before the deadline. It is reported instead of
+    /// a lost response or a leader change, so that the transaction stays usable and can go on waiting. The coordinator
+    /// allows for a lock that such a read acquires later.
+    blocked_by: Option<LockedBy>,
     /// The start of the current run of `RangeUnavailable` responses.
     unavailable_since: Option<Duration>,
     /// The number of attempts that got no response.
@@ -199,6 +204,7 @@ impl Attempts {
             backoff,
             maybe_applied: None,
             last: None,
+            blocked_by: None,
             unavailable_since: None,
             unanswered: 0,
             overload_retries,
@@ -215,6 +221,9 @@ impl Attempts {
 
     /// Returns the error to report when the deadline has passed.
     fn into_deadline_error(self) -> KvError {
+        if let Some(by) = self.blocked_by {
+            return KvError::Locked(by);
+        }
         match (self.maybe_applied, self.last) {
             (Some(message), _) => KvError::Ambiguous { message },
             (None, Some(last)) => last,
@@ -240,7 +249,10 @@ impl Attempts {
     /// timeout, and retries otherwise.
     fn out_of_time(&mut self, error: KvError) -> Next {
         if self.sent.limit == Limit::Deadline {
-            return self.reject(error);
+            return match self.blocked_by.take() {
+                Some(by) => Next::Fail(KvError::Locked(by).into()),
+                None => self.reject(error),
+            };
         }
         self.last = Some(error);
         Next::Route
@@ -283,6 +295,13 @@ fn describe(error: &RangeError, store: StoreId) -> String {
         ),
         _ => error.to_string(),
     }
+}
+
+/// Returns the lock for which `command` has waited until it timed out, if it is a transaction's read, locking or not.
+fn blocker_of_read<'a>(command: &Command, error: &'a SendError) -> Option<&'a LockedBy> {
+    let SendError::Range(RangeError::Txn(TxnRejection::LockTimeout(by))) = error else { return None };
+    matches!(command, Command::Txn { op: TxnOp::Get { .. } | TxnOp::GetMany { .. } | TxnOp::Scan { .. }, .. })
+        .then_some(by)
 }
 
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
@@ -403,7 +422,14 @@ impl Router {
                             _ => Ok((reply, descriptor)),
                         };
                     }
-                    Err(error) => self.handle_failure(error, store, &descriptor, &command, &mut attempts),
+                    Err(error) => {
+                        if let Some(by) = blocker_of_read(&command, &error)
+                            && deadline.saturating_sub(shared.clock.mono()) < shared.config.unavailable_timeout
+                        {
+                            attempts.blocked_by = Some(by.clone());
+                        }
+                        self.handle_failure(error, store, &descriptor, &command, &mut attempts)
+                    }
                 };
                 match next {
                     Next::Replica => attempts.tried.push(store),
@@ -656,9 +682,7 @@ pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{
-        Isolation, KeySpan, LockedBy, Priority, RequestId, Seq, Strength, TxnHeader, TxnId, TxnMeta, Wait,
-    };
+    use flotilla_types::{Isolation, KeySpan, Priority, RequestId, Seq, Strength, TxnHeader, TxnId, TxnMeta, Wait};
 
     use super::*;
 

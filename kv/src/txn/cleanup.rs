@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use flotilla_types::{
     Command, EndKind, EndTxn, Isolation, Key, KeySpan, Outcome, Priority, QueryTxn, RangeDescriptor, RangeReply,
-    RecordOp, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnMeta, TxnState,
+    RecordOp, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnMeta, TxnState, WorkClass,
 };
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 
 use super::heartbeat::spans;
+use super::parallel::COMMAND_KEYS_MAX;
 use crate::backoff::Backoff;
 use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, Router, TxnHandle};
@@ -25,12 +26,21 @@ use crate::{KvError, Router, TxnHandle};
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of keys that one request resolves.
+/// Number of keys that one request resolves in a range whose locks do not all fit in one command.
 const KEYS_MAX: usize = 256;
+/// Maximum total size of the keys that one command resolves. It names each key twice, and must fit in one message.
+const COMMAND_KEY_BYTES_MAX: usize = 4 << 20;
 /// Number of a transaction's locks that are resolved without regard to the gateway's rate limit.
 const UNTHROTTLED_KEYS: usize = 2 * KEYS_MAX;
 /// Maximum number of ranges in which one task has a request in flight.
 const CONCURRENT_RANGES: usize = 64;
+
+/// Returns whether one command can resolve the locks on all `keys`.
+fn fits_in_command<'a>(keys: impl Iterator<Item = &'a Key>) -> bool {
+    let (count, bytes) =
+        keys.take(COMMAND_KEYS_MAX + 1).fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.as_bytes().len()));
+    count <= COMMAND_KEYS_MAX && bytes <= COMMAND_KEY_BYTES_MAX
+}
 
 /// Divides a transaction's locks into those that its commit request to `owner` resolves, and all others. The former
 /// are the locks in that range, provided that `may_be_local` is set and one request can resolve them all.
@@ -40,7 +50,7 @@ pub(super) fn divide_locks(
     may_be_local: bool,
 ) -> (Vec<Key>, BTreeSet<Key>) {
     let in_range = || locks.range::<Key, _>(&owner.span.start..&owner.span.end);
-    if !may_be_local || in_range().nth(KEYS_MAX).is_some() {
+    if !may_be_local || !fits_in_command(in_range()) {
         return (Vec::new(), locks.clone());
     }
     (in_range().cloned().collect(), locks.iter().filter(|key| !owner.span.contains(key)).cloned().collect())
@@ -55,14 +65,17 @@ pub(super) fn for_each_range(tasks: Vec<BoxFuture<'_, Result<(), KvError>>>) -> 
 impl Router {
     /// Resolves the locks that the commit of a record has left, and has the record collected, in the background.
     pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
-        let router = self.clone();
-        self.spawn_cleanup(async move {
-            let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
-            // On failure, the record stays until the leader's scan for old records finds it.
-            if router.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
-                router.collect(meta);
-            }
-        });
+        self.spawn_cleanup(self.clone().resolve_and_collect(meta, outcome, ignored, locks));
+    }
+
+    async fn resolve_and_collect(mut self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
+        // A leader lets a background resolution wait for an entry to share. Over several requests that would add up.
+        self.origin.class = if locks.len() <= KEYS_MAX { WorkClass::Background } else { WorkClass::Foreground };
+        let until = self.shared.clock.mono() + CLEANUP_TIMEOUT;
+        // On failure, the record stays until the leader's scan for old records finds it.
+        if self.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
+            self.collect(meta);
+        }
     }
 
     /// Makes a parallel commit explicit, in the background: marks the staged record as committed and resolves the
@@ -90,7 +103,7 @@ impl Router {
             if let Some(outcome) = ended
                 && !remaining.is_empty()
             {
-                router.clean_up(meta, outcome, ignored, remaining.into_iter().collect());
+                router.resolve_and_collect(meta, outcome, ignored, remaining.into_iter().collect()).await;
             }
         });
     }
@@ -248,9 +261,10 @@ impl Router {
         mut rest: Range<usize>,
         deadline: Duration,
     ) -> Result<(), KvError> {
+        let keys_max = if fits_in_command(keys[rest.clone()].iter()) { COMMAND_KEYS_MAX } else { KEYS_MAX };
         while !rest.is_empty() {
-            let batch = &keys[rest.start..rest.end.min(rest.start + KEYS_MAX)];
-            if rest.start >= UNTHROTTLED_KEYS {
+            let batch = &keys[rest.start..rest.end.min(rest.start + keys_max)];
+            if rest.start + batch.len() > UNTHROTTLED_KEYS {
                 self.throttle(batch.len(), deadline).await;
             }
             let mut done = 1;
@@ -314,4 +328,16 @@ fn meta_from_handle(handle: &TxnHandle) -> TxnMeta {
 
 fn resolve(meta: &TxnMeta, outcome: Outcome, ignored: &[SeqRange], target: ResolveTarget) -> Command {
     Command::Resolve(Box::new(Resolve { meta: meta.clone(), outcome, ignored: ignored.to_vec(), target }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_keys_limit_the_locks_that_one_command_resolves() {
+        let fits = |length, count| fits_in_command(std::iter::repeat_n(&Key::new(vec![1; length]), count));
+        assert!(fits(100, COMMAND_KEYS_MAX) && fits(16 << 10, KEYS_MAX));
+        assert!(!fits(100, COMMAND_KEYS_MAX + 1) && !fits(16 << 10, KEYS_MAX + 1));
+    }
 }

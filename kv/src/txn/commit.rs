@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    AbortCause, Command, EndKind, EndTxn, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp, Reply,
-    Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
+    AbortCause, Command, EndKind, EndTxn, Isolation, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp,
+    Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
 use futures::future::BoxFuture;
 
@@ -160,9 +160,26 @@ impl Txn {
         self.abort("rollback");
     }
 
+    /// Like [`Self::rollback`], but if the transaction holds a lock, waits until its record is aborted or `deadline`
+    /// passes. After that, a request with `Wait::Error` or `Wait::Skip` no longer finds the locks held.
+    pub fn rollback_and_confirm(self, deadline: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (router, meta) = (self.router.clone(), self.meta.clone().filter(|_| self.holds_any_lock()));
+            self.rollback().await;
+            // This repeats the request of the background task, which finishes the work even if this future is dropped.
+            if let Some(meta) = meta {
+                let abort = RecordOp::End(EndTxn::new(meta, EndKind::Abort, Vec::new()));
+                drop(router.send_to_record(abort, deadline).await);
+            }
+        })
+    }
+
     /// Delays the acknowledgement until this node's clock has reached `at`, or all clocks for a strict transaction.
     pub(super) async fn await_clock(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        if self.router.await_clocks(at, self.options.strict, deadline).await {
+        // Without a record there are only reads, and a store responds to a read only after its clock has reached it.
+        if self.router.await_clocks(at, self.options.strict, deadline).await
+            && (self.meta.is_none() || self.router.await_store_clock(at, deadline).await)
+        {
             return Ok(());
         }
         let message = format!("the transaction committed at {at}, but the commit wait timed out");
@@ -222,10 +239,7 @@ impl Txn {
         layer.writes.iter().for_each(|(key, _)| self.held.forget_unreplicated(key));
         if !self.is_serializable() || self.reads.is_empty() {
             // A later timestamp costs no refresh, and is less likely to be below another transaction's read.
-            let now = self.router.shared.clock.now()?;
-            // Fences have just been checked, and a commit above that check would have to repeat it.
-            let checked_at = self.guards.commit_max().filter(|_| !self.fences.is_empty());
-            self.raise_write_timestamp(checked_at.map_or(now, |checked_at| checked_at.min(now)));
+            self.raise_write_timestamp_to_now()?;
         }
         if let Some(at) = self.commit_in_one_phase(meta, &layer.writes, deadline).await? {
             self.mark_committed();
@@ -351,7 +365,20 @@ impl Txn {
         Ok(outcome)
     }
 
+    fn raise_write_timestamp_to_now(&mut self) -> Result<(), KvError> {
+        let now = self.router.shared.clock.now()?;
+        // Fences have just been checked, and a commit above that check would have to repeat it.
+        let checked_at = self.guards.commit_max().filter(|_| !self.fences.is_empty());
+        self.raise_write_timestamp(checked_at.map_or(now, |checked_at| checked_at.min(now)));
+        Ok(())
+    }
+
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
+        let is_flushed = self.buffer.is_empty() && self.held.has_intent_in(&KeySpan::ALL, &self.ignored);
+        if is_flushed && self.options.isolation == Isolation::ReadCommitted && self.has_explicit_statements {
+            // At the timestamp of its intents, the commit would be uncertain for the statements that wait for it.
+            self.raise_write_timestamp_to_now()?;
+        }
         if let Some(at) = self.commit_with_buffer(meta, deadline).await? {
             return Ok(at);
         }

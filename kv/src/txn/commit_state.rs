@@ -85,6 +85,11 @@ impl CommitState {
         self.commit_requests > 0
     }
 
+    /// Returns whether a write or a locking read is running. The writes that a commit sends are not such a step.
+    pub(super) const fn is_in_write_step(&self) -> bool {
+        self.has_unfinished_write
+    }
+
     pub(super) const fn has_ambiguous_op(&self) -> bool {
         self.has_ambiguous_op
     }

@@ -78,8 +78,15 @@ impl Search {
 }
 
 /// Returns the edge that points to the cycle's victim: the lowest priority, then the youngest, then the largest id.
+///
+/// A member whose own wait is one of [`reported_waits`] is never chosen. It would lose its locks, although failing the
+/// request of the transaction that waits on its behalf is enough.
 fn victim(cycle: Vec<WaitsFor>) -> Option<WaitsFor> {
-    cycle.into_iter().max_by_key(|wait| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id))
+    let mut waits_itself: Vec<bool> = cycle.iter().map(|wait| wait.key != reported_waits::key()).collect();
+    // The wait of an edge's holder is the edge before it.
+    waits_itself.rotate_right(cycle.len().min(1));
+    let candidates = cycle.into_iter().zip(waits_itself).filter(|(_, waits)| *waits).map(|(wait, _)| wait);
+    candidates.max_by_key(|wait| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id))
 }
 
 impl Router {
@@ -223,6 +230,13 @@ mod tests {
         }
         assert_eq!(search(6, &waits), None);
         assert_eq!(search(1, &waits[..4]), None, "an open chain is not a cycle");
+    }
+
+    #[test]
+    fn a_member_whose_wait_is_only_reported_is_not_the_victim() {
+        // The cycle is 1 → 2 → 3 → 1, listed backwards. The youngest member, 2, has the reported wait for 3.
+        let cycle = vec![wait(1, 10), WaitsFor { key: reported_waits::key(), ..wait(3, 20) }, wait(2, 90)];
+        assert_eq!(victim(cycle).map(|edge| edge.holder.id.0[0]), Some(3));
     }
 
     #[test]

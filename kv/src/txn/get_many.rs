@@ -214,8 +214,7 @@ impl Txn {
                 if attempt == OP_ATTEMPTS_MAX && batch.lock.is_none() {
                     // Every attempt has found newer versions. A read at the uncertainty limit cannot be uncertain, so
                     // the last attempt succeeds.
-                    self.router.wait_for(header.limit, batch.deadline).await?;
-                    read = read.max(header.limit);
+                    read = read.max(self.await_limit(batch.deadline).await?);
                 }
                 self.refresh_to(read, batch.deadline).await?;
                 done.clear();
@@ -251,6 +250,7 @@ impl Txn {
                     read = read.max(at);
                     results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
                 }
+                Err(Failed::Uncertain(existing)) => read = read.max(self.above_uncertain(existing)?),
                 Err(failed) => match self.newer_version(failed, &keys[group.start]) {
                     Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
                     Err(error) => failure = Some(more_severe(failure, error)),

@@ -163,6 +163,11 @@ impl Txn {
         self.held.by_key.get(key).is_some_and(|lock| lock.grants.strongest(&self.ignored) >= Some(strength))
     }
 
+    /// Returns whether a range has confirmed any lock that the transaction has not released.
+    pub(super) fn holds_any_lock(&self) -> bool {
+        self.held.by_key.values().any(|lock| lock.grants.strongest(&[]).is_some())
+    }
+
     /// Makes a request that writes or resolves `keys` fail if it finds one of the transaction's locks on them lost.
     pub(super) fn rely_on_locks<'a>(&self, header: &mut TxnHeader, keys: impl Iterator<Item = &'a Key>) {
         // A lock may have been granted on a version above the snapshot of the current statement.

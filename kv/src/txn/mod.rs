@@ -6,6 +6,7 @@
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
 //! | `statement` | limits the restarts of a READ COMMITTED statement, and finds what has changed since its snapshot |
+//! | `uncertainty` | lowers the uncertainty limit by polling the clocks of all stores |
 //! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
 //! | `reads` | keeps the spans that were read, in bounded memory |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
@@ -50,6 +51,7 @@ mod refresh;
 mod reported_waits;
 mod skip_locked;
 mod statement;
+mod uncertainty;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -66,6 +68,7 @@ use locks::HeldLocks;
 use reads::Reads;
 
 use crate::state::txn::buffer::WriteBuffer;
+use crate::state::txn::clock_polls::ClockPoll;
 use crate::state::txn::heartbeat::Heartbeat;
 use crate::state::txn::memory::LockMemory;
 use crate::{KvError, RetryReason, Router, ScanMeter, TxnHandle};
@@ -141,6 +144,8 @@ pub struct Txn {
     /// The read and commit timestamps. `None` until the first operation, which also adds the transaction to the
     /// registry.
     timestamps: Option<Timestamps>,
+    /// The poll that may lower the uncertainty limit. It must have been joined after that limit was set.
+    clock_poll: Option<Arc<ClockPoll>>,
     /// The metadata that is stored with every lock. `None` until the first write or lock.
     meta: Option<TxnMeta>,
     /// The sequence number of the last operation.
@@ -265,6 +270,7 @@ impl Router {
             commit_id,
             state: CommitState::default(),
             timestamps: None,
+            clock_poll: None,
             meta: None,
             seq: Seq::default(),
             savepoints: Vec::new(),
@@ -432,6 +438,11 @@ impl Txn {
 
     /// Returns the transaction's timestamps. The first call reads the clock and registers the transaction.
     fn timestamps(&mut self) -> Result<Timestamps, KvError> {
+        if let Some(polled) = self.polled_limit()
+            && let Some(timestamps) = &mut self.timestamps
+        {
+            timestamps.limit = timestamps.limit.min(polled).max(timestamps.read);
+        }
         if let Some(timestamps @ Timestamps { started, read, write, limit }) = self.timestamps {
             assert!(started <= read && read <= write.min(limit), "timestamps are out of order: {timestamps:?}");
             return Ok(timestamps);

@@ -335,8 +335,14 @@ impl Router {
     }
 
     /// Waits until this node's clock has passed an earlier attempt's commit timestamp, before that commit is reported.
-    async fn await_commit(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        let done = self.wait_for_token(at, deadline).await;
+    ///
+    /// # Errors
+    /// Returns `Ambiguous` if the clock is unavailable or the deadline passes.
+    pub async fn await_commit(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
+        let mut done = self.wait_for_token(at, deadline).await;
+        if done.is_ok() && !self.await_store_clock(at, deadline).await {
+            done = Err(KvError::DeadlineExceeded { message: "no store has responded".to_owned() });
+        }
         done.map_err(|error| KvError::Ambiguous {
             message: format!("the request committed at {at}, but the commit wait failed: {error}"),
         })

@@ -188,8 +188,7 @@ impl Txn {
                     // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
                     // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
                     Ok(chunk) if no_earlier_reads && !self.is_certain() && !request.ends_with(&chunk) => {
-                        let limit = self.timestamps()?.limit;
-                        self.router.wait_for(limit, deadline).await?;
+                        self.await_limit(deadline).await?;
                     }
                     Ok(chunk) => {
                         self.scanned.add(chunk.rows.len() as u64, chunk.rows.iter().map(Row::size_bytes).sum());
@@ -208,14 +207,14 @@ impl Txn {
         self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
     }
 
-    /// Discards the reads so far and moves the read timestamp to the present. The uncertainty limit is not extended, so
+    /// Discards the reads so far and moves the read timestamp forward. The uncertainty limit is not extended, so
     /// uncertainty ends once the read timestamp reaches it.
     fn restart_reads(&mut self) -> Result<(), KvError> {
-        let now = self.router.shared.clock.now()?;
+        let later = self.later_snapshot()?;
         self.state.recover();
         self.reads = super::Reads::default();
         if let Some(timestamps) = &mut self.timestamps {
-            timestamps.forward_read(now);
+            timestamps.forward_read(later);
         }
         Ok(())
     }
@@ -469,11 +468,11 @@ impl Txn {
                     }
                     Err(Failed::Uncertain(existing)) => {
                         conflict = (RetryReason::Uncertain, first.clone(), None);
-                        existing
+                        self.above_uncertain(existing)?
                     }
                     Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, other })) => {
                         conflict = (RetryReason::WriteTooOld, key, other);
-                        existing
+                        existing.max(router.shared.clock.now()?)
                     }
                     Err(failed) => {
                         // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
@@ -488,8 +487,7 @@ impl Txn {
                     self.start_statement()?;
                     continue;
                 }
-                let now = self.router.shared.clock.now()?;
-                self.refresh_to(newer.max(now), call.deadline).await?;
+                self.refresh_to(newer, call.deadline).await?;
             }
             let (reason, key, other) = conflict;
             let message = format!("its read of {key} repeatedly conflicted with newer writes");
@@ -546,6 +544,8 @@ impl Txn {
             // node's clock need not be.
             timestamps.forward_read(now.max(timestamps.write));
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
+            // Only a statement of several steps can be restarted by an uncertain version.
+            self.clock_poll = self.has_explicit_statements.then(|| self.router.join_clock_poll());
             self.reads = super::Reads::default();
         }
         Ok(())

@@ -34,6 +34,9 @@ const IN_FLIGHT_BYTES: usize = 64 << 10;
 
 /// Maximum number of keys in one range request. This bounds the time for which it occupies the raftstore thread.
 pub(super) const GROUP_MAX: usize = 1024;
+/// The same limit for a request that writes intents or resolves locks, where each further request would cost a Raft
+/// command. It exceeds the number of writes in a full buffer of the default size.
+pub(super) const COMMAND_KEYS_MAX: usize = 8192;
 
 /// A set of writes to distinct keys.
 #[derive(Debug, Default)]
@@ -107,7 +110,8 @@ impl Router {
                     bytes = size;
                 }
             }
-            if !is_same_range {
+            // The end matters only for further keys, so a single key needs no lookup.
+            if !is_same_range && index + 1 < keys.len() {
                 end = self.range_end(key, deadline).await;
             }
         }
@@ -203,13 +207,13 @@ impl Txn {
         deadline: Duration,
     ) -> Vec<Vec<Mutation>> {
         writes.sort_by(|a, b| a.0.cmp(&b.0));
-        let is_commit = self.state.has_sent_commit();
+        let is_commit = !self.state.is_in_write_step();
         let (rewritten, new): (Vec<_>, Vec<_>) =
             writes.into_iter().partition(|(key, _)| !is_commit && self.held.has_intent(key));
         let mut all = Vec::new();
         for writes in [new, rewritten] {
             let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
-            let groups = self.router.group_by_range(header, &sizes, GROUP_MAX, deadline).await;
+            let groups = self.router.group_by_range(header, &sizes, COMMAND_KEYS_MAX, deadline).await;
             all.extend(groups.into_iter().map(|group| writes[group].to_vec()));
         }
         all

@@ -24,6 +24,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 const MANY_LOCKS: usize = 8;
 /// Number of `QueryIntent` requests that a recovery sends concurrently.
 const CONCURRENT_QUERIES: usize = 64;
+/// The result of a push that has learned nothing about the pushee.
+const KEEP_WAITING: PushResult = PushResult::Waiting { waits_for: Vec::new(), is_staged: false };
 
 impl Router {
     /// Pushes the transaction that holds locks on `keys`. If it has ended, those locks are resolved before this
@@ -49,7 +51,7 @@ impl Router {
         let wait = |key: &Key| WaitsFor { holder: pushee.clone(), key: key.clone(), kind: push.kind };
         let waits = push.pusher.clone().zip(keys.first().map(wait));
         let mut result = match &waits {
-            Some(_) if push.kind == PushKind::End => PushResult::Waiting { waits_for: Vec::new() },
+            Some(_) if push.kind == PushKind::End => KEEP_WAITING,
             // A reader can usually proceed after the push, so push before registering a wait.
             _ => self.push_record(push.clone(), deadline).await?,
         };
@@ -60,7 +62,7 @@ impl Router {
                 return Ok(PushResult::PusherAborted);
             }
             result = self.push_record(push.clone(), deadline).await?;
-            if let PushResult::Waiting { waits_for: edges } = &mut result
+            if let PushResult::Waiting { waits_for: edges, .. } = &mut result
                 && let Some(victim) = self.find_victim(&pusher, wait, std::mem::take(edges), deadline).await
             {
                 if victim.holder.id != pushee.id {
@@ -83,7 +85,7 @@ impl Router {
         let result = self.send_push(push.clone(), deadline).await?;
         let PushResult::Indeterminate(staged) = result else { return Ok(result) };
         if self.recover(&pushee, &staged, deadline).await?.is_none() {
-            return Ok(PushResult::Waiting { waits_for: Vec::new() });
+            return Ok(KEEP_WAITING);
         }
         // Push again, because only the record knows which writes were rolled back.
         Ok(match self.send_push(push, deadline).await? {
@@ -116,7 +118,7 @@ impl Router {
                 return Ok(PushResult::PusherAborted);
             }
         }
-        Ok(PushResult::Waiting { waits_for: Vec::new() })
+        Ok(KEEP_WAITING)
     }
 
     /// Returns the spans in which an ended transaction may have more locks. These are normally the lock spans in its

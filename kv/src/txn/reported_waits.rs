@@ -1,8 +1,9 @@
-//! Waits between transactions that no range sees.
+//! Lets the deadlock detector see waits between transactions that are not in any range's lock wait queue.
 //!
-//! An auxiliary transaction may hold or request a lock on behalf of another transaction. One of the two then cannot end
-//! before the other proceeds. Their coordinator reports this as an edge of the wait-for graph, so that the search in
-//! `deadlock` finds the cycles that lead through it.
+//! A SQL transaction takes its table locks through separate, *auxiliary* KV transactions. It waits for an auxiliary
+//! transaction while that requests a lock. Once the lock is granted, the auxiliary transaction waits for the SQL
+//! transaction to end. Only the gateway that runs both knows of these waits. It reports them as edges of the wait-for
+//! graph, so that the search in `deadlock` finds the cycles that contain them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use super::Txn;
 use crate::Router;
 use crate::state::txn::heartbeat::Heartbeat;
 
-/// Refers to a transaction in the wait-for graph, also while the transaction is in the middle of a step.
+/// Identifies a transaction in the wait-for graph. It can be used while a running operation borrows the [`Txn`].
 #[derive(Debug, Clone)]
 pub struct WaitHandle(Arc<Heartbeat>);
 
-/// Returns the key of all reported edges. It is never locked.
+/// Returns the placeholder that a reported edge has instead of the key of a lock. The key is never locked. It tells the
+/// deadlock detector that no range can confirm the wait.
 pub(super) fn key() -> Key {
     keys::system("reported-wait")
 }
@@ -31,11 +33,11 @@ impl Txn {
 }
 
 impl Router {
-    /// Adds the edge from `waiter` to `holder` to the wait-for graph, for one second. Returns whether `waiter` has
-    /// ended, for example as the victim of a deadlock.
+    /// Adds the edge from `waiter` to `holder` to the wait-for graph, where it expires after one second. Returns
+    /// whether `waiter` has ended, for example as the victim of a deadlock. `deadline` is on the monotonic clock.
     ///
-    /// Does nothing if both are the same transaction, or if one has never requested a lock. A failure is ignored,
-    /// because the caller repeats the report for as long as the wait lasts.
+    /// Does nothing if both are the same transaction, or if one has never requested a lock. Returns `false` in these
+    /// cases and if the request fails. The caller must repeat the report for as long as the wait lasts.
     pub async fn report_wait(&self, waiter: &WaitHandle, holder: &WaitHandle, deadline: Duration) -> bool {
         match (waiter.0.meta(), holder.0.meta()) {
             (Some(waiter), Some(holder)) if waiter.id != holder.id => {

@@ -1,8 +1,8 @@
 //! What lets a READ COMMITTED statement finish beside concurrent writers (docs/design/sql.md, "Row locks").
 //!
 //! A statement's snapshot can only be invalidated by an uncertain version. The uncertainty limit belongs to the moment
-//! at which the client sent the statement, so a new attempt keeps it, and the conflicts end within one maximum clock
-//! offset.
+//! at which the client sent the statement, so a new attempt keeps it, and the conflicts end once the snapshot has
+//! reached it.
 
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ impl Txn {
     /// # Errors
     /// See [`Self::begin_statement`].
     pub fn continue_statement(&mut self) -> Result<(), KvError> {
-        let limit = self.timestamps()?.limit;
+        let (limit, clock_poll) = (self.timestamps()?.limit, self.clock_poll.clone());
         self.begin_statement()?;
+        self.clock_poll = clock_poll;
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.limit = limit.max(timestamps.read);
         }
@@ -28,7 +29,7 @@ impl Txn {
     }
 
     /// Moves the read timestamp up to the uncertainty limit, so that no later read of the statement can conflict. Waits
-    /// for up to the maximum clock offset.
+    /// for a clock poll, or for up to the maximum clock offset if that fails.
     ///
     /// # Errors
     /// Returns `RetryTxn` if a key that was read has changed in between. See [`KvError`] for the rest.
@@ -37,7 +38,7 @@ impl Txn {
         if limit <= read {
             return Ok(());
         }
-        self.router.wait_for(limit, deadline).await?;
+        let limit = self.await_limit(deadline).await?;
         self.forward_to(limit, deadline).await?;
         self.check_guards(deadline).await
     }

@@ -69,6 +69,8 @@ pub struct State {
     /// Requests for these keys block until they time out, as if waiting for a lock.
     pub locked: Vec<Key>,
     pub faults: Faults,
+    /// If set, the router is that of a dedicated gateway, and this is the last clock reading of a store.
+    pub store_reading: Option<Timestamp>,
     rng: u64,
     logical: u32,
     pub requests: u64,
@@ -175,6 +177,10 @@ impl Clock for World {
         Ok(self.state().hlc())
     }
 
+    fn reached_by_a_store(&self) -> Timestamp {
+        self.state().store_reading.unwrap_or(Timestamp::MAX)
+    }
+
     fn physical(&self) -> Timestamp {
         Timestamp::from_wall(u64::try_from((EPOCH + self.state().mono).as_nanos()).unwrap())
     }
@@ -197,6 +203,9 @@ impl Tasks for World {
     fn spawn(&self, _: BoxFuture<'static, ()>) {
         panic!("these tests have no transactions")
     }
+
+    /// Drops the task of a clock poll, which thus fails. Polls are tested in the simulator.
+    fn spawn_detached(&self, _: BoxFuture<'static, ()>) {}
 }
 
 impl Transport for World {
@@ -214,6 +223,10 @@ impl Transport for World {
                 state.contacted.push(to);
                 if state.down.contains(&to) {
                     return Err(SendError::NotSent(format!("{to} is down")));
+                }
+                if state.store_reading.is_some() {
+                    let reading = state.hlc();
+                    state.store_reading = Some(reading);
                 }
                 (state.faults, state.roll(1000))
             };
@@ -275,10 +288,15 @@ impl Transport for World {
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
-        Vec::new()
+        let status = |store| PeerStatus { store, unreachable_for: None, round_trip: None };
+        if self.state().store_reading.is_some() { STORES.map(status).to_vec() } else { Vec::new() }
     }
 
     fn round_trip(&self, _: StoreId) -> Option<Duration> {
+        None
+    }
+
+    fn other_stores(&self, _: Option<&[u8]>) -> Option<Vec<StoreId>> {
         None
     }
 

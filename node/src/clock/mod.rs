@@ -44,6 +44,7 @@ pub struct Readings {
 #[derive(Debug)]
 pub struct NodeClock {
     state: Mutex<State>,
+    max_offset: Duration,
     origin: Instant,
     /// Notified when the upper bound rises.
     bound_raised: Notify,
@@ -65,6 +66,8 @@ struct State {
     physical: Duration,
     /// Monotonic time at which `physical` was last updated.
     updated_at: Duration,
+    /// The highest timestamp of an incoming message.
+    received: Timestamp,
 }
 
 impl NodeClock {
@@ -73,10 +76,12 @@ impl NodeClock {
     #[must_use]
     pub fn new(max_offset: Duration) -> Self {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
-        let state = Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO });
+        let state =
+            Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO, received: Timestamp::ZERO });
         let (distrusted, skew_ns) = (AtomicBool::new(false), AtomicI64::new(0));
         Self {
             state,
+            max_offset,
             origin: Instant::now(),
             bound_raised: Notify::new(),
             started: AtomicBool::new(false),
@@ -100,7 +105,7 @@ impl NodeClock {
     /// earlier ones.
     pub fn start_at(&self, bound: Timestamp) {
         let mut state = self.state();
-        state.hlc = Hlc::starting_at(bound, state.hlc.max_offset());
+        state.hlc = Hlc::starting_at(bound, self.max_offset);
         drop(state);
         self.bound_raised.notify_waiters();
     }
@@ -110,7 +115,7 @@ impl NodeClock {
     /// # Errors
     /// The timestamp would exceed the durable upper bound, because the store is starting or its log disk is stalled.
     pub fn now(&self) -> Result<Timestamp, ClockError> {
-        let readings = self.readings();
+        let readings = self.read_once();
         let mut state = self.state();
         let physical = state.physical(readings);
         state.hlc.now(physical)
@@ -145,6 +150,7 @@ impl NodeClock {
         let readings = self.readings();
         let mut state = self.state();
         let physical = state.physical(readings);
+        state.received = state.received.max(remote);
         state.hlc.forward(remote, physical)
     }
 
@@ -169,8 +175,8 @@ impl NodeClock {
 
     /// Returns the maximum tolerated offset between two clocks in the cluster.
     #[must_use]
-    pub fn max_offset(&self) -> Duration {
-        self.state().hlc.max_offset()
+    pub const fn max_offset(&self) -> Duration {
+        self.max_offset
     }
 
     /// Returns the monotonic time since process start. It is used for pacing only; safety never depends on it
@@ -187,30 +193,30 @@ impl NodeClock {
         self.origin.checked_add(mono).unwrap_or_else(|| Instant::now() + Duration::from_secs(3600))
     }
 
-    /// Reads the wall clock and the monotonic clock together.
+    /// Reads the wall clock and the monotonic clock together. Retries if the thread was descheduled between the two
+    /// reads, which would look like a clock step.
     #[must_use]
     pub fn readings(&self) -> Readings {
-        let (wall, mono) = self.read_together();
+        let mut before = self.origin.elapsed();
+        for _ in 0..3 {
+            let readings = self.read_once();
+            if readings.mono - before < Duration::from_millis(2) {
+                return readings;
+            }
+            before = readings.mono;
+        }
+        self.read_once()
+    }
+
+    /// Reads the wall clock, and then the monotonic clock. That suffices for a timestamp, which is as old after a pause
+    /// between the two reads as after a pause that follows them.
+    fn read_once(&self) -> Readings {
+        // A wall clock set before 1970 reads as 1970. The startup wait and the comparison with peers detect that.
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let skew_ns = self.skew_ns.load(Ordering::Relaxed);
         let skew = Duration::from_nanos(skew_ns.unsigned_abs());
         let wall = if skew_ns < 0 { wall.saturating_sub(skew) } else { wall + skew };
-        Readings { wall, mono }
-    }
-
-    /// Reads both clocks, and retries if the thread was descheduled between the two reads, which would look like a
-    /// clock step.
-    fn read_together(&self) -> (Duration, Duration) {
-        let mut before = self.origin.elapsed();
-        for _ in 0..3 {
-            // A wall clock set before 1970 reads as 1970. The startup wait and the comparison with peers detect that.
-            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let mono = self.origin.elapsed();
-            if mono - before < Duration::from_millis(2) {
-                return (wall, mono);
-            }
-            before = mono;
-        }
-        (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), self.origin.elapsed())
+        Readings { wall, mono: self.origin.elapsed() }
     }
 
     /// Marks the clock as untrusted, or as trusted again. An untrusted clock may issue timestamps below those that
@@ -263,8 +269,13 @@ impl flotilla_kv::Clock for NodeClock {
         Self::now(self)
     }
 
+    fn reached_by_a_store(&self) -> Timestamp {
+        // A gateway receives messages only from stores.
+        if self.verifier.is_some() { self.state().received } else { Timestamp::MAX }
+    }
+
     fn physical(&self) -> Timestamp {
-        let readings = self.readings();
+        let readings = self.read_once();
         Timestamp::from_wall(nanoseconds(self.state().physical(readings)))
     }
 
@@ -304,6 +315,17 @@ mod tests {
         assert!(clock.now().is_err(), "timestamps up to the bound may have been issued before the restart");
         clock.raise_bound(bound.plus(Duration::from_secs(60)));
         assert!(clock.now().unwrap() > bound);
+    }
+
+    #[test]
+    fn a_gateway_does_not_take_its_own_readings_for_those_of_a_store() {
+        use flotilla_kv::Clock as _;
+
+        let clock = NodeClock::for_gateway(Duration::from_millis(250));
+        let received = clock.peek();
+        clock.forward(received).unwrap();
+        assert!(clock.peek() > received);
+        assert_eq!(clock.reached_by_a_store(), received);
     }
 
     #[tokio::test]

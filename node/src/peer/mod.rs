@@ -49,6 +49,7 @@ use flotilla_proto::internal as wire;
 use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
+use flotilla_system::registry::Registry;
 use flotilla_types::{
     ClusterId, ClusterVersion, Contact, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId,
     RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
@@ -85,6 +86,9 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for finding a newer meta1 descriptor when one is already known. It is short, because a peer or the local
 /// store may hang.
 const ROOT_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// A batch of Raft messages for more peers than this is always queued, so that the store's threads make few system
+/// calls. It covers the followers of one range with five replicas.
+const DIRECT_PEERS_MAX: usize = 4;
 
 /// Handles the requests of other nodes that concern the cluster rather than this node's store.
 #[tonic::async_trait]
@@ -655,9 +659,11 @@ impl Network for PeerNetwork {
             };
             raft.entry(to).or_default().push(item);
         }
+        let has_few_peers = raft.len() <= DIRECT_PEERS_MAX;
         for (to, items) in raft {
             let count = items.len();
-            let dropped = self.0.link(to).map_or(count, |link| link.raft.push(items).len());
+            let send = |link: Arc<Link>| if has_few_peers { link.send(items) } else { link.raft.push(items).len() };
+            let dropped = self.0.link(to).map_or(count, send);
             if dropped > 0 {
                 self.0.dropped(ConnectionClass::Raft, to, dropped);
             }
@@ -733,6 +739,13 @@ impl flotilla_kv::Transport for PeerNetwork {
 
     fn peers(&self) -> Vec<PeerStatus> {
         self.0.statuses()
+    }
+
+    fn other_stores(&self, registry: Option<&[u8]>) -> Option<Vec<StoreId>> {
+        let registry = registry.map(Registry::decode).transpose().ok()?.unwrap_or_default();
+        let local = self.0.store().map(|store| store.store());
+        let stores = registry.members.iter().map(|member| member.store);
+        Some(stores.filter(|store| Some(*store) != local && !self.0.directory.is_removed(*store)).collect())
     }
 
     fn round_trip(&self, to: StoreId) -> Option<Duration> {

@@ -160,7 +160,10 @@ impl Coordinator {
     {
         match self.transact_once(Some((id, anchor)), deadline, body).await {
             Ok((value, at)) => Ok((Some(value), at)),
-            Err(CoordinationError::Kv(KvError::AlreadyCommitted { at, .. })) => Ok((None, at)),
+            Err(CoordinationError::Kv(KvError::AlreadyCommitted { at, .. })) => {
+                self.router.await_commit(at, deadline).await?;
+                Ok((None, at))
+            }
             Err(CoordinationError::Kv(error)) if !matches!(error, KvError::Fenced(_)) => Err(error.into()),
             // The state that made this attempt fail may be later than the commit of an earlier attempt.
             Err(error) => Ok((None, self.router.committed_at(id, anchor, deadline).await?.ok_or(error)?)),

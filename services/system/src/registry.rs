@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
 use flotilla_types::{
-    ClusterVersion, Contact, Key, Locality, Member, RecordError, RecordReader, RecordWriter, StoreId, StoreUuid,
+    ClusterVersion, Contact, Locality, Member, RecordError, RecordReader, RecordWriter, StoreId, StoreUuid,
     VersionRange, Write, WriteResult, keys,
 };
 
@@ -60,10 +60,6 @@ impl VersionState {
     }
 }
 
-fn key() -> Key {
-    keys::system("registry")
-}
-
 impl Registry {
     fn encode(&self) -> Bytes {
         let VersionState { active, minimum } = self.versions;
@@ -75,7 +71,11 @@ impl Registry {
         record.finish().into()
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+    /// Decodes the value of the key [`keys::registry`].
+    ///
+    /// # Errors
+    /// Fails if the record is corrupt.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("registry", FORMAT, bytes)?;
         let versions = VersionState { active: ClusterVersion(record.u32()?), minimum: ClusterVersion(record.u32()?) };
         let next = record.u64()?;
@@ -147,7 +147,7 @@ impl Registry {
             if registry == before {
                 return Ok((registry, outcome));
             }
-            let write = Write::CompareAndSwap { key: key(), expected, new: Some(registry.encode()) };
+            let write = Write::CompareAndSwap { key: keys::registry(), expected, new: Some(registry.encode()) };
             // An ambiguous result is safe to retry: the next read shows whether the write took effect.
             match router.write(router.request_id()?, write, deadline).await {
                 Ok((WriteResult::Done, _)) => return Ok((registry, outcome)),
@@ -163,10 +163,11 @@ impl Registry {
 }
 
 async fn read(router: &Router, deadline: Duration) -> Result<(Registry, Option<Bytes>), SystemError> {
-    let row = router.get(key(), deadline).await?.row;
+    let row = router.get(keys::registry(), deadline).await?.row;
     match row {
         Some(row) => {
-            let corrupt = |error: RecordError| SystemError::Corrupt { key: key(), message: error.to_string() };
+            let corrupt =
+                |error: RecordError| SystemError::Corrupt { key: keys::registry(), message: error.to_string() };
             Ok((Registry::decode(&row.value).map_err(corrupt)?, Some(row.value)))
         }
         None => Ok((Registry::default(), None)),

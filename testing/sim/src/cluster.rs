@@ -15,7 +15,7 @@ use flotilla_storage::locks;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, Key, KeySpan, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
+use flotilla_types::{ClusterId, Key, KeySpan, Locality, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
 use parking_lot::Mutex;
 
 use crate::run::final_checks::recovery;
@@ -429,6 +429,11 @@ impl Cluster {
     #[must_use]
     pub fn fenced(&self, store: u64) -> Option<&str> {
         self.world.hosts.get(&StoreId(store))?.fenced.as_deref()
+    }
+
+    /// Adds an empty store. Without a placement driver, the running nodes do not learn of it.
+    pub fn add_store(&mut self, store: u64) {
+        self.world.add_store(StoreId(store), Locality::default(), None);
     }
 
     /// Crashes a store and restarts it after `down`.

@@ -6,6 +6,7 @@ mod allocator;
 mod anomalies;
 mod backup;
 mod checker;
+mod clock_polls;
 mod commit_faults;
 mod coordination;
 mod false_conflicts;

@@ -147,6 +147,32 @@ fn historical_read_passes_a_staged_transaction_that_waits_for_a_lock() {
 }
 
 #[test]
+fn historical_read_does_not_abort_a_slow_read_committed_commit() {
+    let mut cluster = Cluster::over_datacenters(1, 3, Duration::from_millis(20));
+    assert!(cluster.split(&key("m")));
+    cluster.run_for(Duration::from_secs(1));
+    let test = cluster.start(1, LONG, |router, deadline| async move {
+        let mut txn = router.begin(TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() })?;
+        // This lock stands for anything that delays one write of the commit.
+        let holder = open_writer(&router, TxnOptions::default(), vec![key("z")], deadline).await?;
+        txn.write(key("a"), Some(Bytes::from_static(b"new")), Wait::Block, deadline).await?;
+        txn.write_covered(vec![(key("z"), Some(Bytes::from_static(b"new")))], deadline).await?;
+        let reader = async {
+            router.clock().sleep(Duration::from_millis(500)).await;
+            router.get_at(key("a"), now(&router), deadline).await
+        };
+        let release = async {
+            router.clock().sleep(Duration::from_secs(3)).await;
+            holder.rollback().await;
+        };
+        let (committed, (read, ())) = join(txn.commit(deadline), join(reader, release)).await;
+        read?;
+        committed.map(drop)
+    });
+    assert_eq!(cluster.wait(&test.unwrap(), LONG).unwrap().result, Ok(()));
+}
+
+#[test]
 fn continuous_historical_reads_do_not_starve_a_writer() {
     run(|router, deadline| async move {
         let writer = open_writer(&router, TxnOptions::default(), vec![key("a")], deadline).await?;

@@ -397,6 +397,22 @@ fn commit_takes_two_commands_per_range() {
 }
 
 #[test]
+fn commit_of_thousands_of_keys_takes_two_commands_per_range() {
+    let mut cluster = cluster(0, |_| 2);
+    for isolation in [Isolation::Serializable, Isolation::ReadCommitted] {
+        // The record is not staged, and one key of each range already has an intent.
+        let mut txn = open_writer(&mut cluster, isolation, 2, true);
+        let commands = commands_of(&mut cluster, move |_, deadline| async move {
+            let keys: Vec<Key> = (0..1500).flat_map(|n| key_per_range(2, n)).collect();
+            lock_and_write(&mut txn, keys, deadline).await?;
+            txn.commit(deadline).await
+        });
+        assert_eq!(commands, 4, "{isolation:?}");
+    }
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
 fn locks_in_memory_are_released_without_a_command() {
     let mut cluster = cluster(0, |_| 2);
     for isolation in LEVELS {
@@ -493,6 +509,36 @@ fn tpc_b_and_new_order_shapes_wait_for_consensus_once_at_every_level() {
             });
             let round_trips = time.as_secs_f64() / (2 * ONE_WAY).as_secs_f64();
             assert!((1.0..2.0).contains(&round_trips), "{isolation:?}, {order_lines} lines: {round_trips:.2}");
+        }
+    }
+}
+
+#[test]
+fn new_order_with_remote_leaders_takes_no_command_before_its_commit() {
+    let mut cluster = cluster(0, |_| 2);
+    for (round, isolation) in LEVELS.into_iter().enumerate() {
+        for lines in [5, 12] {
+            cluster.run_for(COLLECTED_WITHIN);
+            let (before, order) = (cluster.count(COMMANDS), 1000 * (round + 1) + 20 * lines);
+            let txn = succeed(&mut cluster, move |router, deadline| async move {
+                let (mut txn, wait) = (router.begin(TxnOptions { isolation, ..TxnOptions::default() })?, Wait::Block);
+                txn.get(key(RANGES[0], 50), wait, deadline).await?;
+                txn.increment(key(RANGES[1], 50), 1, wait, deadline).await?;
+                txn.write(key(RANGES[2], order), Some(value(0)), wait, deadline).await?;
+                for line in 0..lines {
+                    txn.get(key(RANGES[3], line), wait, deadline).await?;
+                    txn.get_and_lock(key(RANGES[4], line), Strength::Exclusive, wait, deadline).await?;
+                    txn.write(key(RANGES[4], line), Some(value(round)), wait, deadline).await?;
+                    txn.write(key(RANGES[5], order + line), Some(value(0)), wait, deadline).await?;
+                }
+                Ok(txn)
+            });
+            assert_eq!(cluster.count(COMMANDS), before, "{isolation:?}, {lines} lines");
+            let time = succeed(&mut cluster, move |router, deadline| async move {
+                let begun = router.clock().mono();
+                txn.commit(deadline).await.map(|_| router.clock().mono() - begun)
+            });
+            assert!(time <= (2 * ONE_WAY).mul_f64(2.0 + LOCAL_WORK), "{isolation:?}, {lines} lines: {time:?}");
         }
     }
 }

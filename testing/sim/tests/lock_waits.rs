@@ -55,6 +55,31 @@ fn long_wait_for_first_lock_does_not_expire_transaction() {
 }
 
 #[test]
+fn lock_wait_can_be_repeated_although_its_last_response_is_lost() {
+    let mut cluster = Cluster::over_datacenters(1, 3, Duration::from_millis(1));
+    assert_eq!(cluster.put(1, &key(), "x", LONG).unwrap().result, Ok(()));
+    let leader = cluster.leader(&key()).unwrap();
+    let holder = cluster.start(leader, LONG, locker(Strength::Exclusive, Duration::from_secs(4))).unwrap();
+    cluster.run_for(Duration::from_millis(50));
+    let waits = |router: Router, deadline: Duration| async move {
+        let (mut txn, soon) = (router.begin(TxnOptions::default())?, router.clock().mono() + Duration::from_secs(3));
+        let step = txn.get_and_lock(key(), Strength::Exclusive, Wait::Block, soon).await;
+        assert!(matches!(step, Err(KvError::Locked(_))), "{step:?}");
+        txn.get_and_lock(key(), Strength::Exclusive, Wait::Block, deadline).await?;
+        txn.commit(deadline).await.map(drop)
+    };
+    let gateway = leader % 3 + 1;
+    let waiter = cluster.start(gateway, LONG, waits).unwrap();
+    // The first attempt has timed out at the range by then, and the second is waiting.
+    cluster.run_for(Duration::from_millis(2400));
+    cluster.cut(leader, gateway);
+    cluster.run_for(Duration::from_millis(700));
+    cluster.reconnect(leader, gateway);
+    assert_eq!(result_of(&mut cluster, &holder), Ok(()));
+    assert_eq!(result_of(&mut cluster, &waiter), Ok(()));
+}
+
+#[test]
 fn lock_wait_that_times_out_names_holder() {
     let waits = |router: Router, deadline: Duration| async move {
         let (timeout, value) = (Duration::from_millis(1500), Bytes::from_static(b"v"));

@@ -1,7 +1,8 @@
-//! Write buffers, heartbeat state, the limits on memory and cleanup, and the registry of open transactions and lock
-//! waits.
+//! Write buffers, heartbeat state, the schedule of clock polls, the limits on memory and cleanup, and the registry of
+//! open transactions and lock waits.
 
 pub(crate) mod buffer;
+pub(crate) mod clock_polls;
 pub(crate) mod collect;
 pub(crate) mod heartbeat;
 pub(crate) mod limiter;

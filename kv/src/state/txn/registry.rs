@@ -235,7 +235,7 @@ mod tests {
         let (waits, key) = (Waits::default(), [keys::user(b"k")]);
         assert_eq!(waits.record_push(&push(None, 2), &key, at(0)), None, "the pusher is not a transaction");
         let edge = waits.record_push(&push(Some(1), 2), &key, at(0)).unwrap();
-        waits.record_result(&edge, &Ok(PushResult::Waiting { waits_for: vec![] }));
+        waits.record_result(&edge, &Ok(PushResult::Waiting { waits_for: vec![], is_staged: false }));
         waits.record_push(&push(Some(1), 2), &key, at(900));
         let listed = waits.list(at(1500));
         let wait = LockWait { waiter: TxnId([1; 16]), holder: TxnId([2; 16]), key: key[0].clone(), time: at(1500) };

@@ -95,6 +95,8 @@ struct Inner {
     next: u64,
     /// What each node knows about its connections to the others.
     peers: BTreeMap<StoreId, Vec<PeerStatus>>,
+    /// All stores that have joined. This replaces the node registry, and `peers` may lag behind it.
+    stores: Vec<StoreId>,
 }
 
 /// Pending outputs and in-flight RPCs, shared by all routers and the world.
@@ -109,6 +111,11 @@ impl Outbox {
     /// Queues an output for the world.
     pub(crate) fn push(&self, output: TaskOutput) {
         self.0.lock().outputs.push(output);
+    }
+
+    /// Records that `store` has joined the cluster.
+    pub(crate) fn add_store(&self, store: StoreId) {
+        self.0.lock().stores.push(store);
     }
 
     /// Sets what the router of `gateway` learns about the other stores.
@@ -193,6 +200,10 @@ impl Transport for SimTransport {
 
     fn peers(&self) -> Vec<PeerStatus> {
         self.outbox.0.lock().peers.get(&self.gateway).cloned().unwrap_or_default()
+    }
+
+    fn other_stores(&self, _: Option<&[u8]>) -> Option<Vec<StoreId>> {
+        Some(self.outbox.0.lock().stores.iter().copied().filter(|store| *store != self.gateway).collect())
     }
 
     fn round_trip(&self, to: StoreId) -> Option<Duration> {

@@ -193,6 +193,7 @@ impl World {
     /// those records. Otherwise its disk is empty.
     pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
         self.directory.lock().insert(store, locality.clone());
+        self.outbox.add_store(store);
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
         if let Some(records) = system_records {

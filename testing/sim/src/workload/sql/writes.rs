@@ -152,9 +152,9 @@ fn change_child(random: &mut ChaCha8Rng, writer: TxnId) -> String {
 
 /// Calls `nextval` several times in one statement, which takes a block of values and gives back the rest.
 async fn draw_tickets(client: &mut Client) -> Result<(), SqlError> {
-    // The pauses let other sessions take values in the meantime.
-    let count = client.random.random_range(1..5);
-    let sql = format!("SELECT nextval('tickets'), pg_sleep(0.1) FROM generate_series(1, {count})");
+    // The pause after the last row lets other sessions take values in the meantime.
+    let count = client.random.random_range(1..12);
+    let sql = format!("SELECT nextval('tickets'), pg_sleep(g / {count} * 0.2) FROM generate_series(1, {count}) g");
     let rows = client.query(&sql, &[]).await?.rows();
     let checked = client.shared().model.add_tickets(rows.iter().filter_map(|row| row[0].parse().ok()));
     client.verify(checked);
