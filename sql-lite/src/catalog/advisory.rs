@@ -4,9 +4,9 @@
 //! transaction. If the node fails, the transaction's heartbeats stop and the next request for the lock aborts it.
 //!
 //! While one of a session's transactions waits, the others cannot end. They are declared as its dependents, so a
-//! deadlock is detected even if it involves both advisory locks and row locks. Its victim is the youngest transaction,
-//! which is one that waits: a lock's holder is older than the transactions that queue behind it. The exception is a
-//! holder that waits for the exclusive mode. It uses a request that can fail in a deadlock without its transaction.
+//! deadlock is detected even if it involves both advisory locks and row locks. Its victim is a transaction that waits
+//! for a lock itself, and so holds none. The exception is a holder that waits for the exclusive mode. It uses a request
+//! that can fail in a deadlock without its transaction.
 
 use std::collections::BTreeMap;
 

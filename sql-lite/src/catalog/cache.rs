@@ -1,7 +1,8 @@
 //! A node's cache of all descriptors.
 //!
 //! The cache is read again only while statements use it, so an idle node sends nothing. Shortly before it expires, a
-//! background task renews it, so a busy node's statements do not wait.
+//! background task renews it, so a busy node's statements do not wait. Each commit lists the descriptors that it has
+//! changed, so a node that is only a few versions behind reads only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::{IdAllocator, nodes};
 use flotilla_types::{Key, Purpose, Timestamp};
+use futures::future::try_join_all;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
@@ -28,6 +30,10 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of object ids and of row ids that a node reserves at a time.
 const ID_BLOCK: u64 = 64;
 const ROW_ID_BLOCK: u64 = 1 << 16;
+/// Maximum number of descriptors that a node reads one by one. After larger changes, it scans all of them.
+pub(super) const CHANGED_IDS_MAX: usize = 64;
+/// Maximum number of versions whose changes a node looks up. It must be below the 256 that are stored.
+const VERSIONS_BEHIND_MAX: u64 = 32;
 
 /// A node's access to the stored descriptors. Cloning is cheap.
 #[derive(Clone)]
@@ -209,12 +215,13 @@ impl Catalog {
     /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
         let cached = self.0.cached.lock().as_ref().map(|cached| (cached.number, cached.snapshot.clone()));
-        let (is_old, mut snapshot) = match cached {
+        let (cached_number, mut snapshot) = match cached {
             Some((cached, snapshot)) if cached == number => return Ok(snapshot),
             _ if number == 0 => return Ok(Snapshot::initial()),
-            Some((cached, snapshot)) => (number < cached, snapshot),
-            None => (false, Snapshot::default()),
+            Some((cached, snapshot)) => (Some(cached), snapshot),
+            None => (None, Snapshot::default()),
         };
+        let is_old = cached_number.is_some_and(|cached| number < cached);
         let reserve = |descriptor: &Descriptor| {
             let (memory, bytes) = (&self.0.memory, descriptor.size_bytes());
             if is_old {
@@ -222,6 +229,26 @@ impl Catalog {
             }
             Ok(memory.charge_current_descriptor(&descriptor.header().owner, bytes))
         };
+        let update = |snapshot: &mut Snapshot, value: &[u8]| -> Result<Oid> {
+            let descriptor: Descriptor = keys::decode(value)?;
+            let id = descriptor.header().id;
+            if snapshot.get(id) != Some(&descriptor) {
+                snapshot.insert(descriptor);
+                snapshot.charge(id, reserve)?;
+            }
+            Ok(id)
+        };
+        if let Some(ids) = self.changed_ids(cached_number, number, at, deadline).await? {
+            let found = self.get_all_at(ids.iter().copied().map(keys::descriptor).collect(), at, deadline).await?;
+            for (id, read) in ids.into_iter().zip(found) {
+                if let Some(row) = read.row {
+                    update(&mut snapshot, &row.value)?;
+                } else {
+                    snapshot.remove(id);
+                }
+            }
+            return Ok(snapshot);
+        }
         let mut absent: BTreeSet<Oid> = snapshot.descriptors().map(|descriptor| descriptor.header().id).collect();
         let mut span = keys::descriptors();
         while span.start < span.end {
@@ -229,18 +256,36 @@ impl Catalog {
                 ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at: Some(at) };
             let chunk = self.router().scan(request, deadline).await?;
             for row in &chunk.rows {
-                let descriptor: Descriptor = keys::decode(&row.value)?;
-                let id = descriptor.header().id;
-                absent.remove(&id);
-                if snapshot.get(id) != Some(&descriptor) {
-                    snapshot.insert(descriptor);
-                    snapshot.charge(id, reserve)?;
-                }
+                absent.remove(&update(&mut snapshot, &row.value)?);
             }
             span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
         }
         absent.into_iter().for_each(|id| snapshot.remove(id));
         Ok(snapshot)
+    }
+
+    /// Returns the ids of the descriptors that have changed between the versions `old` and `new`, if they are few.
+    /// `new` is the current version at timestamp `at`.
+    async fn changed_ids(
+        &self,
+        old: Option<u64>,
+        new: u64,
+        at: Timestamp,
+        deadline: Duration,
+    ) -> Result<Option<BTreeSet<Oid>>> {
+        let Some(old) = old.filter(|old| *old < new && new - *old <= VERSIONS_BEHIND_MAX) else { return Ok(None) };
+        let lists: Vec<Key> = (old + 1..=new).map(keys::changed_ids).collect();
+        let mut ids = BTreeSet::new();
+        for read in self.get_all_at(lists, at, deadline).await? {
+            let Some(row) = read.row else { return Ok(None) };
+            ids.extend(keys::decode::<Vec<Oid>>(&row.value)?);
+        }
+        Ok((ids.len() <= CHANGED_IDS_MAX).then_some(ids))
+    }
+
+    async fn get_all_at(&self, keys: Vec<Key>, at: Timestamp, deadline: Duration) -> Result<Vec<GetResult>> {
+        let reads: Vec<_> = keys.into_iter().map(|key| self.router().get_at(key, at, deadline)).collect();
+        Ok(try_join_all(reads).await?)
     }
 
     pub(crate) fn set_applied_plan(&self, plan: String) {

@@ -1,9 +1,10 @@
-//! A transaction's uncommitted schema changes: whom they affect, which locks they need, and how they combine with the
-//! changes that other transactions have committed meanwhile.
+//! A transaction's uncommitted schema changes: which other transactions they affect, which locks they need, and how
+//! they are merged with the changes that have committed meanwhile.
 //!
 //! All of this is derived by comparing descriptors, so it covers every statement and everything that it cascades to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use flotilla_system::auth;
 use flotilla_types::KeySpan;
@@ -13,7 +14,7 @@ use super::dependencies;
 use super::locks::{Access, LockId, LockMode};
 use super::transaction::conflict;
 use crate::error::Result;
-use crate::schema::{Descriptor, Epochs, IndexState, Oid, PUBLIC_ROLE, Snapshot, Table};
+use crate::schema::{Descriptor, Epochs, Index, IndexState, Oid, PUBLIC_ROLE, Snapshot, Table};
 
 #[derive(Clone)]
 pub(super) struct Changes {
@@ -23,24 +24,26 @@ pub(super) struct Changes {
     pub(super) snapshot: Snapshot,
     /// The descriptors that were added, replaced, removed or touched.
     pub(super) ids: BTreeSet<Oid>,
-    /// The descriptors whose definitions count as changed even if they are the same.
+    /// The descriptors that count as changed even if they are the same, so that concurrent changes to them conflict.
+    /// An example is the table that a new foreign key refers to.
     pub(super) touched: BTreeSet<Oid>,
-    /// The descriptors that have changed since the last call of [`Self::take_needed_locks`].
+    /// The descriptors whose latest changes are not locked yet. [`Self::take_needed_locks`] empties this set.
     pub(super) unlocked: BTreeSet<Oid>,
-    /// The tables that were locked for a scan, each with the span of its committed rows.
+    /// The tables whose rows a schema change has scanned, for example to validate a constraint, each with the span of
+    /// its committed rows. A concurrent write to that span would invalidate the scan.
     pub(super) scanned: BTreeMap<Oid, KeySpan>,
 }
 
-/// Who can no longer work with the old version of a descriptor. Each value includes the earlier ones.
+/// The transactions that can no longer use the old version of a descriptor. Each value includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Impact {
-    /// At most the grants have changed, which each statement reads again.
+    /// No transactions. At most the grants have changed, which each statement reads again.
     Nobody,
-    /// Other changes of the object, as after `COMMENT`.
+    /// Transactions that also change the object's definition, as after `COMMENT`.
     SchemaChanges,
-    /// Also the writers, as after `CREATE INDEX`.
+    /// Also transactions that write rows, as after `CREATE INDEX`.
     Writers,
-    /// Also the readers.
+    /// Also transactions that only read, as after `DROP COLUMN`.
     Everyone,
 }
 
@@ -55,22 +58,30 @@ impl Changes {
         let id = old.header().id;
         let keys_to = |snapshot: &Snapshot| snapshot.foreign_keys_to(id).map(|(_, key)| key.id).collect::<Vec<_>>();
         // The writers of a table also enforce the foreign keys that refer to it.
-        let least = if self.scanned.contains_key(&id) || keys_to(&self.base.snapshot) != keys_to(&self.snapshot) {
+        let min_impact = if self.scanned.contains_key(&id) || keys_to(&self.base.snapshot) != keys_to(&self.snapshot) {
             Impact::Writers
         } else if self.touched.contains(&id) {
             Impact::SchemaChanges
         } else {
             Impact::Nobody
         };
-        self.snapshot.get(id).map_or(Impact::Everyone, |new| impact_of_change(old, new.clone())).max(least)
+        self.snapshot.get(id).map_or(Impact::Everyone, |new| impact_of_change(old, new.clone())).max(min_impact)
+    }
+
+    /// Returns the indexes that the transaction has built on `old`, if that is all that it has done to the definition.
+    fn only_added_indexes(&self, old: &Descriptor) -> Option<Vec<Index>> {
+        let id = old.header().id;
+        added_indexes(old, self.snapshot.get(id)?).filter(|added| !added.is_empty() && !self.touched.contains(&id))
     }
 
     /// Returns the epochs that the commit gives to `old`, which is a descriptor of the base, even if it is dropped.
+    /// Ending an epoch invalidates the transactions that still use it (see [`super::guards`]).
     pub(super) fn next_epochs(&self, old: &Descriptor) -> Epochs {
         let impact = self.impact(old);
         let mut epochs = self.snapshot.get(old.header().id).unwrap_or(old).header().epochs;
         epochs.definition += u64::from(impact >= Impact::SchemaChanges);
         if impact >= Impact::Writers {
+            // Unlike a step of an online index build, this change lets no writer of an earlier epoch commit.
             epochs.writers += 1;
             epochs.writers_min = epochs.writers;
         }
@@ -78,7 +89,8 @@ impl Changes {
         epochs
     }
 
-    /// Returns the owners and grantees that the descriptor `id` has gained, except those that cannot be dropped.
+    /// Returns the owners and grantees that the descriptor `id` has gained, which must not be dropped concurrently.
+    /// Omits `PUBLIC` and the built-in roles, because they cannot be dropped.
     pub(super) fn added_roles(&self, id: Oid) -> Vec<String> {
         let roles = |snapshot: &Snapshot| -> BTreeSet<String> {
             let header = snapshot.get(id).map(Descriptor::header);
@@ -91,13 +103,6 @@ impl Changes {
     /// Returns the locks that the changes since the last call need.
     pub(super) fn take_needed_locks(&mut self) -> BTreeMap<LockId, Access> {
         let (ids, mut locks) = (std::mem::take(&mut self.unlocked), BTreeMap::new());
-        let is_dropped_database = |id: &Oid| {
-            matches!((self.base.snapshot.get(*id), self.snapshot.get(*id)), (Some(Descriptor::Database(_)), None))
-        };
-        // Like `WITH (FORCE)` in PostgreSQL, this does not wait for the sessions that use the database.
-        if ids.iter().any(is_dropped_database) {
-            return locks;
-        }
         for (id, access) in ids.into_iter().flat_map(|id| self.locks_for(id)) {
             let needed = locks.entry(id).or_insert(access);
             *needed = access.max(*needed);
@@ -105,6 +110,8 @@ impl Changes {
         locks
     }
 
+    /// Returns the locks for the change of descriptor `id`: exclusive ones against the transactions that it affects and
+    /// on the names that it adds, and shared ones that keep its new parent, dependencies and roles from being dropped.
     fn locks_for(&self, id: Oid) -> Vec<(LockId, Access)> {
         let base = &self.base.snapshot;
         let (old, new, mut locks) = (base.get(id), self.snapshot.get(id), Vec::new());
@@ -112,6 +119,7 @@ impl Changes {
             match self.impact(old) {
                 Impact::Nobody => {}
                 Impact::SchemaChanges => locks.extend(LockMode::ShareUpdateExclusive.locks(id)),
+                Impact::Writers if self.only_added_indexes(old).is_some() => locks.extend(LockMode::Share.locks(id)),
                 Impact::Writers => locks.extend(LockMode::ShareRowExclusive.locks(id)),
                 Impact::Everyone => locks.extend(LockMode::AccessExclusive.locks(id)),
             }
@@ -124,8 +132,8 @@ impl Changes {
         let mut needed: Vec<Oid> = dependencies::added(old, new).into_iter().map(|(relation, _)| relation).collect();
         // No other transaction can add to a schema or a database that this one has created.
         if parent == Oid::NONE || base.get(parent).is_some() {
-            let had = old.filter(|old| old.header().parent == parent).map(names).unwrap_or_default();
-            for name in names(new).difference(&had) {
+            let old_names = old.filter(|old| old.header().parent == parent).map(names).unwrap_or_default();
+            for name in names(new).difference(&old_names) {
                 locks.push((LockId::Name(parent, (*name).to_owned()), Access::Exclusive));
                 needed.push(parent);
             }
@@ -136,17 +144,20 @@ impl Changes {
         locks
     }
 
-    /// Applies the changes to a later version. Fails with a retryable error if both have changed the same part of a
-    /// descriptor, if a name is taken twice, or if an object loses its parent or a relation that it depends on.
+    /// Applies the changes to a later catalog version. Fails with a retryable error if this transaction and a committed
+    /// one have changed the same part of a descriptor, if two objects would have the same name, or if an object would
+    /// lose its parent or a relation that it depends on.
     pub(super) fn rebased(&self, latest: Version) -> Result<Self> {
         if latest.number == self.base.number {
             return Ok(Self { base: latest, ..self.clone() });
         }
         let base = &self.base.snapshot;
+        // Either side may have dropped or changed a relation on which the other side has added a dependency.
         dependencies::check(self.ids.iter().filter_map(|id| self.snapshot.get(*id)), base, &latest.snapshot)?;
         let is_newer = |it: &&Descriptor| base.get(it.header().id).map(version_of) != Some(version_of(it));
         dependencies::check(latest.snapshot.descriptors().filter(is_newer), base, &self.snapshot)?;
         let mut snapshot = latest.snapshot.clone();
+        // Remove all old versions first, so that one changed object can take the former name of another.
         self.ids.iter().for_each(|id| snapshot.remove(*id));
         for id in &self.ids {
             let Some(descriptor) = self.merged(*id, latest.snapshot.get(*id))? else { continue };
@@ -154,6 +165,7 @@ impl Changes {
                 return Err(descriptor.conflict());
             }
             snapshot.insert(descriptor);
+            // Keep the descriptor's memory reservation.
             snapshot.copy_charge(*id, &self.snapshot);
         }
         for id in &self.ids {
@@ -168,8 +180,9 @@ impl Changes {
         Ok(Self { base: latest, snapshot, ..self.clone() })
     }
 
-    /// Returns the descriptor `id` with this transaction's changes and those that have led to `theirs`. One side may
-    /// change the grants while the other changes the definition.
+    /// Merges this transaction's version of descriptor `id` with `theirs`, the latest committed version. Returns `None`
+    /// if this transaction drops the object. One side may change the grants while the other changes the definition,
+    /// and both may add indexes.
     fn merged(&self, id: Oid, theirs: Option<&Descriptor>) -> Result<Option<Descriptor>> {
         let (old, ours) = (self.base.snapshot.get(id), self.snapshot.get(id));
         if old.map(version_of) == theirs.map(version_of) {
@@ -178,19 +191,50 @@ impl Changes {
         let Some((old, theirs)) = old.zip(theirs) else { return Err(conflict(old.or(theirs))) };
         let redefines = self.impact(old) > Impact::Nobody;
         let regrants = ours.is_some_and(|ours| !has_same_privileges(old, ours));
-        if (redefines && theirs.header().epochs != old.header().epochs)
-            || (regrants && !has_same_privileges(old, theirs))
-        {
+        if regrants && !has_same_privileges(old, theirs) {
             return Err(old.conflict());
         }
-        let Some(ours) = ours else { return Ok(None) };
-        let (definition, privileges) = (if redefines { ours } else { theirs }, if regrants { ours } else { theirs });
+        let with_all_indexes;
+        let definition = if !redefines {
+            Some(theirs)
+        } else if theirs.header().epochs == old.header().epochs {
+            ours
+        } else {
+            with_all_indexes = self.merged_indexes(old, theirs).ok_or_else(|| old.conflict())?;
+            Some(&with_all_indexes)
+        };
+        let Some((ours, definition)) = ours.zip(definition) else { return Ok(None) };
+        let privileges = if regrants { ours } else { theirs };
+        // The owner is taken from `definition`, because a change of the owner also counts as one of the definition.
         let mut merged = definition.clone();
         let header = merged.header_mut();
         header.grants.clone_from(&privileges.header().grants);
         header.version = version_of(theirs);
         Ok(Some(merged))
     }
+
+    /// Returns `theirs` with this transaction's new indexes, if both have only added indexes with distinct names.
+    fn merged_indexes(&self, old: &Descriptor, theirs: &Descriptor) -> Option<Descriptor> {
+        let (added, added_by_them) = (self.only_added_indexes(old)?, added_indexes(old, theirs)?);
+        if added.iter().any(|index| added_by_them.iter().any(|other| other.name == index.name)) {
+            return None;
+        }
+        let Descriptor::Table(theirs) = theirs else { return None };
+        let mut table = Table::clone(theirs);
+        table.indexes.extend(added);
+        Some(Descriptor::Table(Arc::new(table)))
+    }
+}
+
+/// Returns the indexes that the table `new` has gained, if they are public and its definition is otherwise unchanged.
+fn added_indexes(old: &Descriptor, new: &Descriptor) -> Option<Vec<Index>> {
+    let (Descriptor::Table(old), Descriptor::Table(new)) = (old, new) else { return None };
+    let mut rest = Table::clone(new);
+    let (kept, added): (Vec<Index>, Vec<Index>) =
+        std::mem::take(&mut rest.indexes).into_iter().partition(|index| old.index(index.id).is_some());
+    (rest.indexes, rest.header.version, rest.header.epochs) = (kept, old.header.version, old.header.epochs);
+    rest.header.grants.clone_from(&old.header.grants);
+    (rest == **old && added.iter().all(|index| index.state == IndexState::Public)).then_some(added)
 }
 
 fn version_of(descriptor: &Descriptor) -> u64 {
@@ -201,7 +245,7 @@ fn has_same_privileges(a: &Descriptor, b: &Descriptor) -> bool {
     (&a.header().owner, &a.header().grants) == (&b.header().owner, &b.header().grants)
 }
 
-/// Returns the names that a descriptor takes in its parent.
+/// Returns the names that a descriptor occupies in its parent. Indexes share the namespace of their table's schema.
 fn names(descriptor: &Descriptor) -> BTreeSet<&str> {
     let mut names = BTreeSet::from([descriptor.header().name.as_str()]);
     if let Descriptor::Table(table) = descriptor {
@@ -210,7 +254,8 @@ fn names(descriptor: &Descriptor) -> BTreeSet<&str> {
     names
 }
 
-/// Undoes the harmless parts of a change in `new`, and judges what is left. An unknown difference affects everyone.
+/// Returns the impact of replacing `old` with `new`. Resets the fields that are known to be compatible and compares the
+/// rest, so a field that is added to a relation later has the highest impact by default.
 fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
     let before = old.header();
     new.header_mut().grants.clone_from(&before.grants);
@@ -220,20 +265,24 @@ fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
     let header = new.header_mut();
     let is_online_step = header.epochs.writers != before.epochs.writers;
     (header.comment, header.epochs) = (before.comment.clone(), before.epochs);
-    // A view reads with the privileges of its owner.
+    // A new owner affects the readers only of a view, because a view reads with the privileges of its owner.
     if !matches!(old, Descriptor::View(_)) {
         header.owner.clone_from(&before.owner);
     }
     match (old, &new) {
         (Descriptor::Table(old), Descriptor::Table(new)) => impact_on_table(old, new, is_online_step),
+        // These descriptors determine how names are resolved, but not how rows are read or written.
         (Descriptor::Database(_) | Descriptor::Schema(_), _) => Impact::SchemaChanges,
         _ if new == *old => Impact::SchemaChanges,
         _ => Impact::Everyone,
     }
 }
 
-/// `is_online_step` says that the change has begun a new epoch of writers, beside which the earlier ones may go on. Its
-/// author has then made sure that the states of the unfinished indexes allow that (see `ddl::jobs::index_build`).
+/// Returns the impact of a change to a table, which is at least [`Impact::SchemaChanges`].
+///
+/// `is_online_step` marks a step of an online index build, which begins a new writer epoch without ending the previous
+/// one. Indexes that are not public are then ignored: the build itself ensures that their states in the two epochs are
+/// compatible (see `ddl::jobs::index_build`).
 fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
     let (mut old, mut new) = (without_annotations(old), without_annotations(new));
     for index in &mut new.indexes {
@@ -250,12 +299,14 @@ fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
     if old == new {
         return Impact::SchemaChanges;
     }
+    // Writers must maintain a new index and enforce a new foreign key, but readers can ignore both.
     new.indexes.retain(|index| old.index(index.id).is_some());
     new.foreign_keys.retain(|key| old.foreign_keys.iter().any(|known| known.id == key.id));
     if old == new { Impact::Writers } else { Impact::Everyone }
 }
 
-/// Returns a table without the fields on which no read and no write of its rows depends.
+/// Clears the fields that do not affect how rows are read or written: the comments of columns and indexes, the names of
+/// indexes, and whether constraints have been validated.
 fn without_annotations(table: &Table) -> Table {
     let mut table = table.clone();
     table.columns.iter_mut().for_each(|column| column.comment = None);

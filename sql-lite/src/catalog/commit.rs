@@ -4,18 +4,25 @@
 //! nothing else during its turn, and conflicts only with changes to the same objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use flotilla_kv::KeyWrite;
 use flotilla_system::auth;
 use flotilla_types::{Key, KeySpan, Strength, Timestamp, Wait};
 
-use super::cache::{Catalog, Version};
+use super::cache::{CHANGED_IDS_MAX, Catalog, Version};
 use super::changes::Changes;
 use super::window::{self, State};
 use super::{guards, keys, size};
 use crate::context::Transaction;
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Snapshot};
+
+/// A validation of a transaction's reads and guards that takes longer than this needs a longer window.
+const SLOW_VALIDATION: Duration = Duration::from_millis(200);
+/// The number of validations for which a slow commit allows time. Readers of the state record push its timestamp, and
+/// each push is followed by another validation.
+const VALIDATIONS_PER_COMMIT: u32 = 10;
 
 /// Adds `changes` to the writes of `txn`, which must commit next. `named_roles` has the time of creation of each role
 /// that a statement has named. Fails with a retryable error if the changes conflict with a concurrent one.
@@ -28,14 +35,22 @@ pub(super) async fn write_changes(
     let router = txn.router();
     // A buffered write may have to wait for an idle transaction, which must not hold up other schema changes.
     txn.flush().await?;
-    window::open(router, txn.deadline()).await?;
     // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
     txn.begin_statement().await?;
+    let mut validation = validate(txn).await?;
+    if validation > SLOW_VALIDATION {
+        // The ranges now follow the writes to the large spans, which makes further validations quick.
+        validation = validate(txn).await?;
+    }
+    window::open(router, txn.deadline()).await?;
     // Only one commit of each user queues for the turn, so a user with many delays the others by no more than one.
     let turn_of_user = keys::turn_of_user(&author(txn, changes));
     txn.get_many(vec![turn_of_user], Some(Strength::Exclusive), Wait::Block).await?;
     // A waiter for the state record itself would find a newer version at the head of the queue, and start over.
     txn.get_many(vec![keys::commit_turn()], Some(Strength::Exclusive), Wait::Block).await?;
+    if validation > SLOW_VALIDATION {
+        window::open_longer(router, validation * VALIDATIONS_PER_COMMIT, txn.deadline()).await?;
+    }
     let now = window::now(router)?;
     txn.forward_to(now).await?;
     let state = State::lock(txn).await?;
@@ -59,6 +74,15 @@ pub(super) async fn write_changes(
     let mut writes = descriptor_writes(&changes, next.version)?;
     writes.push(next.to_write()?);
     txn.write_many(writes).await.map(drop)
+}
+
+/// Validates the reads and the guards of `txn` up to the present, and returns how long that took. After the scan of a
+/// large table, this must not happen first while other schema changes wait for their turn and the window runs out.
+async fn validate(txn: &Transaction) -> Result<Duration> {
+    let (router, began) = (txn.router(), txn.router().clock().mono());
+    txn.forward_to(window::now(router)?).await?;
+    txn.check_guards().await?;
+    Ok(router.clock().mono().saturating_sub(began))
 }
 
 /// Returns the user of the session that makes `changes`. A job counts as the owner of the object that it changes.
@@ -88,6 +112,8 @@ fn descriptor_writes(changes: &Changes, version: u64) -> Result<Vec<KeyWrite>> {
         }
         writes.push(write(keys::descriptor(*id), new.as_ref())?);
     }
+    let ids = if changes.ids.len() <= CHANGED_IDS_MAX { Some(keys::encode(&changes.ids)?) } else { None };
+    writes.push(KeyWrite { key: keys::changed_ids(version), value: ids, must_be_absent: false });
     if version == 1 {
         // The initial descriptors exist only in memory until the cluster's first schema change stores them.
         for initial in Snapshot::initial().descriptors().filter(|it| !changes.ids.contains(&it.header().id)) {

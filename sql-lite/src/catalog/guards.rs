@@ -1,15 +1,19 @@
-//! The guards that keep a transaction from working with a descriptor that a schema change has made invalid.
+//! Keeps a transaction from using a descriptor that a schema change has invalidated, even if its table lock is lost.
 //!
-//! Each epoch of a relation's readers and of its writers has a key, which never has a value. A transaction guards the
-//! key of the epoch that it uses, and the schema change that ends the epoch deletes that key. A compatible change
-//! writes none of these keys, so it leaves all guards valid.
+//! A *guard* is a key span that the transaction depends on as if it had read it. The transaction fails with a retryable
+//! error if it reads or commits above another transaction's write to that span ([`flotilla_kv::Txn::guard`]).
+//!
+//! An *epoch* is a series of versions of a relation's descriptor that are interchangeable for its readers, or for its
+//! writers ([`Epochs`]). Each epoch has a key, which never has a value. A transaction guards the key of the epoch that
+//! it uses. The schema change that ends the epoch deletes that key, and the MVCC tombstone invalidates those guards. A
+//! change that affects neither readers nor writers, such as `COMMENT`, deletes no such key, so all guards stay valid.
 
 use flotilla_types::{Key, KeySpan};
 
 use super::keys;
 use crate::schema::{Epochs, Header, Oid, Snapshot};
 
-/// The use of a relation in one of its epochs.
+/// A transaction's dependency on one reader epoch of a relation or, if `writes` is set, on one writer epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Guard {
     relation: Oid,
@@ -31,7 +35,8 @@ impl Guard {
         KeySpan::point(self.key())
     }
 
-    /// Returns whether the epoch has not ended in `snapshot`.
+    /// Returns whether the relation exists in `snapshot` and the epoch has not ended. Only the latest reader epoch is
+    /// valid, but an online index build keeps several writer epochs valid, from `writers_min` on.
     pub(super) fn holds_in(self, snapshot: &Snapshot) -> bool {
         let epochs = snapshot.get(self.relation).map(|descriptor| descriptor.header().epochs);
         epochs.is_some_and(|epochs| self.epoch >= if self.writes { epochs.writers_min } else { epochs.readers })

@@ -1,5 +1,7 @@
 //! The keys and values of the catalog. They lie in the SQL keyspace under table id 0, which no table has.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, RequestId, Timestamp};
 use serde::Serialize;
@@ -10,7 +12,8 @@ use crate::error::{Result, SqlError, error};
 use crate::schema::Oid;
 
 fn key(kind: u8, suffix: &[u8]) -> Key {
-    Key::new([relation_span(Oid::NONE).start.as_bytes(), &[kind], suffix].concat())
+    static PREFIX: LazyLock<Key> = LazyLock::new(|| relation_span(Oid::NONE).start);
+    Key::new([PREFIX.as_bytes(), &[kind], suffix].concat())
 }
 
 /// Returns the key of the catalog's version and its schema change window.
@@ -25,6 +28,12 @@ pub(super) fn descriptor(id: Oid) -> Key {
 pub(crate) fn descriptors() -> KeySpan {
     let start = key(b'd', &[]);
     KeySpan { end: start.prefix_end(), start }
+}
+
+/// Returns the key that lists the ids of the descriptors that catalog version `version` has changed. It has no value if
+/// they are too many. The keys are used again after 256 versions.
+pub(super) fn changed_ids(version: u64) -> Key {
+    key(b'v', &version.to_le_bytes()[..1])
 }
 
 /// Returns the key that a schema change locks while it commits. It never has a value.

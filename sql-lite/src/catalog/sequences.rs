@@ -5,7 +5,9 @@
 //!
 //! The counter's leaseholder hands out all values, so as in PostgreSQL they increase across sessions unless `CACHE` is
 //! above 1. It serves most requests from memory (ADR 0057), but each still costs a round trip. A statement that needs
-//! many values therefore takes growing blocks, and gives back the rest at its end.
+//! many values in quick succession therefore takes blocks. At its end it gives back the rest, which is impossible if
+//! another session has taken later values. So a block is small compared with what the statement has used, unless the
+//! number of its rows is known.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,9 +22,12 @@ use crate::codec::storage_span;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, Sequence};
 
-/// The factor by which the blocks of one statement grow, and their maximum number of values.
-const BLOCK_GROWTH: i64 = 16;
+/// Maximum number of values in a block, unless `CACHE` is larger.
 const BLOCK_MAX: i64 = 4096;
+/// A statement is slow if it spends more than this time plus this number of round trips on each value. Blocks would
+/// gain little, and other sessions would notice that its values are out of order.
+const SLOW_VALUE_TIME: Duration = Duration::from_millis(10);
+const SLOW_VALUE_ROUND_TRIPS: u32 = 8;
 /// The number of values that the leaseholder may reserve ahead, and that a leader change can skip, as in PostgreSQL.
 const RESERVED_VALUES: i64 = 32;
 
@@ -43,8 +48,10 @@ struct Block {
     /// The counter's value for the last value that was used, and after the block was taken.
     used: i64,
     end: i64,
-    /// The number of values that the block had.
-    size: i64,
+    /// The number of values that the current statement has taken, in this block and earlier ones.
+    taken: i64,
+    /// The monotonic time after which the statement counts as slow, if it has not used up the block.
+    slow_after: Duration,
     /// Whether the block is kept for later statements.
     is_cached: bool,
 }
@@ -71,10 +78,11 @@ impl Sequences {
         Self { catalog, blocks: BTreeMap::new(), current: BTreeMap::new(), last: None }
     }
 
-    pub(crate) async fn next_value(&mut self, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+    /// Implements `nextval`. `expected` is the number of calls that the statement is likely to make, or 0.
+    pub(crate) async fn next_value(&mut self, sequence: &Sequence, expected: usize, deadline: Duration) -> Result<i64> {
         let id = sequence.header.id;
         loop {
-            let counter = self.next_counter(sequence, deadline).await?;
+            let counter = self.next_counter(sequence, expected, deadline).await?;
             let value = i64::try_from(value_of(sequence, counter)).ok();
             if let Some(value) = value.filter(|value| (sequence.min..=sequence.max).contains(value)) {
                 self.current.insert(id, value);
@@ -99,16 +107,22 @@ impl Sequences {
         }
     }
 
-    async fn next_counter(&mut self, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+    async fn next_counter(&mut self, sequence: &Sequence, expected: usize, deadline: Duration) -> Result<i64> {
         let key = counter_key(sequence);
-        let (mut size, increment) = (sequence.cache, sequence.increment);
+        let (mut size, mut taken, increment) = (sequence.cache, 0, sequence.increment);
+        let started = self.catalog.router().clock().mono();
         let is_valid = |block: &&mut Block| block.key == key && block.increment == increment;
         if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(is_valid) {
             if block.used != block.end {
                 block.used += sequence.increment;
                 return Ok(block.used);
             }
-            size = size.max(block.size.saturating_mul(BLOCK_GROWTH).min(BLOCK_MAX));
+            taken = block.taken;
+            if taken > 0 && started <= block.slow_after {
+                let left = i64::try_from(expected).unwrap_or(0) - taken;
+                let wanted = if left > 0 { left } else { taken / 2 };
+                size = size.max(wanted.min(BLOCK_MAX));
+            }
         }
         // A large increment leaves no space in the counter for unused values.
         let fits = |size: &i64| size.checked_mul(sequence.increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
@@ -120,7 +134,11 @@ impl Sequences {
         };
         self.check_not_replaced(sequence, deadline).await?;
         let (used, is_cached) = (end - (size - 1) * increment, sequence.cache > 1);
-        self.blocks.insert(sequence.header.id, Block { key, increment, used, end, size, is_cached });
+        let now = self.catalog.router().clock().mono();
+        let value_time = SLOW_VALUE_TIME + now.saturating_sub(started) * SLOW_VALUE_ROUND_TRIPS;
+        let slow_after = now.saturating_add(value_time.saturating_mul(u32::try_from(size).unwrap_or(u32::MAX)));
+        let block = Block { key, increment, used, end, taken: taken.saturating_add(size), slow_after, is_cached };
+        self.blocks.insert(sequence.header.id, block);
         Ok(used)
     }
 
@@ -217,7 +235,7 @@ impl Sequences {
         let (cached, ended): (_, BTreeMap<_, _>) =
             std::mem::take(&mut self.blocks).into_iter().partition(|(_, block)| block.is_cached);
         self.blocks = cached;
-        self.blocks.values_mut().for_each(|block| block.size = 0);
+        self.blocks.values_mut().for_each(|block| block.taken = 0);
         for block in ended.into_values().filter(|block| block.used != block.end) {
             // A failure only leaves a gap.
             let _ = self.swap(block.key, block.end, block.used, deadline).await;

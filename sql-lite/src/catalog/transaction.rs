@@ -118,15 +118,16 @@ impl TxnCatalog {
             view.may_restart = view.base.is_none() || self.is_read_committed();
             view.may_restart
         };
+        // The snapshot comes first. In a schema change window, a version is known to be valid only up to the time at
+        // which it was read, so a later snapshot would need a request to check its guards.
+        txn.begin_statement().await?;
         if !takes_version {
-            txn.begin_statement().await?;
             return self.renew_guards().await;
         }
         let version = match as_of {
             Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await?,
             None => catalog.current_version(txn.deadline()).await?,
         };
-        txn.begin_statement().await?;
         // Below `valid_from`, the data may not match the descriptors: an index may still lack entries.
         if txn.read_timestamp().await < Some(version.valid_from) {
             Box::pin(txn.forward_to(version.valid_from)).await?;
@@ -315,14 +316,30 @@ impl TxnCatalog {
         self.0.locks.acquire(needed.collect(), self.0.txn.limits().lock_timeout).await.map(drop)
     }
 
-    /// Waits for the same transactions as [`Self::wait_for_earlier_writers`], but keeps no lock, and is the victim if
-    /// the wait is part of a deadlock.
-    pub(crate) async fn probe_earlier_writers(&self, id: Oid) -> Result<()> {
-        let Some(epochs) = self.lockable(id).map(|descriptor| descriptor.header().epochs) else { return Ok(()) };
-        for epoch in epochs.writers_min..epochs.writers {
-            self.0.locks.probe(&LockId::Writers(id, epoch)).await?;
-        }
-        Ok(())
+    /// Declares that the transaction is a step of the online build of `index`, for [`Self::wait_for_build_step`].
+    pub(crate) async fn join_build(&self, index: Oid) -> Result<()> {
+        self.0.locks.acquire(BTreeMap::from([(LockId::Build(index), Access::Shared)]), None).await.map(drop)
+    }
+
+    /// Waits for the transactions that have called [`Self::join_build`], and so for everything that they wait for.
+    /// Keeps no lock. Fails with SQLSTATE 40P01 if that closes a cycle.
+    pub(crate) async fn wait_for_build_step(&self, index: Oid) -> Result<()> {
+        self.0.locks.probe(&LockId::Build(index)).await
+    }
+
+    /// Returns an id with which [`Self::wait_for_end_of`] waits for this transaction, whatever it rolls back before.
+    pub(crate) async fn lock_until_end(&self) -> Result<[u8; 16]> {
+        Box::pin(self.0.locks.lock_until_end()).await
+    }
+
+    /// Waits until the transaction for which [`Self::lock_until_end`] has returned `id` has ended.
+    pub(crate) async fn wait_for_end_of(&self, id: [u8; 16]) -> Result<()> {
+        Box::pin(self.0.locks.probe(&LockId::Transaction(id))).await
+    }
+
+    /// Returns whether another transaction holds [`LockMode::Share`] on a table.
+    pub(crate) async fn is_share_locked(&self, id: Oid) -> Result<bool> {
+        Box::pin(self.0.locks.has_other_sharer(id)).await
     }
 
     /// Waits for the transactions that are giving a role an object or a privilege, and makes later ones wait.
@@ -334,15 +351,27 @@ impl TxnCatalog {
     /// Takes the locks that the changes since the last call need. Fails with a retryable error if the changes conflict
     /// with one that has committed meanwhile. Without this, the commit aborts the users that the changes affect.
     pub(crate) async fn lock_changes(&self) -> Result<()> {
+        self.lock_changes_within(self.0.txn.limits().lock_timeout).await
+    }
+
+    /// Like [`Self::lock_changes`], with `timeout` in place of `lock_timeout`.
+    pub(crate) async fn lock_changes_within(&self, timeout: Option<Duration>) -> Result<()> {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
         let needed = view.lock().changes.as_mut().map(Changes::take_needed_locks).unwrap_or_default();
         if needed.is_empty() {
             return Ok(());
         }
-        locks.acquire(needed, txn.limits().lock_timeout).await?;
+        locks.acquire(needed, timeout).await?;
         let current = catalog.current_version(txn.deadline()).await?;
         let changes = view.lock().changes.as_ref().filter(|it| it.base.number != current.number).cloned();
         changes.map_or(Ok(()), |changes| changes.rebased(current).map(drop))
+    }
+
+    /// Takes no locks for the changes so far, so that the commit aborts the transactions that they affect.
+    pub(crate) fn skip_locks(&self) {
+        if let Some(changes) = &mut self.0.view.lock().changes {
+            changes.unlocked.clear();
+        }
     }
 
     /// Adds or replaces a descriptor. The change is kept in memory until the commit.
@@ -380,11 +409,11 @@ impl TxnCatalog {
     }
 
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
-    /// committed writes. A schema change calls this before it scans the table.
+    /// committed writes. A schema change calls this before it scans the table. `mode` is at least `Share`.
     ///
     /// A writer may have lost its lock, so the table's rows are also guarded: at every isolation level, the commit
     /// fails with a retryable error if another transaction has written a row since this call.
-    pub(crate) async fn lock_for_scan(&self, id: Oid) -> Result<()> {
+    pub(crate) async fn lock_for_scan(&self, id: Oid, mode: LockMode) -> Result<()> {
         let txn = &self.0.txn;
         let Some(Descriptor::Table(table)) = self.lockable(id) else { return Ok(()) };
         if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains_key(&id)) {
@@ -392,13 +421,16 @@ impl TxnCatalog {
             // did not see.
             return txn.forward_to(window::now(self.router())?).await;
         }
-        self.lock_relation(id, LockMode::ShareRowExclusive, txn.limits().lock_timeout).await?;
+        self.lock_relation(id, mode, txn.limits().lock_timeout).await?;
         let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
         self.change(id, |changes| changes.scanned.extend([(id, storage_span(id, storage))]));
         // If this transaction has truncated or rewritten the table, it scans new storage, to which no other can write.
         if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
             wait_for_intents(txn, storage_span(id, storage)).await?;
+            // The ranges of a large table have begun to follow its writes. From a later timestamp, the guard and the
+            // scan can be refreshed without reading the rows again.
+            txn.forward_to(window::now(self.router())?).await?;
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
         }
         Ok(())

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Outside the window, transactions use their node's cached descriptors. Within it, each transaction reads the record
-//! again, and checks before it commits that the descriptors it has used are unchanged.
+//! again. Before it reads or commits above that read, it checks that the descriptors it has used are unchanged.
 //!
 //! If no window is open, a schema change waits for the lead time, which is one second by default. The rules compare
 //! only MVCC timestamps, so neither clock skew nor a failed node can break them.
@@ -104,13 +104,18 @@ impl State {
 /// [`REMAINING_MIN`] of the window is then left. Returns its start. `deadline` is on the monotonic clock, and limits
 /// the KV requests.
 pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestamp> {
+    open_longer(router, Duration::ZERO, deadline).await
+}
+
+/// Like [`open`], and makes the window last for `extra` longer.
+pub(super) async fn open_longer(router: &Router, extra: Duration, deadline: Duration) -> Result<Timestamp> {
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
     let mut announcement_timeout = ANNOUNCEMENT_TIMEOUT;
     loop {
         let read = router.get(keys::state(), deadline).await?;
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
         let now = now(router)?;
-        if state.end() >= now.plus(REMAINING_MIN) {
+        if state.end() >= now.plus(REMAINING_MIN + extra) {
             if now >= state.start() {
                 return Ok(state.start());
             }
@@ -122,7 +127,7 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestam
             (error.is_retryable() || error.state == SqlState::STATEMENT_COMPLETION_UNKNOWN)
                 && router.clock().mono() < deadline
         };
-        match announce(router, announcement_timeout, deadline).await {
+        match announce(router, announcement_timeout, extra, deadline).await {
             Ok(()) => {}
             Err(error) if may_repeat(&error) => {
                 announcement_timeout = (announcement_timeout * 2).min(LENGTH);
@@ -139,23 +144,23 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestam
 
 /// Extends the window if at least `timeout` of it is left. Otherwise announces a new one that starts `timeout` plus the
 /// lead time from now. Fails with a retryable error if the write commits too late to satisfy rule 2 of this module.
-async fn announce(router: &Router, timeout: Duration, deadline: Duration) -> Result<()> {
+async fn announce(router: &Router, timeout: Duration, extra: Duration, deadline: Duration) -> Result<()> {
     // The window may be for a change that drops something. Its record does not grow.
     let router = &router.for_purpose(Purpose::FreeSpace);
     let txn = Transaction::begin(router, TxnOptions::default())?;
     txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
     let state = State::lock(&txn).await?;
-    if state.end() >= now(router)?.plus(REMAINING_MIN) {
+    if state.end() >= now(router)?.plus(REMAINING_MIN + extra) {
         // A concurrent schema change has done it.
         return Ok(());
     }
     let commit_by = now(router)?.plus(timeout);
     let (new, commit_deadline) = if commit_by <= state.end() {
-        (state.extended(commit_by), state.end())
+        (state.extended(commit_by.plus(extra)), state.end())
     } else {
         // The record stores only the wall time. One more nanosecond makes up for dropping the logical part.
         let start = commit_by.plus(lead_time(router) + Duration::from_nanos(1));
-        (State { start: start.wall, ..state }.extended(start), commit_by)
+        (State { start: start.wall, ..state }.extended(start.plus(extra)), commit_by)
     };
     txn.set_commit_deadline(commit_deadline).await?;
     txn.write_many(vec![new.to_write()?]).await?;

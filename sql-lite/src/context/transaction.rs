@@ -27,6 +27,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A range gives up on a request up to 250 ms before its deadline, so that it can still report that the request had no
 /// effect. This is the time before a deadline in which a failure is taken for that.
 const EARLY_TIMEOUT_MAX: Duration = Duration::from_millis(500);
+/// Time for which a rollback waits for the transaction's record. It then continues in the background.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two reports that other transactions wait for a step. A report lasts for a second.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of keys in one KV step.
@@ -439,7 +441,9 @@ impl Transaction {
 
     /// Runs a step, and waits for locks as long as the policy and the time limits allow.
     async fn run(&self, step: Step, wait: Wait) -> Result<Response> {
-        let lock_timeout = self.limits().lock_timeout.filter(|_| wait == Wait::Block);
+        // A plain read waits only for a commit in progress. In PostgreSQL it would not wait, and so not time out.
+        let is_plain_read = matches!(step, Step::Scan(_) | Step::Get(GetManyRequest { lock: None, .. }, _));
+        let lock_timeout = self.limits().lock_timeout.filter(|_| wait == Wait::Block && !is_plain_read);
         // `lock_timeout` must not limit a step that is slow for another reason. So the first attempt does not wait,
         // and the timeout starts when that has found a lock.
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
@@ -594,11 +598,11 @@ impl Transaction {
         }
     }
 
-    /// Rolls back. Later calls on any clone fail.
+    /// Rolls back, and waits until `NOWAIT` would no longer find its locks held. Later calls on any clone fail.
     pub(crate) async fn rollback(&self) {
         let txn = self.0.state.lock().await.txn.take();
         if let Some(txn) = txn {
-            txn.rollback().await;
+            txn.rollback_and_confirm(self.now() + ROLLBACK_TIMEOUT).await;
         }
     }
 

@@ -1,13 +1,17 @@
 //! `CREATE DATABASE`, `DROP DATABASE` and `CREATE SCHEMA`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DropdbStmt};
 
 use super::editor::Editor;
 use super::{roles, tree};
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::{Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
+
+/// The time for which `DROP DATABASE` waits for the users of the database, as in PostgreSQL.
+const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) -> Result<()> {
     editor.require_own_transaction("CREATE DATABASE")?;
@@ -44,7 +48,8 @@ pub(super) fn check_database_name(editor: &Editor<'_>, name: &str) -> Result<()>
     editor.database(name).map_or(Ok(()), |_| Err(error!(DUPLICATE_DATABASE, "database \"{name}\" already exists")))
 }
 
-/// Drops a database even if other sessions use it, as `WITH (FORCE)` does. Their next statements fail.
+/// Drops a database, or fails with SQLSTATE 55006 if an open transaction keeps using its objects. `WITH (FORCE)` aborts
+/// those transactions instead. Other sessions of the database are not tracked, and their next statements fail.
 pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Result<()> {
     editor.require_own_transaction("DROP DATABASE")?;
     let id = match editor.database(&statement.dbname) {
@@ -63,7 +68,16 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Res
         editor.remove(descriptor);
         editor.env().work.yield_after_batch().await;
     }
-    Ok(())
+    if tree::options(&statement.options)?.iter().any(|option| option.defname == "force") {
+        editor.context.catalog.skip_locks();
+    }
+    match Box::pin(editor.context.catalog.lock_changes_within(Some(DROP_TIMEOUT))).await {
+        Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => {
+            Err(error!(OBJECT_IN_USE, "database \"{}\" is being accessed by other users", statement.dbname)
+                .with_hint("End their open transactions, or use DROP DATABASE ... WITH (FORCE)."))
+        }
+        result => result,
+    }
 }
 
 pub(super) async fn create_schema(editor: &mut Editor<'_>, statement: &CreateSchemaStmt) -> Result<()> {

@@ -27,7 +27,7 @@ use crate::catalog::{LockMode, TxnCatalog};
 use crate::context::{Environment, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError};
 use crate::functions::Effect;
-use crate::plan::{Expr, Inputs, Interrupt, Results, Statement, Var, Work};
+use crate::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Var, Work};
 use crate::schema::Privilege;
 use crate::value::Datum;
 
@@ -46,6 +46,8 @@ pub(crate) struct ExecContext {
     pub(crate) memory: MemoryBudget,
     pub(crate) deferred: write::DeferredChecks,
     pub(crate) effects: Arc<dyn Effects>,
+    /// The number of rows in the statement's `VALUES` list, or 0. It predicts the calls of `nextval`.
+    pub(crate) listed_rows: usize,
 }
 
 impl ExecContext {
@@ -116,6 +118,7 @@ impl Execution {
     /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
     pub(crate) async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
         context.authorize(&statement).await?;
+        let context = ExecContext { listed_rows: listed_rows(&statement.plan), ..context };
         let mode = if context.txn().isolation() == Isolation::ReadCommitted { Mode::Held } else { Mode::Open };
         let (output, memory) = (Arc::new(Output::new(mode, &context.memory)), context.memory.clone());
         let task = Box::pin(run(Arc::clone(&statement), parameters, context, Arc::clone(&output)));
@@ -170,6 +173,16 @@ impl Execution {
     /// Returns the number of rows that the statement has affected or, for a `SELECT`, computed so far.
     pub(crate) fn row_count(&self) -> u64 {
         self.output.row_count()
+    }
+}
+
+/// Returns the number of rows in the `VALUES` list from which `plan` takes its rows, or 0 if there is none.
+fn listed_rows(plan: &Plan) -> usize {
+    match plan {
+        Plan::Values { rows, .. } => rows.len(),
+        Plan::Compute { input, .. } | Plan::With { input, .. } => listed_rows(input),
+        Plan::Modify(modify) => listed_rows(&modify.input),
+        _ => 0,
     }
 }
 

@@ -190,6 +190,19 @@ pub(crate) enum Effect {
     DatabaseSize,
 }
 
+impl Effect {
+    /// Returns whether a statement may be impossible to repeat after it has had this effect.
+    pub(crate) const fn prevents_retry(self) -> bool {
+        matches!(
+            self,
+            Self::AdvisoryLock { transactional: false, .. }
+                | Self::AdvisoryUnlock { .. }
+                | Self::CancelBackend
+                | Self::TerminateBackend
+        )
+    }
+}
+
 impl Function {
     /// Returns an immutable, strict function. The methods below change the defaults.
     const fn new(name: &'static str, parameters: &'static [Declared], result: Declared, body: Body) -> Self {

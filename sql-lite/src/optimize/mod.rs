@@ -12,6 +12,7 @@
 //! [`Environment::check_canceled`].
 
 mod access;
+mod equalities;
 mod joins;
 mod leakproof;
 mod min_max;

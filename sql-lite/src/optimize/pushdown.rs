@@ -2,10 +2,12 @@
 //!
 //! The conditions of a group of inner joins end up in one filter above it, unless they concern only one of its inputs.
 //! The join planner distributes them. A volatile condition never moves, because that would change how often it runs.
-//! Only a leakproof condition moves into a `security_barrier` view.
+//! Only a leakproof condition moves into a `security_barrier` view. As in PostgreSQL, a condition without a subquery
+//! also moves below a locking clause, so the rows that it rejects are not locked.
 
 use std::collections::BTreeMap;
 
+use super::equalities::implied_for_locks;
 use super::leakproof::is_leakproof;
 use super::{
     VarSet, apply_conditions, as_integer, as_var, for_each_subquery, has_subquery, is_volatile, outputs, take, uses_any,
@@ -33,6 +35,8 @@ pub(super) fn push_down(mut plan: Plan, mut conditions: Vec<Expr>, env: &Environ
     let mut below = Vec::new();
     if matches!(plan, Plan::Barrier { .. }) {
         (below, conditions) = conditions.into_iter().partition(is_leakproof);
+    } else if matches!(plan, Plan::Lock { .. }) {
+        (conditions, below) = conditions.into_iter().partition(has_subquery);
     } else if let Some(blocked) = blocked_vars(&plan) {
         if let Plan::Compute { exprs, .. } = &plan
             && !conditions.is_empty()
@@ -104,6 +108,14 @@ fn push_into_join(mut join: Join, conditions: Vec<Expr>, env: &Environment) -> R
             _ => above.push(condition),
         }
     }
+    if join.kind != JoinKind::Full {
+        let is_inner = join.kind == JoinKind::Inner;
+        let known = || left.iter().chain(&right).chain(&on).chain(above.iter().filter(|_| is_inner));
+        let for_left = if is_inner { implied_for_locks(&join.left, &join.right, known()) } else { Vec::new() };
+        let for_right = implied_for_locks(&join.right, &join.left, known());
+        left.extend(for_left);
+        right.extend(for_right);
+    }
     let (left, right) = (push_down(join.left, left, env)?, push_down(join.right, right, env)?);
     let mut plan = Plan::Join(Box::new(Join { left, right, condition: Expr::and(on), ..join }));
     push_into_subqueries(&mut plan, env)?;
@@ -127,7 +139,7 @@ fn finish(plan: Plan, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> 
     for condition in conditions {
         env.check_canceled()?;
         match semi_join(&condition, &plan) {
-            Some((join, own)) => joins.push(Join { right: push_down(join.right, own, env)?, ..join }),
+            Some(join) => joins.push(join),
             None => rest.push(condition),
         }
     }
@@ -136,7 +148,12 @@ fn finish(plan: Plan, conditions: Vec<Expr>, env: &Environment) -> Result<Plan> 
     if is_filtered {
         push_into_subqueries(&mut plan, env)?;
     }
-    Ok(joins.into_iter().fold(plan, |left, join| Plan::Join(Box::new(Join { left, ..join }))))
+    for (join, mut own) in joins {
+        own.extend(implied_for_locks(&join.right, &plan, join.condition.iter()));
+        let right = push_down(join.right, own, env)?;
+        plan = Plan::Join(Box::new(Join { left: plan, right, ..join }));
+    }
+    Ok(plan)
 }
 
 /// Converts `EXISTS`, `NOT EXISTS` or `IN` into a join whose left side is still to be set. That is possible if only the

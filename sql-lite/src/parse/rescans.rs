@@ -58,14 +58,17 @@ fn scan(sql: &str, tokens: usize) -> Scanner<'_> {
             (b'e' | b'E', Some(b'\'')) => scanner.skip_escape_string(),
             (b'$', _) => scanner.skip_dollar_string(),
             _ if starts_name(byte) => scanner.skip_while(|byte| continues_tag(byte) || byte == b'$'),
+            // A query whose long lists are blanked out consists mostly of spaces.
+            _ if byte.is_ascii_whitespace() => scanner.skip_while(|byte| byte.is_ascii_whitespace()),
             _ => scanner.skip_symbol(),
         }
     }
     scanner
 }
 
-pub(super) fn is_operator(byte: u8) -> bool {
-    b"~!@#^&|`?+-*/%<>=".contains(&byte)
+pub(super) const fn is_operator(byte: u8) -> bool {
+    matches!(byte, b'~' | b'!' | b'@' | b'#' | b'^' | b'&' | b'|' | b'`' | b'?')
+        || matches!(byte, b'+' | b'-' | b'*' | b'/' | b'%' | b'<' | b'>' | b'=')
 }
 
 pub(super) const fn starts_name(byte: u8) -> bool {

@@ -128,6 +128,11 @@ impl Literal {
         parameters.iter().chain(slots.iter().rev()).cloned().collect()
     }
 
+    /// Returns whether both are the same slot. Unlike `==`, this does not depend on the values.
+    pub(super) const fn is_same_slot(&self, other: &Self) -> bool {
+        self.slot == other.slot
+    }
+
     /// Returns the value in the result of [`Self::append_to`].
     pub(super) fn value_in<'a>(&self, parameters: &'a [Datum]) -> Option<&'a Datum> {
         parameters.iter().nth_back(self.slot)

@@ -12,6 +12,7 @@
 mod display;
 mod eval;
 mod expr;
+mod implied;
 mod in_list;
 mod literal;
 mod modify;

@@ -310,6 +310,8 @@ pub(crate) struct Cte {
     pub(crate) id: CteId,
     pub(crate) name: String,
     pub(crate) body: Branch,
+    /// Whether the statement says `MATERIALIZED`, so that all columns are computed.
+    pub(crate) is_marked_materialized: bool,
 }
 
 /// A recursive union. It yields the rows of `initial`, and then repeats `step` on the rows that the previous round

@@ -14,9 +14,13 @@ use super::{
 /// The database that a new cluster has.
 pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
 
-/// The descriptors of all databases. The maps are persistent, so a clone is cheap and shares what it does not change.
+/// The descriptors of all databases. A clone copies only a pointer, because every statement makes several.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct Snapshot(Arc<Contents>);
+
+/// The maps are persistent, so a snapshot that is changed still shares the rest with its clones.
+#[derive(Debug, Clone, Default)]
+struct Contents {
     descriptors: RedBlackTreeMapSync<Oid, Descriptor>,
     /// The id for each parent and name. Indexes share the namespace of their table's schema.
     names: RedBlackTreeMapSync<(Oid, String), Oid>,
@@ -29,6 +33,17 @@ pub(crate) struct Snapshot {
     memory: RedBlackTreeMapSync<Oid, DescriptorCharge>,
     bytes: usize,
     identity: SnapshotIdentity,
+}
+
+impl Contents {
+    /// Removes a name unless another object has taken it. That lets two objects that swapped their names be inserted in
+    /// either order.
+    fn remove_name(&mut self, parent: Oid, name: &str, id: Oid) {
+        let key = (parent, name.to_owned());
+        if self.names.get(&key) == Some(&id) {
+            self.names.remove_mut(&key);
+        }
+    }
 }
 
 /// Keeps one version of a descriptor charged to a memory budget.
@@ -92,19 +107,20 @@ impl Snapshot {
     pub(crate) fn insert(&mut self, descriptor: Descriptor) {
         let Header { id, parent, ref name, .. } = *descriptor.header();
         self.remove(id);
-        self.names.insert_mut((parent, name.clone()), id);
+        let contents = Arc::make_mut(&mut self.0);
+        contents.names.insert_mut((parent, name.clone()), id);
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
-                self.names.insert_mut((parent, index.name.clone()), index.id);
-                self.index_tables.insert_mut(index.id, id);
+                contents.names.insert_mut((parent, index.name.clone()), index.id);
+                contents.index_tables.insert_mut(index.id, id);
             }
             for key in &table.foreign_keys {
-                self.references.insert_mut((key.referenced_table, id));
+                contents.references.insert_mut((key.referenced_table, id));
             }
         }
-        self.bytes += descriptor.size_bytes();
-        self.identity = SnapshotIdentity::default();
-        self.descriptors.insert_mut(id, descriptor);
+        contents.bytes += descriptor.size_bytes();
+        contents.identity = SnapshotIdentity::default();
+        contents.descriptors.insert_mut(id, descriptor);
     }
 
     /// Calls `reserve` for a descriptor that has no reservation yet, and keeps the result with it.
@@ -113,79 +129,72 @@ impl Snapshot {
         id: Oid,
         reserve: impl FnOnce(&Descriptor) -> Result<R, E>,
     ) -> Result<(), E> {
-        if let Some(descriptor) = self.descriptors.get(&id).filter(|_| !self.memory.contains_key(&id)) {
-            self.memory.insert_mut(id, Arc::new(reserve(descriptor)?));
+        if let Some(descriptor) = self.0.descriptors.get(&id).filter(|_| !self.0.memory.contains_key(&id)) {
+            let charge: DescriptorCharge = Arc::new(reserve(descriptor)?);
+            Arc::make_mut(&mut self.0).memory.insert_mut(id, charge);
         }
         Ok(())
     }
 
     /// Returns the reservation of a descriptor, for a caller that keeps the descriptor without the snapshot.
     pub(crate) fn charge_of(&self, id: Oid) -> Option<DescriptorCharge> {
-        self.memory.get(&id).cloned()
+        self.0.memory.get(&id).cloned()
     }
 
     /// Shares the reservation that a descriptor has in `other`, if any.
     pub(crate) fn copy_charge(&mut self, id: Oid, other: &Self) {
         if let Some(charge) = other.charge_of(id) {
-            self.memory.insert_mut(id, charge);
+            Arc::make_mut(&mut self.0).memory.insert_mut(id, charge);
         }
     }
 
     /// Estimates the memory of all descriptors, in bytes.
-    pub(crate) const fn size_bytes(&self) -> usize {
-        self.bytes
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.0.bytes
     }
 
     /// Removes a descriptor, if it exists.
     pub(crate) fn remove(&mut self, id: Oid) {
-        let Some(descriptor) = self.descriptors.get(&id).cloned() else { return };
+        let Some(descriptor) = self.0.descriptors.get(&id).cloned() else { return };
         let Header { parent, ref name, .. } = *descriptor.header();
-        self.descriptors.remove_mut(&id);
-        self.memory.remove_mut(&id);
-        self.bytes -= descriptor.size_bytes();
-        self.identity = SnapshotIdentity::default();
-        self.remove_name(parent, name, id);
+        let contents = Arc::make_mut(&mut self.0);
+        contents.descriptors.remove_mut(&id);
+        contents.memory.remove_mut(&id);
+        contents.bytes -= descriptor.size_bytes();
+        contents.identity = SnapshotIdentity::default();
+        contents.remove_name(parent, name, id);
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
-                self.remove_name(parent, &index.name, index.id);
-                self.index_tables.remove_mut(&index.id);
+                contents.remove_name(parent, &index.name, index.id);
+                contents.index_tables.remove_mut(&index.id);
             }
             for key in &table.foreign_keys {
-                self.references.remove_mut(&(key.referenced_table, id));
+                contents.references.remove_mut(&(key.referenced_table, id));
             }
         }
     }
 
-    /// Removes a name unless another object has taken it. That lets two objects that swapped their names be inserted in
-    /// either order.
-    fn remove_name(&mut self, parent: Oid, name: &str, id: Oid) {
-        let key = (parent, name.to_owned());
-        if self.names.get(&key) == Some(&id) {
-            self.names.remove_mut(&key);
-        }
-    }
-
-    pub(crate) const fn identity(&self) -> &SnapshotIdentity {
-        &self.identity
+    pub(crate) fn identity(&self) -> &SnapshotIdentity {
+        &self.0.identity
     }
 
     pub(crate) fn get(&self, id: Oid) -> Option<&Descriptor> {
-        self.descriptors.get(&id)
+        self.0.descriptors.get(&id)
     }
 
     /// Returns all descriptors, in the order of their ids.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = &Descriptor> {
-        self.descriptors.values()
+        self.0.descriptors.values()
     }
 
     /// Returns the id of the database, schema or relation called `name` in `parent`.
     pub(crate) fn lookup(&self, parent: Oid, name: &str) -> Option<Oid> {
-        self.names.get(&(parent, name.to_owned())).copied()
+        self.0.names.get(&(parent, name.to_owned())).copied()
     }
 
     /// Returns the ids of the databases, schemas or relations in `parent`, in the order of their names.
     pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
-        let from = self.names.range((parent, String::new())..);
+        let from = self.0.names.range((parent, String::new())..);
         from.take_while(move |((other, _), _)| *other == parent).map(|(_, id)| *id)
     }
 
@@ -208,7 +217,7 @@ impl Snapshot {
             Some(Descriptor::Sequence(sequence)) => Some(Relation::Sequence(sequence)),
             Some(Descriptor::Database(_) | Descriptor::Schema(_)) => None,
             None => {
-                let table = self.table(*self.index_tables.get(&id)?)?;
+                let table = self.table(*self.0.index_tables.get(&id)?)?;
                 Some(Relation::Index(table, table.index(id)?))
             }
         }
@@ -223,7 +232,7 @@ impl Snapshot {
 
     /// Returns the foreign keys that refer to `table`, each with the table that has it.
     pub(crate) fn foreign_keys_to(&self, table: Oid) -> impl Iterator<Item = (&Arc<Table>, &ForeignKey)> {
-        let pairs = self.references.range((table, Oid::NONE)..=(table, Oid(u32::MAX)));
+        let pairs = self.0.references.range((table, Oid::NONE)..=(table, Oid(u32::MAX)));
         pairs.filter_map(|(_, child)| self.table(*child)).flat_map(move |child| {
             child.foreign_keys.iter().filter(move |key| key.referenced_table == table).map(move |key| (child, key))
         })

@@ -45,7 +45,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             let sequence = find_sequence(id, needed, env)?;
             check_writable(env, "nextval()")?;
             context.catalog.use_relation(sequence.header.id, false).await?;
-            Ok(session.sequences.lock().await.next_value(sequence, context.txn().deadline()).await?.into())
+            let (expected, deadline) = (context.listed_rows, context.txn().deadline());
+            Ok(session.sequences.lock().await.next_value(sequence, expected, deadline).await?.into())
         }
         (Effect::CurrVal, [id]) => {
             let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?;

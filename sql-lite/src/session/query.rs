@@ -14,6 +14,7 @@ use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::plan_cache::{CacheKey, CachedPlan, Scope, Syntax, Variant};
 use super::shared::Shared;
+use super::statistics::StatementMetrics;
 use crate::bind::{self, Literals};
 use crate::context::{Environment, Reservation};
 use crate::error::{Result, SqlError};
@@ -53,8 +54,7 @@ struct Tree {
 pub(super) struct Summary {
     /// The start of the text without its constants.
     pub(super) normalized: Arc<str>,
-    /// The label of the statement in metrics.
-    pub(super) kind: &'static str,
+    pub(super) metrics: StatementMetrics,
     start: String,
 }
 
@@ -301,9 +301,10 @@ impl Query {
         let text = &self.parsed.text;
         let is_short = text.len() <= PUBLIC_TEXT_CHARS_MAX;
         let start = if is_short { text.clone() } else { text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect() };
-        Arc::new(Summary { normalized, kind: self.kind(), start })
+        Arc::new(Summary { normalized, metrics: StatementMetrics::new(self.kind()), start })
     }
 
+    /// Returns the label of the statement in metrics.
     const fn kind(&self) -> &'static str {
         match self.node() {
             Some(NodeEnum::SelectStmt(_)) => "select",

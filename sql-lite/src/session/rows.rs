@@ -96,6 +96,13 @@ impl Tag {
     }
 }
 
+/// The buffers in which one value is encoded.
+#[derive(Default)]
+struct Scratch {
+    text: String,
+    binary: Vec<u8>,
+}
+
 /// The rows of a result that have not been returned yet. They are computed on demand until they are materialized.
 pub(super) struct Rows {
     pub(super) columns: Columns,
@@ -272,12 +279,12 @@ impl Rows {
 
     /// Sends at most `rows_max` rows, and returns their number.
     pub(super) async fn send(&mut self, rows_max: u64, formats: &[Format], request: &mut Request<'_>) -> Result<u64> {
-        let (start, mut text) = (self.position, String::new());
+        let (start, mut scratch) = (self.position, Scratch::default());
         while let Some(batch) = self.next_batch(rows_max - (self.position - start)).await? {
             for row in batch {
-                let message = self.encode(&row, formats, &mut text)?;
-                if text.capacity() > SCRATCH_BYTES_MAX {
-                    text = String::new();
+                let message = self.encode(&row, formats, &mut scratch)?;
+                if scratch.text.capacity() + scratch.binary.capacity() > SCRATCH_BYTES_MAX {
+                    scratch = Scratch::default();
                 }
                 request.outbox.send(message).await?;
             }
@@ -286,9 +293,14 @@ impl Rows {
         Ok(self.position - start)
     }
 
-    /// Returns the `DataRow` message for `row`. `text` is scratch space.
-    fn encode(&self, row: &[Datum], formats: &[Format], text: &mut String) -> Result<Output> {
-        let (mut data, mut binary) = (BytesMut::with_capacity(16 * row.len()), Vec::new());
+    /// Returns the `DataRow` message for `row`.
+    fn encode(&self, row: &[Datum], formats: &[Format], scratch: &mut Scratch) -> Result<Output> {
+        let estimate = |value: &Datum| match value {
+            Datum::Text(text) | Datum::Bpchar(text) => size_of::<i32>() + text.len(),
+            _ => 16,
+        };
+        let capacity = row.iter().map(estimate).sum::<usize>().min(SCRATCH_BYTES_MAX);
+        let (mut data, Scratch { text, binary }) = (BytesMut::with_capacity(capacity), scratch);
         for (position, (value, column)) in row.iter().zip(&*self.columns).enumerate() {
             if value.is_null() {
                 data.put_i32(-1);
@@ -298,7 +310,7 @@ impl Rows {
             binary.clear();
             let bytes = match format_at(formats, position) {
                 Format::Text => write_text(value, column.ty, &self.env, text).map(|()| text.as_bytes())?,
-                Format::Binary => write_binary(value, column.ty, &mut binary).map(|()| &binary[..])?,
+                Format::Binary => write_binary(value, column.ty, binary).map(|()| &binary[..])?,
             };
             let length = i32::try_from(bytes.len()).ok().filter(|_| data.len() + bytes.len() <= ROW_BYTES_MAX);
             let too_large = || error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes");

@@ -210,7 +210,8 @@ impl Runner {
             database: *database,
         };
         let (time, usage) = request.end_statement();
-        node.statistics.record(key, query.kind, time, usage, failed);
+        query.metrics.record(time);
+        node.statistics.record(key, time, usage, failed);
     }
 
     /// Runs a transaction control statement, and returns its tag.

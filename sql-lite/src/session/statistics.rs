@@ -54,6 +54,26 @@ pub struct StatementTotals {
     pub time_max: Duration,
 }
 
+/// The metrics of one kind of statement. A prepared statement keeps them, and so looks them up only once.
+pub(super) struct StatementMetrics {
+    count: metrics::Counter,
+    seconds: metrics::Histogram,
+}
+
+impl StatementMetrics {
+    pub(super) fn new(kind: &'static str) -> Self {
+        Self {
+            count: metrics::counter!("flotilla_sql_statements_total", "kind" => kind),
+            seconds: metrics::histogram!("flotilla_sql_statement_seconds"),
+        }
+    }
+
+    pub(super) fn record(&self, time: Duration) {
+        self.count.increment(1);
+        self.seconds.record(time);
+    }
+}
+
 #[derive(Default)]
 struct Totals {
     calls: u64,
@@ -68,9 +88,7 @@ struct Totals {
 pub(super) struct Statistics(Mutex<BTreeMap<StatementKey, Totals>>);
 
 impl Statistics {
-    pub(super) fn record(&self, key: StatementKey, kind: &'static str, time: Duration, usage: Usage, failed: bool) {
-        metrics::counter!("flotilla_sql_statements_total", "kind" => kind).increment(1);
-        metrics::histogram!("flotilla_sql_statement_seconds").record(time);
+    pub(super) fn record(&self, key: StatementKey, time: Duration, usage: Usage, failed: bool) {
         let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();

@@ -117,6 +117,7 @@ impl Work {
             catalog: self.catalog.clone(),
             deferred: self.deferred.clone(),
             effects: Arc::<Shared>::clone(session),
+            listed_rows: 0,
         }
     }
 

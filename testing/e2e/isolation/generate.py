@@ -178,7 +178,7 @@ def schema_changes(x):
         f"ALTER TABLE s.t ADD CONSTRAINT constraint{x.new} {x.one_of('CHECK (v < 100)', 'UNIQUE (x)')}",
         f"ALTER TABLE s.t ADD CONSTRAINT constraint{x.new} FOREIGN KEY (id) REFERENCES s.u",
         "TRUNCATE s.t",
-        f"LOCK TABLE s.t IN {x.one_of('SHARE ROW EXCLUSIVE', 'EXCLUSIVE', 'ACCESS EXCLUSIVE')} MODE",
+        f"LOCK TABLE s.t IN {x.one_of('SHARE', 'SHARE ROW EXCLUSIVE', 'EXCLUSIVE', 'ACCESS EXCLUSIVE')} MODE",
         "DROP TABLE s.t CASCADE",
     ]
     rows = [

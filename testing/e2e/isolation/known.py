@@ -106,18 +106,16 @@ def moved_row_is_not_locked(difference, _):
 
 @known
 def deadlock_ends_whole_transaction(difference, _):
-    """The victim of a deadlock can lose its whole transaction with all its locks if it waits in a plain read, or if the
-    cycle includes a table lock or an advisory lock. In PostgreSQL, it can always continue from a savepoint."""
+    """The victim of a deadlock can lose its whole transaction with all its locks if it waits in a plain read. In
+    PostgreSQL, it can always continue from a savepoint."""
     failed = victims(difference)
     if difference.actual and not is_aborted(difference):
         # Another member can continue before the victim has received its error.
         others = difference.possible_victims - {difference.step.session}
         failed += [transaction(difference.history, name) for name in others]
-    other_locks = r"ALTER|CREATE|DROP|TRUNCATE|LOCK|.*advisory"
-    has_other_locks = any(re.match(other_locks, step.sql) for step, _ in difference.history)
     is_plain_read = lambda sql: sql.startswith("SELECT") and " FOR " not in sql
     with_savepoint = [statements for statements in failed if any(sql.startswith("SAVEPOINT") for sql in statements)]
-    return any(has_other_locks or is_plain_read(statements[-1]) for statements in with_savepoint)
+    return any(is_plain_read(statements[-1]) for statements in with_savepoint)
 
 
 @known
@@ -127,15 +125,6 @@ def deadlock_is_retried(difference, _):
     is_first = lambda name: len(transaction(difference.history, name)) == 1
     has_continued = bool(difference.history[-1][1])
     return any(map(is_first, difference.possible_victims)) and has_continued and not is_aborted(difference)
-
-
-@known
-def advisory_upgrade_loses_lock(difference, _):
-    """If a deadlock of several locks includes a wait for the exclusive mode of a shared advisory lock, its victim can
-    lose an advisory lock, and with it its session. In PostgreSQL, only its statement fails."""
-    shared = {step.sql[-3:] for step, _ in difference.history if re.search(r"advisory.*_lock_shared", step.sql)}
-    waited_for = [statements[-1] for statements in victims(difference)]
-    return any(re.search(r"advisory.*_lock\(", sql) and sql[-3:] in shared for sql in waited_for)
 
 
 @known
@@ -151,24 +140,8 @@ def holder_passes_advisory_waiters(difference, _):
 
 
 @known
-def share_mode_conflicts_with_itself(difference, _):
-    """The table lock mode SHARE is taken as SHARE ROW EXCLUSIVE, so CREATE INDEX in a transaction block waits for
-    another one on the same table."""
-    build = "CREATE INDEX (?!CONCURRENTLY)"
-    return re.match(build, difference.step.sql) and not difference.actual and others_have_run(difference, build)
-
-
-@known
 def grant_blocks_no_change(difference, _):
     """A schema change does not wait for an uncommitted GRANT on its table. PostgreSQL waits for the catalog row, and
     fails with "tuple concurrently updated" if the GRANT commits."""
     is_change = re.match("ALTER|CREATE|DROP|TRUNCATE", difference.step.sql)
     return is_change and not difference.expected and others_have_run(difference, "GRANT")
-
-
-@known
-def index_build_deadlock_is_not_detected(difference, _):
-    """CREATE INDEX CONCURRENTLY waits for a job, whose waits for locked rows and for other schema changes are not
-    part of the wait-for graph. A deadlock through such a wait ends only with a timeout."""
-    last = [transaction(difference.history, name)[-1] for name in difference.possible_victims]
-    return not difference.actual and any("CONCURRENTLY" in sql for sql in last)

@@ -7,9 +7,6 @@ import time
 from subject import POLL_SECONDS
 
 SQL_KEYS, INTEGER_ZERO = b"\x08", 0x28
-# The default of --max-offset. A commit that follows the start of a statement more closely may have preceded it for all
-# that Flotilla knows, and then starts it again.
-MAX_OFFSET_SECONDS = 0.25
 OIDS = """SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384
     UNION ALL SELECT oid FROM pg_database WHERE datname = current_database()"""
 
@@ -64,8 +61,6 @@ class FlotillaObserver:
 
     def includes(self, names, since):
         """Returns whether all sessions `names` have begun to wait after the time `since`."""
-        if time.monotonic() - since < MAX_OFFSET_SECONDS:
-            return False
         others = {self.transactions.get(other) for other in self.running() - names}
         recent = [(waiter, key) for (waiter, _, key), began in self.waits.read().items() if began > since]
         waiters = {waiter for waiter, key in recent if any(belongs_to(key, oid) for oid in self.oids)} - others

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{CommonTableExpr, Node, SelectStmt, SetOperation, WithClause};
+use pg_query::protobuf::{CommonTableExpr, CteMaterialize, Node, SelectStmt, SetOperation, WithClause};
 
 use super::from::rename_columns;
 use super::set_operation::{Operands, combine};
@@ -122,7 +122,8 @@ impl Binder<'_> {
         let state = if is_query || !columns.is_empty() { State::Defined { id, columns } } else { State::WithoutRows };
         self.ctes.visible.truncate(position);
         self.ctes.visible.push(Entry { name: name.clone(), state });
-        Ok(Cte { id, name: name.clone(), body })
+        let is_marked_materialized = node.ctematerialized() == CteMaterialize::Always;
+        Ok(Cte { id, name: name.clone(), body, is_marked_materialized })
     }
 
     /// Binds a union that may refer to the CTE at `position`. If it does not, it is an ordinary union.

@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use flotilla_kv::{Router, TxnOptions, WaitHandle};
-use flotilla_types::{Priority, Purpose, Strength, Wait};
+use flotilla_kv::{Router, Savepoint, TxnOptions, WaitHandle};
+use flotilla_types::{Key, Priority, Purpose, Strength, Wait};
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use super::{Access, LockId};
 use crate::catalog::keys;
-use crate::context::{Reservation, TimeLimits, Transaction};
+use crate::context::{KeyLock, Reservation, TimeLimits, Transaction};
 use crate::error::Result;
 
 /// The memory that is assumed for a holder and its heartbeat task, in bytes.
@@ -23,6 +24,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// and the next request for one of its locks aborts it.
 pub(super) struct Holder {
     txn: Transaction,
+    /// The state of `txn` before [`Self::upgrade`].
+    before_upgrade: Mutex<Option<Savepoint>>,
     _memory: Option<Reservation>,
 }
 
@@ -33,26 +36,47 @@ impl Holder {
         // `DROP` needs locks too.
         let router = owner.router().for_purpose(Purpose::FreeSpace);
         let options = TxnOptions { priority, durable_locks: true, ..TxnOptions::default() };
-        Ok(Self { txn: Transaction::begin(&router, options)?, _memory })
+        Ok(Self { txn: Transaction::begin(&router, options)?, before_upgrade: Mutex::new(None), _memory })
     }
 
     /// Takes a lock. With `Wait::Error`, this overtakes the waiters, and fails with SQLSTATE 55P03 only if a holder
     /// conflicts.
     pub(super) async fn lock(&self, id: &LockId, access: Access, wait: Wait, limits: TimeLimits) -> Result<()> {
-        let strength = if access == Access::Shared { Strength::Shared } else { Strength::Exclusive };
-        self.txn.set_limits(limits);
-        self.txn.get_many(vec![keys::lock(&keys::encode(id)?)], Some(strength), wait).await.map(drop)
+        self.lock_all(std::slice::from_ref(id), access, wait, limits).await
     }
 
-    /// Makes an exclusive lock shared, without releasing it in between. It must be the holder's only lock.
-    pub(super) async fn weaken(&self, id: &LockId) -> Result<()> {
-        let key = keys::lock(&keys::encode(id)?);
-        self.txn.weaken_lock(key, Strength::Shared).await
+    /// Takes several locks in no particular order. After a failure, the holder may have some of them.
+    pub(super) async fn lock_all(&self, ids: &[LockId], access: Access, wait: Wait, limits: TimeLimits) -> Result<()> {
+        let strength = if access == Access::Shared { Strength::Shared } else { Strength::Exclusive };
+        let keys = ids.iter().map(key_of).collect::<Result<Vec<Key>>>()?;
+        self.txn.set_limits(limits);
+        self.txn.get_many(keys, Some(strength), wait).await.map(drop)
+    }
+
+    /// Makes a shared lock exclusive. The shared lock stays if this fails, even in a deadlock, or is dropped.
+    pub(super) async fn upgrade(&self, id: &LockId, limits: TimeLimits) -> Result<()> {
+        self.undo_upgrade().await;
+        let savepoint = self.txn.savepoint().await?;
+        *self.before_upgrade.lock() = Some(savepoint);
+        self.txn.set_limits(limits);
+        self.txn.lock_keys(vec![key_of(id)?], KeyLock::Absent, Wait::Block).await.map(drop)
+    }
+
+    /// Returns to the shared lock after [`Self::upgrade`], and withdraws its request if that is still waiting.
+    pub(super) async fn undo_upgrade(&self) {
+        let Some(savepoint) = self.before_upgrade.lock().take() else { return };
+        // After a failure, the lock may stay exclusive until the holder is dropped.
+        let _ = Box::pin(self.txn.rollback_and_unlock(savepoint)).await;
+        self.txn.release(savepoint).await;
     }
 
     pub(super) fn wait_handle(&self) -> WaitHandle {
         self.txn.wait_handle()
     }
+}
+
+fn key_of(id: &LockId) -> Result<Key> {
+    Ok(keys::lock(&keys::encode(id)?))
 }
 
 /// Tells the deadlock detector that none of `waiters` ends before `awaited` proceeds. Returns whether one has ended.

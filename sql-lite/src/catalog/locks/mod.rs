@@ -14,6 +14,10 @@
 //! Queueing, deadlock detection and the expiry of a failed node's locks are thus those of the KV layer. Requests exist
 //! only within the schema change window, so a node that finds no window need not look for them.
 //!
+//! The mode `SHARE` excludes writers but not itself, which no reader-writer lock can express. Its holder, a *sharer*,
+//! therefore holds the writers' lock only while it locks a key of its own ([`LockId::Sharer`]). Its request names that
+//! key and stays, so each later writer finds the key, and waits for it.
+//!
 //! The locks only prevent aborts. A node that is cut off or slow loses its locks, and the guards of its transactions
 //! then keep them from committing with an outdated schema.
 //!
@@ -35,7 +39,7 @@ pub(super) use self::node::NodeLocks;
 pub(super) use self::transaction::TxnLocks;
 use crate::schema::Oid;
 
-/// The modes of a table lock, as in PostgreSQL. Its mode `SHARE` is taken as `ShareRowExclusive`.
+/// The modes of a table lock, as in PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LockMode {
     /// For reading rows.
@@ -46,7 +50,9 @@ pub(crate) enum LockMode {
     RowExclusive,
     /// For changes that no user of the table notices. It excludes other changes.
     ShareUpdateExclusive,
-    /// Also excludes writers.
+    /// Excludes writers and changes, but not itself.
+    Share,
+    /// Like `Share`, and excludes itself.
     ShareRowExclusive,
     /// Allows only plain reads.
     Exclusive,
@@ -67,6 +73,14 @@ pub(super) enum LockId {
     Name(Oid, String),
     /// Shared by the transactions that give a role an object or a privilege.
     Role(String),
+    /// Held by the one transaction with this unique id while it has the mode `SHARE` on a relation.
+    Sharer(Oid, [u8; 16]),
+    /// Shared by the writers of a relation that wait for a sharer, so that new sharers queue behind them.
+    WaitingWriters(Oid),
+    /// Shared by the transactions that build this index online, while they may wait for other locks.
+    Build(Oid),
+    /// Held until its end by the transaction with this unique id, even after a rollback to a savepoint.
+    Transaction([u8; 16]),
 }
 
 /// What the exclusive holder of a [`LockId::Object`] keeps other transactions from doing.
@@ -76,6 +90,8 @@ pub(super) enum LockId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Level {
     Change,
+    /// Stands for the transaction's [`LockId::Sharer`]. No other level shares it.
+    Share,
     Write,
     LockRows,
     Read,
@@ -102,11 +118,13 @@ impl LockMode {
             Self::RowShare => (Level::LockRows, Access::Shared),
             Self::RowExclusive => (Level::Write, Access::Shared),
             Self::ShareUpdateExclusive => (Level::Change, Access::Exclusive),
+            Self::Share => (Level::Share, Access::Exclusive),
             Self::ShareRowExclusive => (Level::Write, Access::Exclusive),
             Self::Exclusive => (Level::LockRows, Access::Exclusive),
             Self::AccessExclusive => (Level::Read, Access::Exclusive),
         };
-        let shared = level.later().map(move |later| (LockId::Object(id, later), Access::Shared));
+        let later = level.later().filter(move |later| (level, *later) != (Level::Share, Level::Write));
+        let shared = later.map(move |later| (LockId::Object(id, later), Access::Shared));
         std::iter::once((LockId::Object(id, level), access)).chain(shared)
     }
 }
@@ -114,10 +132,7 @@ impl LockMode {
 impl LockId {
     /// Returns whether shared holders keep this lock in memory, so that an exclusive one must request their transfer.
     const fn has_fast_path(&self) -> bool {
-        match self {
-            Self::Object(_, Level::Change) | Self::Grants(_) | Self::Name(..) | Self::Role(_) => false,
-            Self::Object(..) | Self::Writers(..) => true,
-        }
+        matches!(self, Self::Object(_, Level::Write | Level::LockRows | Level::Read) | Self::Writers(..))
     }
 }
 
@@ -125,6 +140,7 @@ impl LockId {
 mod tests {
     use super::*;
 
+    /// The simulator's tests cover `Share`, whose conflicts do not follow from its locks alone.
     #[test]
     fn the_modes_conflict_as_in_postgres() {
         use LockMode::{

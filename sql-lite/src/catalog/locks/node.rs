@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{RequestId, Timestamp};
+use futures::channel::oneshot;
 use futures::future::join_all;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use super::request::{self, Progress, RequestIds, Requests};
 use super::transaction::{Locks, transfer};
 use crate::catalog::{Catalog, window};
 use crate::error::Result;
+use crate::schema::Oid;
 
 /// Interval at which a node reads the requests of a window. Each request waits for up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
@@ -36,6 +38,22 @@ pub(in crate::catalog) struct NodeLocks {
     polling: AsyncMutex<()>,
     /// Identifies this process in its acknowledgements.
     id: OnceLock<RequestId>,
+    /// Dropping this ends the pause before the next poll.
+    pause: Mutex<Option<oneshot::Sender<()>>>,
+}
+
+impl NodeLocks {
+    /// Starts the next poll at once, so that a request of this node does not wait for [`POLL_INTERVAL`].
+    pub(super) fn poll_now(&self) {
+        *self.pause.lock() = None;
+    }
+
+    /// Returns a future that completes at the next call of [`Self::poll_now`].
+    fn next_wake_up(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        *self.pause.lock() = Some(sender);
+        receiver
+    }
 }
 
 /// The transactions that have locks in memory, and the requests that they must respect.
@@ -82,6 +100,12 @@ impl Registry {
         }
     }
 
+    /// Returns the locks of the transactions that hold or await the mode `SHARE` on a relation.
+    pub(super) fn sharers(&self, relation: Oid) -> Vec<LockId> {
+        let Some(requested) = self.requested() else { return Vec::new() };
+        requested.range(LockId::Sharer(relation, [0; 16])..=LockId::Sharer(relation, [u8::MAX; 16])).cloned().collect()
+    }
+
     fn requested(&self) -> Option<Arc<BTreeSet<LockId>>> {
         self.joined.as_ref()?.requested.clone()
     }
@@ -100,11 +124,12 @@ pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<()> {
 
 async fn poll_while_needed(catalog: Catalog) {
     let (node, clock) = (catalog.locks(), catalog.router().clock());
-    let mut has_more = false;
+    let (mut has_more, mut wake_up) = (false, node.next_wake_up());
     loop {
         if !has_more {
-            clock.sleep(POLL_INTERVAL).await;
+            let _ = catalog.router().before(clock.mono() + POLL_INTERVAL, &mut wake_up).await;
         }
+        wake_up = node.next_wake_up();
         {
             let mut registry = node.registry.lock();
             if registry.txns.is_empty() && registry.joined.is_none() {

@@ -21,8 +21,9 @@ use crate::error::{Result, SqlError, error};
 
 /// Time after which a node that has not acknowledged a request is assumed to have failed.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which a request checks the acknowledgements.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Bounds of the interval at which a request checks the acknowledgements.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(10);
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum number of requests that a user other than an administrator can have at once on a node.
@@ -84,7 +85,7 @@ pub(super) struct Request {
 
 impl Request {
     /// Waits for the schema change window, and stores a request in it. The caller must keep the window open.
-    pub(super) async fn store(catalog: &Catalog, txn: &Transaction, locks: &[&LockId]) -> Result<Self> {
+    pub(super) async fn store(catalog: &Catalog, txn: &Transaction, locks: &[LockId]) -> Result<Self> {
         let (deadline, user) = (txn.deadline(), txn.consumer());
         let window = window::open(txn.router(), deadline).await?;
         let (router, unused) = (txn.router().for_purpose(Purpose::FreeSpace), txn.router().request_id()?);
@@ -93,13 +94,14 @@ impl Request {
         let mut request = Self { catalog: catalog.clone(), router, user, id, window, stored_at: Timestamp::ZERO };
         let put = Write::Put { key: keys::lock_request(window, id), value: keys::encode(&locks)? };
         request.stored_at = write(&request.router, put, deadline).await?;
+        catalog.locks().poll_now();
         Ok(request)
     }
 
     /// Waits until every node has transferred its locks, or has failed to do so in time.
     pub(super) async fn wait_for_nodes(&self, deadline: Duration) -> Result<()> {
         let clock = self.router.clock();
-        let give_up_at = clock.mono() + ACKNOWLEDGEMENT_TIMEOUT;
+        let (give_up_at, mut interval) = (clock.mono() + ACKNOWLEDGEMENT_TIMEOUT, CHECK_INTERVAL_MIN);
         loop {
             let (mut late, mut is_complete) = (Vec::new(), true);
             for row in scan(&self.router, keys::acknowledgements(self.window), deadline).await? {
@@ -120,7 +122,8 @@ impl Request {
                 }
                 return Ok(());
             }
-            clock.sleep(CHECK_INTERVAL).await;
+            clock.sleep(interval).await;
+            interval = (interval * 2).min(CHECK_INTERVAL_MAX);
         }
     }
 }

@@ -1,12 +1,13 @@
 //! The table locks of one SQL transaction.
 //!
 //! The KV locks belong to auxiliary transactions ([`Holder`]), so the wait-for graph lacks the edges between those and
-//! the SQL transaction. This module reports them. Their priorities choose the victim of a deadlock:
+//! the SQL transaction. This module reports them. The victim of a deadlock is a member that waits for a KV lock itself,
+//! so only the statement that waits fails. The priorities choose among those members:
 //!
 //! 1. A *probe* has the lowest. It queues in place of a shared request. If the cycle exists only because of the order
 //!    of the queue, the request then overtakes the waiters and nobody fails, as in PostgreSQL.
 //! 2. The SQL transactions come next.
-//! 3. If a cycle has only holders, the transaction of the aborted one notices that in its wait, and fails.
+//! 3. A holder that waits has no lock yet, or keeps the one that it is upgrading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -21,10 +22,11 @@ use parking_lot::Mutex;
 
 use super::holder::{Holder, report_waits};
 use super::request::Request;
-use super::{Access, LockId, node};
+use super::{Access, Level, LockId, node};
 use crate::catalog::{Catalog, window};
 use crate::context::{Reservation, TimeLimits, Transaction, lock_timed_out};
-use crate::error::{Result, SqlState, error};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::schema::Oid;
 
 /// Interval at which the waits between a transaction and its holders are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,6 +36,10 @@ const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 const LOCK_BYTES: usize = 512;
 /// The number of locks that a transaction can have without reserving memory for them.
 const UNCHARGED_LOCKS_MAX: usize = 32;
+/// The number of exclusive locks from which on a statement first tries to take them all in one step.
+const BULK_LOCKS_MIN: usize = 16;
+/// Time within which the locks of a transaction that has ended are normally released.
+const RELEASE_TIME: Duration = Duration::from_millis(100);
 
 /// The table locks of a transaction. Dropping this releases them.
 pub(in crate::catalog) struct TxnLocks(Arc<Locks>);
@@ -59,6 +65,10 @@ struct State {
     reusable: Option<Arc<Holder>>,
     holders: Vec<Weak<Holder>>,
     requests: Vec<Weak<Request>>,
+    /// The id in the transaction's [`LockId::Sharer`] locks, once it needs one.
+    sharer_id: Option<[u8; 16]>,
+    /// The id and the holder of the transaction's [`LockId::Transaction`], once it has one.
+    own_lock: Option<([u8; 16], Arc<Holder>)>,
     /// Whether [`maintain`] is running.
     is_maintained: bool,
 }
@@ -71,8 +81,6 @@ struct Held {
     exclusive_scope: Option<u64>,
     /// `None` while the lock is only in memory.
     holder: Option<Arc<Holder>>,
-    /// The holder that is waiting to make the lock exclusive.
-    upgrader: Weak<Holder>,
     /// Whether a transfer has found the lock taken.
     is_lost: bool,
     _request: Option<Arc<Request>>,
@@ -84,7 +92,7 @@ impl Held {
     }
 
     fn is_in_memory(&self) -> bool {
-        self.holder.is_none() && self.upgrader.strong_count() == 0 && !self.is_lost
+        self.holder.is_none() && !self.is_lost
     }
 }
 
@@ -98,6 +106,35 @@ impl State {
                 level.later().any(|later| is_exclusive(&LockId::Object(*object, later)))
             }
             _ => is_held,
+        }
+    }
+
+    /// Returns those of `locks` that the transaction has yet to take.
+    ///
+    /// `SHARE` together with a mode of writers or of changes conflicts like `SHARE ROW EXCLUSIVE`. Taking that instead
+    /// lets the transaction go ahead of the waiters for the locks that it has.
+    fn missing(&self, locks: BTreeMap<LockId, Access>) -> BTreeMap<LockId, Access> {
+        let holds = |object: Oid, level: Level| self.held.contains_key(&LockId::Object(object, level));
+        let mut missing: BTreeMap<LockId, Access> = BTreeMap::new();
+        for (id, access) in locks.into_iter().filter(|(id, access)| !self.covers(id, *access)) {
+            let id = match id {
+                LockId::Object(it, Level::Share) if holds(it, Level::Write) => LockId::Object(it, Level::Write),
+                LockId::Object(it, Level::Change) if holds(it, Level::Share) => LockId::Object(it, Level::Write),
+                other => other,
+            };
+            let needed = missing.entry(id).or_insert(access);
+            *needed = access.max(*needed);
+        }
+        missing
+    }
+
+    /// Records that `holder` has taken a lock. An exclusive one keeps `request` stored.
+    fn record(&mut self, id: LockId, access: Access, holder: Arc<Holder>, request: Option<&Arc<Request>>) {
+        let scope = self.scope;
+        let held = self.held.entry(id).or_insert_with(|| Held::in_memory(scope));
+        held.holder = Some(holder);
+        if access == Access::Exclusive {
+            (held.exclusive_scope, held._request) = (Some(scope), request.cloned());
         }
     }
 
@@ -155,44 +192,61 @@ impl TxnLocks {
     /// window and the nodes take does not count. The future may be dropped at any point.
     pub(in crate::catalog) async fn acquire(
         &self,
-        mut locks: BTreeMap<LockId, Access>,
+        locks: BTreeMap<LockId, Access>,
         timeout: Option<Duration>,
     ) -> Result<bool> {
-        locks.retain(|id, access| !self.0.state.lock().covers(id, *access));
+        let mut locks = self.0.state.lock().missing(locks);
         let request = self.request(&locks).await?;
-        let (limits, mut has_waited) = (TimeLimits { lock_timeout: timeout, ..self.0.txn.limits() }, false);
+        let limits = TimeLimits { lock_timeout: timeout, ..self.0.txn.limits() };
+        let mut has_waited = Box::pin(self.lock_in_bulk(&mut locks, request.as_ref())).await?;
         for (id, access) in locks {
-            let holder = if access == Access::Exclusive || !id.has_fast_path() {
-                self.lock_directly(&id, access, limits).await?
-            } else if self.share_unless_requested(&id).await? {
+            if access == Access::Shared && id.has_fast_path() && self.share_unless_requested(&id).await? {
                 continue;
-            } else {
-                self.share_after_queueing(&id, limits).await?
-            };
-            let mut state = self.0.state.lock();
-            let scope = state.scope;
-            let held = state.held.entry(id).or_insert_with(|| Held::in_memory(scope));
-            held.holder = Some(holder);
-            if access == Access::Exclusive {
-                (held.exclusive_scope, held._request) = (Some(scope), request.clone());
             }
+            let holder = Box::pin(self.lock(&id, access, limits)).await?;
+            self.0.state.lock().record(id, access, holder, request.as_ref());
             has_waited = true;
         }
         Ok(has_waited)
     }
 
-    /// Waits until nobody holds a lock, without keeping it. In a deadlock, this is the wait that fails with 40P01.
+    /// Waits until nobody holds a lock without a fast path, and does not keep it. In a deadlock, this is the wait that
+    /// fails with 40P01.
     pub(in crate::catalog) async fn probe(&self, id: &LockId) -> Result<()> {
-        let locks = BTreeMap::from([(id.clone(), Access::Exclusive)]);
-        let _request = self.request(&locks).await?;
-        let probe = self.0.new_holder(Priority::Low)?;
-        self.wait_for(&probe, id, Access::Exclusive, TimeLimits::default()).await?
+        self.queue(id, Access::Exclusive, None).await?.map_or(Ok(()), Err)
+    }
+
+    /// Takes the transaction's [`LockId::Transaction`] unless it has that, and returns its id.
+    pub(in crate::catalog) async fn lock_until_end(&self) -> Result<[u8; 16]> {
+        let known = self.0.state.lock().own_lock.as_ref().map(|(id, _)| *id);
+        if let Some(id) = known {
+            return Ok(id);
+        }
+        let id = self.0.txn.router().request_id()?.0;
+        let holder = self.lock_alone(&LockId::Transaction(id), Access::Exclusive, self.0.txn.limits()).await?;
+        self.0.state.lock().own_lock = Some((id, holder));
+        Ok(id)
+    }
+
+    /// Returns whether another transaction holds the mode `SHARE` on a relation.
+    pub(in crate::catalog) async fn has_other_sharer(&self, relation: Oid) -> Result<bool> {
+        let Some(sharer) = self.find_sharer(relation).await? else { return Ok(false) };
+        match self.queue(&sharer, Access::Shared, self.deadline_after(Some(RELEASE_TIME))).await {
+            Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => Ok(true),
+            result => result.map(|_| false),
+        }
     }
 
     /// Has all nodes transfer their shares of the locks that are about to be taken exclusively, if there can be any.
     async fn request(&self, locks: &BTreeMap<LockId, Access>) -> Result<Option<Arc<Request>>> {
-        let ids: Vec<&LockId> =
-            locks.keys().filter(|id| locks[*id] == Access::Exclusive && id.has_fast_path()).collect();
+        let mut ids = Vec::new();
+        for (id, access) in locks {
+            if let LockId::Object(relation, Level::Share) = id {
+                ids.extend([LockId::Object(*relation, Level::Write), self.as_sharer(*relation)?]);
+            } else if *access == Access::Exclusive && id.has_fast_path() {
+                ids.push(id.clone());
+            }
+        }
         if ids.is_empty() {
             return Ok(None);
         }
@@ -203,6 +257,100 @@ impl TxnLocks {
         Ok(Some(request))
     }
 
+    /// Takes the new exclusive locks among `locks` in one step and removes them, if they are many and all are free.
+    /// Returns whether it did. Dropping a schema would otherwise wait for consensus twice for each relation.
+    async fn lock_in_bulk(&self, locks: &mut BTreeMap<LockId, Access>, request: Option<&Arc<Request>>) -> Result<bool> {
+        let ids: Vec<LockId> = {
+            let state = self.0.state.lock();
+            let new = locks.keys().filter(|id| locks[*id] == Access::Exclusive && !state.held.contains_key(*id));
+            new.filter(|id| !matches!(id, LockId::Object(_, Level::Share | Level::Write))).cloned().collect()
+        };
+        if ids.len() < BULK_LOCKS_MIN {
+            return Ok(false);
+        }
+        let holder = self.0.new_holder(Priority::High)?;
+        if !is_granted(holder.lock_all(&ids, Access::Exclusive, Wait::Error, self.0.txn.limits()).await)? {
+            return Ok(false);
+        }
+        let mut state = self.0.state.lock();
+        for id in ids {
+            locks.remove(&id);
+            state.record(id, Access::Exclusive, Arc::clone(&holder), request);
+        }
+        Ok(true)
+    }
+
+    /// Takes a lock in the KV layer, and returns its holder.
+    async fn lock(&self, id: &LockId, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
+        let is_upgrade = self.0.state.lock().held.contains_key(id);
+        match id {
+            // A writer need not look for sharers again: none can have passed it.
+            _ if is_upgrade => self.upgrade(id, limits).await,
+            LockId::Object(relation, Level::Share) => self.lock_as_sharer(*relation, limits).await,
+            LockId::Object(relation, Level::Write) => self.lock_as_writer(*relation, access, limits).await,
+            _ if access == Access::Shared && id.has_fast_path() => self.share_after_queueing(id, limits).await,
+            _ => self.lock_directly(id, access, limits).await,
+        }
+    }
+
+    /// Returns the lock that the transaction holds for the mode `SHARE` on a relation.
+    fn as_sharer(&self, relation: Oid) -> Result<LockId> {
+        let unused = self.0.txn.router().request_id()?.0;
+        Ok(LockId::Sharer(relation, *self.0.state.lock().sharer_id.get_or_insert(unused)))
+    }
+
+    /// Waits for the writers of a relation, including those that wait for another sharer, and becomes a sharer.
+    async fn lock_as_sharer(&self, relation: Oid, limits: TimeLimits) -> Result<Arc<Holder>> {
+        let (waiting, give_up_at) = (LockId::WaitingWriters(relation), self.deadline_after(limits.lock_timeout));
+        let mut overtakes = false;
+        loop {
+            let writers = self.lock_alone(&LockId::Object(relation, Level::Write), Access::Exclusive, limits).await?;
+            if overtakes || self.is_free(&waiting, Access::Exclusive).await? {
+                return self.lock_directly(&self.as_sharer(relation)?, Access::Exclusive, limits).await;
+            }
+            drop(writers);
+            overtakes = self.queue(&waiting, Access::Exclusive, give_up_at).await?.is_some();
+        }
+    }
+
+    /// Takes the writers' lock on a relation when no other transaction is a sharer. It is released during each wait for
+    /// a sharer, which may need it.
+    async fn lock_as_writer(&self, relation: Oid, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
+        let (id, give_up_at) = (LockId::Object(relation, Level::Write), self.deadline_after(limits.lock_timeout));
+        let mut position: Option<Arc<Holder>> = None;
+        loop {
+            let holder = match access {
+                Access::Shared => self.share_after_queueing(&id, limits).await?,
+                Access::Exclusive => self.lock_alone(&id, access, limits).await?,
+            };
+            let Some(sharer) = self.find_sharer(relation).await? else { return Ok(holder) };
+            if position.is_none() {
+                let waiter = self.0.new_holder(Priority::High)?;
+                let has_position = self.try_lock(&waiter, &LockId::WaitingWriters(relation), Access::Shared).await?;
+                position = has_position.then_some(waiter);
+            }
+            drop(holder);
+            if let Some(deadlock) = self.queue(&sharer, Access::Shared, give_up_at).await? {
+                return Err(deadlock);
+            }
+        }
+    }
+
+    /// Returns the lock of another transaction that holds the mode `SHARE` on a relation. While the caller holds the
+    /// writers' lock, this misses none: a sharer takes that only after the node has acknowledged its request.
+    async fn find_sharer(&self, relation: Oid) -> Result<Option<LockId>> {
+        // A node keeps polling the requests only if a transaction has registered.
+        self.try_share(std::iter::empty());
+        node::join(&self.0.catalog, self.0.txn.deadline()).await?;
+        let (own, sharers) = (self.as_sharer(relation)?, self.0.catalog.locks().registry.lock().sharers(relation));
+        for sharer in sharers {
+            if sharer != own && !self.is_free(&sharer, Access::Shared).await? {
+                return Ok(Some(sharer));
+            }
+        }
+        Ok(None)
+    }
+
     async fn share_unless_requested(&self, id: &LockId) -> Result<bool> {
         if self.try_share(std::iter::once(id.clone())) {
             return Ok(true);
@@ -211,26 +359,36 @@ impl TxnLocks {
         Ok(self.share_in_memory(std::iter::once(id.clone()), true))
     }
 
-    async fn lock_directly(&self, id: &LockId, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
-        // Only the holder of the shared lock can upgrade it. It also goes ahead of the transactions that wait for it.
-        let sharer = self.0.state.lock().held.get_mut(id).and_then(|held| held.holder.take());
-        // The holder of an upgraded lock must have no other, so that it can weaken the lock again.
-        let is_upgrade = self.0.state.lock().held.contains_key(id);
-        let holder = match sharer {
+    /// Makes a shared lock exclusive. Its holder goes ahead of the transactions that wait for it.
+    async fn upgrade(&self, id: &LockId, limits: TimeLimits) -> Result<Arc<Holder>> {
+        let transferred = self.0.state.lock().held.get(id).and_then(|held| held.holder.clone());
+        let holder = match transferred {
             Some(holder) => holder,
-            None if is_upgrade => self.0.new_holder(Priority::High)?,
-            None => match self.lock_with_reusable(id, access).await? {
-                Some(holder) => return Ok(holder),
-                None => self.0.new_holder(Priority::High)?,
-            },
+            None => {
+                let holder = self.0.new_holder(Priority::High)?;
+                // If the lock has been lost, the upgrade waits like a new request.
+                self.try_lock(&holder, id, Access::Shared).await?;
+                self.0.state.lock().record(id.clone(), Access::Shared, Arc::clone(&holder), None);
+                holder
+            }
         };
-        if let Some(held) = self.0.state.lock().held.get_mut(id) {
-            held.upgrader = Arc::downgrade(&holder);
+        self.wait_for(&holder, holder.upgrade(id, limits)).await??;
+        Ok(holder)
+    }
+
+    async fn lock_directly(&self, id: &LockId, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
+        if let Some(holder) = self.lock_with_reusable(id, access).await? {
+            return Ok(holder);
         }
-        self.wait_for(&holder, id, access, limits).await??;
-        if !is_upgrade {
-            self.0.state.lock().reusable.get_or_insert_with(|| Arc::clone(&holder));
-        }
+        let holder = self.lock_alone(id, access, limits).await?;
+        self.0.state.lock().reusable.get_or_insert_with(|| Arc::clone(&holder));
+        Ok(holder)
+    }
+
+    /// Takes a lock with a new holder, so that dropping the result releases it.
+    async fn lock_alone(&self, id: &LockId, access: Access, limits: TimeLimits) -> Result<Arc<Holder>> {
+        let holder = self.0.new_holder(Priority::High)?;
+        self.wait_for(&holder, holder.lock(id, access, Wait::Block, limits)).await??;
         Ok(holder)
     }
 
@@ -245,34 +403,27 @@ impl TxnLocks {
     }
 
     async fn try_lock(&self, holder: &Holder, id: &LockId, access: Access) -> Result<bool> {
-        match holder.lock(id, access, Wait::Error, self.0.txn.limits()).await {
-            Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => Ok(false),
-            result => result.map(|()| true),
-        }
+        is_granted(holder.lock(id, access, Wait::Error, self.0.txn.limits()).await)
+    }
+
+    /// Returns whether no holder conflicts with `access`, and keeps no lock.
+    async fn is_free(&self, id: &LockId, access: Access) -> Result<bool> {
+        let holder = self.0.new_holder(Priority::High)?;
+        self.try_lock(&holder, id, access).await
     }
 
     /// Takes a shared lock that a schema change has requested.
     async fn share_after_queueing(&self, id: &LockId, limits: TimeLimits) -> Result<Arc<Holder>> {
-        let (router, holder) = (self.0.txn.router(), self.0.new_holder(Priority::High)?);
+        let holder = self.0.new_holder(Priority::High)?;
         // An online index build waits for the users of an old descriptor, but does not hold them up.
         if matches!(id, LockId::Writers(..)) && self.try_lock(&holder, id, Access::Shared).await? {
             return Ok(holder);
         }
-        let give_up_at = limits.lock_timeout.map(|timeout| router.clock().mono() + timeout);
+        let give_up_at = self.deadline_after(limits.lock_timeout);
         loop {
             let probe = self.0.new_holder(Priority::Low)?;
-            // With a lock timeout, the probe's first attempt would overtake the queue.
-            let queued = self.wait_for(&probe, id, Access::Shared, TimeLimits { lock_timeout: None, ..limits });
-            let queued = match give_up_at {
-                Some(deadline) => router.before(deadline, queued).await.ok_or_else(lock_timed_out)??,
-                None => queued.await?,
-            };
-            let deadlock = match queued {
-                Err(error) if error.state == SqlState::DEADLOCK_DETECTED => Some(error),
-                Err(error) if !error.is_retryable() => return Err(error),
-                // An exclusive waiter may have aborted the probe just after it got the lock.
-                Ok(()) | Err(_) => None,
-            };
+            // The probe keeps the lock until the holder has it, so that the next exclusive waiter stays behind.
+            let deadlock = self.queue_with(&probe, id, Access::Shared, give_up_at).await?;
             if self.try_lock(&holder, id, Access::Shared).await? {
                 return Ok(holder);
             }
@@ -282,9 +433,43 @@ impl TxnLocks {
         }
     }
 
-    /// Waits until `holder` has a lock. The inner error is that of `holder`. The outer one means that the transaction
-    /// or another of its holders was aborted meanwhile.
-    async fn wait_for(&self, holder: &Holder, id: &LockId, access: Access, limits: TimeLimits) -> Result<Result<()>> {
+    fn deadline_after(&self, timeout: Option<Duration>) -> Option<Duration> {
+        timeout.map(|timeout| self.0.txn.router().clock().mono() + timeout)
+    }
+
+    /// Like [`Self::queue_with`], and keeps no lock.
+    async fn queue(&self, id: &LockId, access: Access, give_up_at: Option<Duration>) -> Result<Option<SqlError>> {
+        let probe = self.0.new_holder(Priority::Low)?;
+        self.queue_with(&probe, id, access, give_up_at).await
+    }
+
+    /// Waits until `probe` has reached the head of a lock's queue. Returns its error if it is the victim of a deadlock
+    /// instead. Fails with SQLSTATE 55P03 at `give_up_at`, which is on the monotonic clock.
+    async fn queue_with(
+        &self,
+        probe: &Holder,
+        id: &LockId,
+        access: Access,
+        give_up_at: Option<Duration>,
+    ) -> Result<Option<SqlError>> {
+        // With a lock timeout, the probe's first attempt would overtake the queue.
+        let limits = TimeLimits { lock_timeout: None, ..self.0.txn.limits() };
+        let queued = self.wait_for(probe, probe.lock(id, access, Wait::Block, limits));
+        let queued = match give_up_at {
+            Some(deadline) => self.0.txn.router().before(deadline, queued).await.ok_or_else(lock_timed_out)??,
+            None => queued.await?,
+        };
+        match queued {
+            Err(error) if error.state == SqlState::DEADLOCK_DETECTED => Ok(Some(error)),
+            Err(error) if !error.is_retryable() => Err(error),
+            // Another waiter may have aborted the probe just after it got the lock.
+            Ok(()) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Waits for `lock`, which is a request of `holder`. The inner error is that of `lock`. The outer one means that
+    /// the transaction or another of its holders was aborted meanwhile.
+    async fn wait_for(&self, holder: &Holder, lock: impl Future<Output = Result<()>>) -> Result<Result<()>> {
         let (router, awaited) = (self.0.txn.router(), holder.wait_handle());
         let report = async {
             for round in 0_u64.. {
@@ -298,7 +483,7 @@ impl TxnLocks {
                 }
             }
         };
-        let (lock, report) = (pin!(holder.lock(id, access, Wait::Block, limits)), pin!(report));
+        let (lock, report) = (pin!(lock), pin!(report));
         match select(lock, report).await {
             Either::Left((result, _)) => Ok(result),
             Either::Right(_) => Err(error!(DEADLOCK_DETECTED, "deadlock detected")
@@ -317,37 +502,48 @@ impl TxnLocks {
     /// Releases the locks since the start of `scope`, which is 0 for all, except the shared ones if `keeps_shared`.
     /// A lock that has been upgraded since becomes shared again.
     pub(in crate::catalog) async fn release_scope(&self, scope: u64, keeps_shared: bool) {
-        for (id, holder) in self.release(scope, keeps_shared) {
-            // After a failure, the lock stays exclusive until the transaction ends.
-            let _ = Box::pin(holder.weaken(&id)).await;
+        for holder in self.release(scope, keeps_shared) {
+            Box::pin(holder.undo_upgrade()).await;
         }
     }
 
-    /// Releases locks for [`Self::release_scope`], and returns those that have to be weakened.
-    fn release(&self, scope: u64, keeps_shared: bool) -> Vec<(LockId, Arc<Holder>)> {
-        let (mut state, mut upgraded) = (self.0.state.lock(), Vec::new());
+    /// Releases locks for [`Self::release_scope`]. Returns the holders of the shared locks that remain, each of which
+    /// may have an upgrade to undo.
+    fn release(&self, scope: u64, keeps_shared: bool) -> Vec<Arc<Holder>> {
+        let mut state = self.0.state.lock();
         state.reusable = None;
         state.held.retain(|id, held| {
             let is_older = held.scope < scope;
             if held.exclusive_scope.is_some_and(|exclusive| exclusive >= scope) {
                 // The holder of a lock without a fast path may have other locks too, and then cannot weaken it.
                 let holder = held.holder.take().filter(|_| is_older && id.has_fast_path());
-                upgraded.extend(holder.clone().map(|holder| (id.clone(), holder)));
                 *held = Held { holder, ..Held::in_memory(held.scope) };
                 return is_older;
             }
             is_older || (keeps_shared && id.has_fast_path())
         });
-        upgraded
+        let shared = state.held.iter().filter(|(id, held)| id.has_fast_path() && held.exclusive_scope.is_none());
+        shared.filter_map(|(_, held)| held.holder.clone()).collect()
     }
 
     pub(in crate::catalog) fn release_all(&self) {
         self.release(0, false);
-        self.0.state.lock().memory = None;
-        let registration = self.0.state.lock().registration.take();
+        let registration = {
+            let mut state = self.0.state.lock();
+            (state.memory, state.own_lock) = (None, None);
+            state.registration.take()
+        };
         if let Some(number) = registration {
             self.0.catalog.locks().registry.lock().remove(number);
         }
+    }
+}
+
+/// Returns whether a request with `Wait::Error` has been granted.
+fn is_granted(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

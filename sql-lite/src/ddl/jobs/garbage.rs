@@ -6,16 +6,17 @@
 //! the job writes first, so no batch commits above that write. After the deletion, the job reads the storage at a later
 //! timestamp, which finds the batches that were in flight or forces them above the fence.
 
-use flotilla_kv::{KvError, Router, ScanRequest};
+use flotilla_kv::{KvError, Router, ScanRequest, TxnOptions};
 use flotilla_system::jobs::{Job, JobContext, JobKind};
 use flotilla_system::{SystemError, policies};
-use flotilla_types::{Key, KeySpan, Timestamp, Write};
+use flotilla_types::{Isolation, Key, KeySpan, Timestamp, Write};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{Allocations, Payload, begin, create, deadline};
 use crate::catalog::Catalog;
 use crate::codec::{load_fence, relation_span, storage_span};
+use crate::context::Transaction;
 use crate::ddl::DdlServices;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
@@ -35,6 +36,9 @@ struct Work {
     storage: Vec<(Oid, StorageId)>,
     /// The dropped tables, whose placement policies are removed.
     tables: Vec<Oid>,
+    /// A SERIALIZABLE transaction that must have ended first. It may have read the storage before it rolled back to a
+    /// savepoint, and the deletion would then fail the refresh of its reads.
+    reader: Option<[u8; 16]>,
 }
 
 /// Returns the storage that `job` may delete, if it is of this kind.
@@ -62,7 +66,7 @@ pub(in crate::ddl) async fn delete_on_commit(
         return Ok(());
     }
     let description = format!("delete the data of {} dropped or replaced indexes and sequences", storage.len());
-    let work = Work { if_committed: true, storage: storage.into_iter().collect(), tables };
+    let work = Work { if_committed: true, storage: storage.into_iter().collect(), tables, reader: None };
     create(services, context, KIND, description, work).await.map(drop)
 }
 
@@ -75,9 +79,10 @@ pub(in crate::ddl) async fn delete_on_rollback(
 ) -> Result<()> {
     let storage = indexes.iter().map(|index| (table.header.id, index.storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
-    create(services, context, LOAD_KIND, description, Work { if_committed: false, storage, tables: Vec::new() })
-        .await
-        .map(drop)
+    let is_serializable = context.txn().isolation() == Isolation::Serializable;
+    let reader = if is_serializable { Some(context.catalog.lock_until_end().await?) } else { None };
+    let work = Work { if_committed: false, storage, tables: Vec::new(), reader };
+    create(services, context, LOAD_KIND, description, work).await.map(drop)
 }
 
 /// Deletes some of the keys of `span`, and returns the key at which to continue.
@@ -120,6 +125,10 @@ async fn run(catalog: &Catalog, context: &JobContext) -> Result<(), SystemError>
     // A recovery from a lost quorum can undo the schema change, or this job's record of its outcome. The rows are then
     // still in use.
     let unavailable = |error: SqlError| KvError::Unavailable { range: None, message: error.to_string() };
+    if let Some(reader) = work.reader {
+        let waiter = catalog.attach(Transaction::begin(router, TxnOptions::default()).map_err(unavailable)?, None);
+        waiter.wait_for_end_of(reader).await.map_err(unavailable)?;
+    }
     let current = catalog.current(deadline(router)).await.map_err(unavailable)?;
     let is_used = |pair: &(Oid, StorageId)| current.get(pair.0).is_some_and(|it| it.storage().contains(pair));
     let fenced_at = if work.if_committed { None } else { Some(write_fences(router, &work).await?) };

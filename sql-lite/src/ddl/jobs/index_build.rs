@@ -9,7 +9,7 @@
 //! Each of the first two states begins a new epoch of the table's writers, beside which those of the previous state can
 //! go on. The job waits for these to finish, and ends their epoch, so that none that it has missed can still commit. No
 //! writer that ignores the index is thus concurrent with one that adds entries, and all writes from the start of the
-//! backfill on maintain the index. The backfill uses small transactions that lock the rows. If the job fails or is
+//! backfill on maintain the index. The backfill uses small SERIALIZABLE transactions. If the job fails or is
 //! cancelled, it removes the index, and deletes the entries when their last writer has finished.
 //!
 //! In a unique index, rows with equal values have the same index key. The backfill fails with a unique violation when
@@ -29,7 +29,7 @@ use std::time::Duration;
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions, WaitHandle};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
-use flotilla_types::{Key, Strength, Wait};
+use flotilla_types::{Key, Priority, Strength, Wait};
 use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
@@ -48,7 +48,7 @@ use crate::plan::BoundTable;
 use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_build_index";
-/// Maximum number of rows that one transaction locks.
+/// Maximum number of rows that one transaction indexes.
 const BATCH_ROWS: u64 = 512;
 const BATCHES_PER_CHECKPOINT: u64 = 16;
 /// The progress that is reported while the filled index is checked and made public.
@@ -75,6 +75,8 @@ struct Work {
     storage: StorageId,
     /// The statement's `lock_timeout`, which limits the waits for open writers.
     lock_timeout: Option<Duration>,
+    /// Whether the session holds advisory locks, so that a wait of the job can be part of a deadlock with it.
+    has_dependents: bool,
 }
 
 /// Returns the storage that `job` fills, if it builds an index.
@@ -129,15 +131,15 @@ impl StartedBuild {
         if self.cancel(jobs).await? { Err(deadlock) } else { Ok(()) }
     }
 
-    /// Returns when a writer for which the job waits is itself waiting for the session. The job may run on another
-    /// node, so the session puts itself into the wait-for graph by waiting for the same writers.
+    /// Returns when a transaction for which the job waits is itself waiting for the session. The job may run on another
+    /// node, so the session puts itself into the wait-for graph by waiting for a lock of the job's current step.
     async fn find_deadlock(&self) -> SqlError {
         let build = Build { catalog: &self.catalog, router: self.catalog.router(), work: self.work };
         loop {
             build.router.clock().sleep(DEADLOCK_CHECK_INTERVAL).await;
             let Ok(catalog) = build.begin_transaction().await else { continue };
             catalog.txn().set_dependents(self.dependents.clone());
-            match catalog.probe_earlier_writers(self.work.table).await {
+            match catalog.wait_for_build_step(self.work.index).await {
                 Err(error) if error.state == SqlState::DEADLOCK_DETECTED => return error,
                 _ => {}
             }
@@ -152,7 +154,8 @@ impl StartedBuild {
             // after its node has noticed the cancellation. Deleting the entries is still left to the clean-up.
             // `Rejected` means that the job has already ended, and `remove` then finds out whether the index is public.
             Ok(_) | Err(SystemError::Rejected(_)) => {
-                let build = Build { catalog: &self.catalog, router, work: self.work };
+                // The session's own waits need not be exposed to it.
+                let build = Build { catalog: &self.catalog, router, work: Work { has_dependents: false, ..self.work } };
                 match retry(|| build.remove(Some(REMOVAL_LOCK_TIMEOUT))).await {
                     // Another schema change has the table. The clean-up removes the index after it.
                     Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE => Ok(true),
@@ -179,11 +182,11 @@ pub(in crate::ddl) async fn start(
     for index in &after.indexes {
         if index.state == IndexState::DeleteOnly && before.index(index.id).is_none() {
             let description = format!("build index {} of table {}", index.name, after.header.name);
-            let lock_timeout = context.txn().limits().lock_timeout;
-            let work = Work { table: after.header.id, index: index.id, storage: index.storage, lock_timeout };
+            let (lock_timeout, dependents) = (context.txn().limits().lock_timeout, context.txn().dependents());
+            let (table, has_dependents) = (after.header.id, !dependents.is_empty());
+            let work = Work { table, index: index.id, storage: index.storage, lock_timeout, has_dependents };
             let job = create(services, context, KIND, description, work).await?;
-            let (catalog, dependents) = (context.catalog.catalog().clone(), context.txn().dependents());
-            builds.push(StartedBuild { job, catalog, work, dependents });
+            builds.push(StartedBuild { job, catalog: context.catalog.catalog().clone(), work, dependents });
         }
     }
     Ok(builds)
@@ -408,9 +411,15 @@ impl Build<'_> {
     /// Begins a transaction that changes the table's descriptor, and returns that unless the table has been dropped.
     async fn begin_change(&self, lock_timeout: Option<Duration>) -> Result<(TxnCatalog, Option<Table>)> {
         let catalog = self.begin_transaction().await?;
+        self.expose_waits(&catalog).await?;
         catalog.txn().set_limits(TimeLimits { deadline: None, lock_timeout });
         let table = catalog.snapshot().table(self.work.table).map(|table| Table::clone(table));
         Ok((catalog, table))
+    }
+
+    /// Lets [`StartedBuild::find_deadlock`] follow the waits of a step's transaction.
+    async fn expose_waits(&self, catalog: &TxnCatalog) -> Result<()> {
+        if self.work.has_dependents { catalog.join_build(self.work.index).await } else { Ok(()) }
     }
 
     /// Does the work between two checkpoints, and returns the fraction of the table that is done. `progress.resume` is
@@ -477,14 +486,23 @@ impl Build<'_> {
     }
 
     async fn begin_transaction(&self) -> Result<TxnCatalog> {
-        let catalog = self.catalog.attach(Transaction::begin(self.router, TxnOptions::default())?, None);
+        self.begin_with(Priority::Normal).await
+    }
+
+    async fn begin_with(&self, priority: Priority) -> Result<TxnCatalog> {
+        let options = TxnOptions { priority, ..TxnOptions::default() };
+        let catalog = self.catalog.attach(Transaction::begin(self.router, options)?, None);
         catalog.begin_statement().await.map(|()| catalog)
     }
 
     /// Begins the transaction of a step. `writes` says whether it will write index entries. Returns `None` if the index
     /// is public or has been dropped, so that there is nothing left to do.
     async fn begin_step(&self, writes: bool) -> Result<Option<Step>> {
-        let catalog = self.begin_transaction().await?;
+        self.begin_step_with(writes, Priority::Normal).await
+    }
+
+    async fn begin_step_with(&self, writes: bool, priority: Priority) -> Result<Option<Step>> {
+        let catalog = self.begin_with(priority).await?;
         let snapshot = catalog.snapshot();
         let Some(table) = snapshot.table(self.work.table).cloned() else { return Ok(None) };
         let position =
@@ -508,14 +526,17 @@ impl Build<'_> {
 
     /// Writes the index entries of the rows with these primary index keys. Skips rows that have been deleted since.
     ///
-    /// Waiting for one row while holding the locks of the others would block their writers too, and deadlock with every
-    /// transaction that writes two of the rows. So a batch that meets a lock is halved, and only a single row waits.
+    /// A batch that conflicts with a writer is halved, until a single row is left. Only that row is locked, so that a
+    /// stream of updates cannot starve it.
     async fn backfill(&self, keys: &[Key]) -> Result<()> {
         let mut batches = vec![keys];
         while let Some(batch) = batches.pop() {
-            let wait = if batch.len() > 1 { Wait::Error } else { Wait::Block };
-            match retry(|| self.backfill_batch(batch, wait)).await {
-                Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE && batch.len() > 1 => {
+            if batch.len() <= 1 {
+                retry(|| self.backfill_batch(batch)).await?;
+                continue;
+            }
+            match self.backfill_batch(batch).await {
+                Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE || error.is_retryable() => {
                     let (first, second) = batch.split_at(batch.len() / 2);
                     batches.extend([second, first]);
                 }
@@ -525,11 +546,24 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Locks the rows and writes their entries in one transaction.
-    async fn backfill_batch(&self, keys: &[Key], wait: Wait) -> Result<()> {
-        let Some(Step { catalog, env, target, position }) = self.begin_step(true).await? else { return Ok(()) };
+    /// Writes the entries of the rows in one transaction.
+    ///
+    /// Several rows are read without locks, which would make `NOWAIT` fail and `SKIP LOCKED` skip them. The refresh
+    /// validates those reads. Their entries are locked without waiting, so that the commit waits for no idle writer,
+    /// and with a low priority, so that a writer that needs one aborts the batch instead of deadlocking with it.
+    async fn backfill_batch(&self, keys: &[Key]) -> Result<()> {
+        let (priority, row_lock, entry_lock, entry_wait) = if keys.len() > 1 {
+            (Priority::Low, None, Some(Strength::Exclusive), Wait::Error)
+        } else {
+            (Priority::Normal, Some(Strength::Shared), None, Wait::Block)
+        };
+        let step = self.begin_step_with(true, priority).await?;
+        let Some(Step { catalog, env, target, position }) = step else { return Ok(()) };
+        if keys.len() == 1 {
+            self.expose_waits(&catalog).await?;
+        }
         let (txn, table) = (catalog.txn(), &*target.table);
-        let values = txn.get_many(keys.to_vec(), Some(Strength::Shared), wait).await?;
+        let values = txn.get_many(keys.to_vec(), row_lock, Wait::Block).await?;
         let found: Vec<_> =
             keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
         let mut memory = env.statement_memory.reserve();
@@ -543,7 +577,7 @@ impl Build<'_> {
                 return Err(unique_violation(&target, position, row, &env));
             }
         }
-        let existing = txn.get_many(entries.keys().cloned().collect(), None, Wait::Block).await?;
+        let existing = txn.get_many(entries.keys().cloned().collect(), entry_lock, entry_wait).await?;
         let mut writes = Vec::new();
         for ((key, (value, row, row_key)), existing) in entries.into_iter().zip(existing) {
             let codec = IndexCodec::new(table, &table.indexes[position]);

@@ -85,9 +85,8 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
     let table = editor.named_table(required(&statement.relation)?)?;
     editor.check_owner(table.header.id)?;
     editor.check_privilege(table.header.parent, Privilege::Create)?;
-    let is_online =
-        editor.position == TxnPosition::Only && (statement.concurrent || has_committed_rows(editor, &table).await?);
-    let mode = if is_online { LockMode::ShareUpdateExclusive } else { LockMode::ShareRowExclusive };
+    let is_online = editor.position == TxnPosition::Only && (statement.concurrent || needs_job(editor, &table).await?);
+    let mode = if is_online { LockMode::ShareUpdateExclusive } else { LockMode::Share };
     editor.lock(table.header.id, mode).await?;
     if let Err(error) = names::check_relation_unused(editor.snapshot(), table.header.parent, &statement.idxname) {
         return editor.skip_or_fail(statement.if_not_exists, error);
@@ -103,6 +102,12 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
         return edited.map(drop);
     }
     rewrite::add_index(editor, table.header.id, index).await
+}
+
+/// Returns whether an online build would spare the writers a wait. If another transaction has locked them out in the
+/// mode `SHARE`, it would not, and its job would have to wait for that transaction.
+async fn needs_job(editor: &Editor<'_>, table: &Table) -> Result<bool> {
+    Ok(has_committed_rows(editor, table).await? && !editor.context.catalog.is_share_locked(table.header.id).await?)
 }
 
 /// Reads in a transaction of its own, so that writes to the first row do not restart the statement.

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use crate::bind::bind_table;
+use crate::catalog::LockMode;
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::index_build::as_build_error;
 use crate::ddl::scan::Scan;
@@ -20,17 +21,17 @@ use crate::schema::{ColumnId, ForeignKey, Index, IndexState, Oid, Table};
 use crate::value::Datum;
 
 /// Locks a table and starts a scan. Returns `None` if this statement is creating the table, which then has no rows.
-async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table) -> Result<Option<Scan<'a>>> {
+async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table, mode: LockMode) -> Result<Option<Scan<'a>>> {
     if editor.new_table == Some(table.header.id) {
         return Ok(None);
     }
-    editor.context.catalog.lock_for_scan(table.header.id).await?;
+    editor.context.catalog.lock_for_scan(table.header.id, mode).await?;
     Ok(Some(Scan::new(editor.txn(), table, &editor.context.memory)))
 }
 
 /// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.
 pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
-    let Some(scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    let Some(scan) = locked_scan(editor, table, LockMode::ShareRowExclusive).await? else { return Ok(()) };
     check_rows(editor, table, scan).await
 }
 
@@ -85,9 +86,9 @@ fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Re
 }
 
 pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
-    let Some(scan) = locked_scan(editor, table).await? else { return Ok(()) };
+    let Some(scan) = locked_scan(editor, table, LockMode::ShareRowExclusive).await? else { return Ok(()) };
     // Other transactions may not enforce the foreign key until we commit, and could delete a referenced row.
-    editor.context.catalog.lock_for_scan(key.referenced_table).await?;
+    editor.context.catalog.lock_for_scan(key.referenced_table, LockMode::ShareRowExclusive).await?;
     check_parents(editor, table, key, scan).await
 }
 
@@ -103,7 +104,7 @@ async fn check_parents(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey
 /// Adds a secondary index to table `id` and backfills it. `index` must have a newly allocated storage id.
 pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) -> Result<()> {
     let table = editor.edit_table(id, |table| table.indexes.push(index))?;
-    let Some(mut scan) = locked_scan(editor, &table).await? else { return Ok(()) };
+    let Some(mut scan) = locked_scan(editor, &table, LockMode::Share).await? else { return Ok(()) };
     let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
     let position = table.indexes.len() - 1;
     editor.reserve_storage(&table, &table.indexes[position..]).await?;
@@ -138,7 +139,7 @@ pub(super) async fn rewrite(
     new: Table,
     conversions: &[(ColumnId, Expr)],
 ) -> Result<()> {
-    let Some(mut scan) = locked_scan(editor, old).await? else {
+    let Some(mut scan) = locked_scan(editor, old, LockMode::ShareRowExclusive).await? else {
         editor.put_table(new);
         return Ok(());
     };

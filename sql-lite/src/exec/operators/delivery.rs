@@ -3,6 +3,7 @@
 //! A plan that runs ahead of its client must not do anything that the client could notice. It pauses before it locks a
 //! row or calls a function with an effect, and it keeps an error in its data until the client reaches it.
 
+use flotilla_types::Isolation;
 use futures::future::BoxFuture;
 
 use super::Runtime;
@@ -30,6 +31,10 @@ fn top_lock(root: &Plan) -> Option<&Plan> {
 /// Returns whether a plan can become [`Mode::Detached`]. A subquery might read tables for each row that is locked.
 pub(in crate::exec) fn is_detachable(root: &Plan) -> bool {
     top_lock(root).is_some() && !Node::Plan(root).has_subquery()
+}
+
+fn reads_tables(root: &Plan) -> bool {
+    Node::Plan(root).descendants().any(|node| matches!(node, Node::Plan(Plan::Scan(_))))
 }
 
 impl<'p> Runtime<'p> {
@@ -82,14 +87,22 @@ impl<'p> Runtime<'p> {
         Ok(())
     }
 
+    /// Makes the snapshot of a READ COMMITTED statement certain. Call this before an effect after which the statement
+    /// cannot be repeated.
+    pub(super) async fn before_lasting_effect(&mut self) -> Result<()> {
+        let txn = self.context.txn();
+        let is_released = self.delivery.as_ref().is_some_and(|delivery| delivery.output.mode() != Mode::Held);
+        if txn.isolation() == Isolation::ReadCommitted && !is_released && reads_tables(self.root) {
+            Box::pin(txn.end_uncertainty()).await?;
+        }
+        Ok(())
+    }
+
     /// Stops holding the output, which gets `mode`, and pauses if it has enough rows.
     pub(super) fn pause(&mut self, mode: Mode) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(delivery) = &mut self.delivery else { return Ok(()) };
-            let may_read = mode != Mode::Detached
-                && delivery.output.mode() == Mode::Held
-                && Node::Plan(delivery.root).descendants().any(|node| matches!(node, Node::Plan(Plan::Scan(_))));
-            if may_read {
+            if mode != Mode::Detached && delivery.output.mode() == Mode::Held && reads_tables(delivery.root) {
                 self.context.txn().end_uncertainty().await?;
             }
             delivery.output.set_mode(mode);

@@ -116,7 +116,10 @@ impl<'p> Node<'p> {
             Plan::Values { vars, rows } => Box::new(simple::Values::new(vars, rows, runtime)),
             Plan::Scan(scan) => Box::new(scan::IndexScan::new(plan, scan, runtime)?),
             Plan::VirtualScan { table, columns, .. } => Box::new(scan::VirtualScan::new(*table, columns)),
-            Plan::Filter { input, predicate } => Box::new(simple::Filter { input: node(input)?, predicate }),
+            Plan::Filter { input, predicate } => {
+                let is_implied = matches!(&**input, Plan::Scan(scan) if scan.implies(predicate));
+                Box::new(simple::Filter { input: node(input)?, predicate: (!is_implied).then_some(predicate) })
+            }
             Plan::Compute { input, exprs } => Box::new(simple::Compute { input: node(input)?, exprs, memory: None }),
             Plan::ProjectSet { input, calls, ordinality } => {
                 Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality, runtime))

@@ -1,12 +1,16 @@
-//! Decides whether a row of a plan still qualifies after its source rows were updated concurrently. This is
-//! PostgreSQL's EvalPlanQual (`src/backend/executor/README`).
+//! Decides whether a result row still satisfies its query after the table rows that it was computed from were updated
+//! concurrently. This is PostgreSQL's EvalPlanQual (`src/backend/executor/README`).
 //!
-//! The runtime's variables hold the row, with the newest values of the locked tables. The rows of the other tables stay
-//! the same, so no operator runs again. Only the conditions and expressions that depend on a locked table are
-//! evaluated, and their subqueries read the statement's snapshot. The optimizer leaves every condition in a filter or a
-//! join, even if it has derived a key range from it.
+//! The `Lock` operator first loads the newest versions of the locked rows into the plan's variables in the [`Runtime`].
+//! The rows of the other tables stay the same, so no operator runs again. Only the conditions and expressions that
+//! depend on a locked row are evaluated, and their subqueries read the statement's snapshot.
+//!
+//! The key ranges of scans are not checked again. That is correct only because the optimizer leaves every condition in
+//! a filter or a join, even if it has derived a key range from it.
 
 use std::collections::BTreeSet;
+
+use futures::future::BoxFuture;
 
 use super::Runtime;
 use crate::error::Result;
@@ -19,6 +23,8 @@ enum Step<'p> {
     Compute(Var, &'p Expr),
     Filter(&'p Expr),
     Join(&'p Join),
+    /// The steps of a left join's `LATERAL` right side, with the variables that become NULL if those fail.
+    Nullable(Vec<Var>, Recheck<'p>),
 }
 
 impl<'p> Recheck<'p> {
@@ -29,6 +35,8 @@ impl<'p> Recheck<'p> {
         recheck
     }
 
+    /// Appends the steps of `plan` that depend on `changed`, inputs first. Adds the variables that they set to
+    /// `changed`, so that the expressions which use those are evaluated again too.
     fn add(&mut self, plan: &'p Plan, changed: &mut BTreeSet<Var>) {
         let depends = |expr: &Expr, changed: &BTreeSet<Var>| !Node::Expr(expr).free_vars().is_disjoint(changed);
         match plan {
@@ -51,9 +59,18 @@ impl<'p> Recheck<'p> {
                 self.add(&join.left, changed);
                 if matches!(join.kind, JoinKind::Inner | JoinKind::Semi) {
                     self.add(&join.right, changed);
+                } else if join.kind == JoinKind::Left {
+                    let mut right = Self(Vec::new());
+                    right.add(&join.right, changed);
+                    if !right.0.is_empty() {
+                        let vars = join.right.output_vars();
+                        changed.extend(vars.iter().copied());
+                        self.0.push(Step::Nullable(vars, right));
+                    }
                 }
                 // An anti join has found no right row, so there is none to check.
                 if join.kind != JoinKind::Anti && plan.exprs().into_iter().any(|expr| depends(expr, changed)) {
+                    // If the rows no longer match, the right side's variables become NULL.
                     if join.kind == JoinKind::Left {
                         changed.extend(join.right.output_vars());
                     }
@@ -64,7 +81,8 @@ impl<'p> Recheck<'p> {
             | Plan::Barrier { input, .. }
             | Plan::With { input, .. }
             | Plan::Lock { input, .. } => self.add(input, changed),
-            // No locked table lies below any other node, so its row stays the same.
+            // The other nodes are scans, or have no table below them whose rows are being locked. For example, the
+            // binder rejects a locking clause on an aggregate or on a side of a full join.
             _ => {}
         }
     }
@@ -73,6 +91,13 @@ impl<'p> Recheck<'p> {
     pub(super) async fn passes(&self, runtime: &mut Runtime<'p>) -> Result<bool> {
         for step in &self.0 {
             match *step {
+                Step::Nullable(ref vars, ref right) => {
+                    // If the join has found no right row, there is none to check.
+                    let has_row = vars.iter().any(|var| !runtime.get(*var).is_null());
+                    if has_row && !right.passes_boxed(runtime).await? {
+                        runtime.set_null(vars);
+                    }
+                }
                 Step::Compute(var, expr) => {
                     let value = runtime.eval(expr).await?;
                     runtime.set(var, value);
@@ -91,8 +116,15 @@ impl<'p> Recheck<'p> {
         }
         Ok(true)
     }
+
+    /// Calls [`Self::passes`] with a boxed future, which its recursion needs.
+    fn passes_boxed<'a>(&'a self, runtime: &'a mut Runtime<'p>) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(self.passes(runtime))
+    }
 }
 
+/// Returns whether the current left and right rows still satisfy the join. As in PostgreSQL, no other right row is
+/// tried, even for a semi join. The equalities of a hash join are in its keys, and not in `join.condition`.
 async fn is_match<'p>(join: &'p Join, runtime: &mut Runtime<'p>) -> Result<bool> {
     if let JoinMethod::Hash { left_keys, right_keys } = &join.method {
         for (left, right) in left_keys.iter().zip(right_keys) {

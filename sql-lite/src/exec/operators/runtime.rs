@@ -23,6 +23,8 @@ const ROW_STEPS: usize = 2048;
 
 pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
+    /// The plan of the whole statement.
+    pub(super) root: &'p Plan,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
     /// The error for a value that was written to a slot although it exceeds the budget.
@@ -63,9 +65,10 @@ impl Profile {
 }
 
 impl<'p> Runtime<'p> {
-    pub(in crate::exec) fn new(statement: &Statement, parameters: &'p [Datum], context: &'p ExecContext) -> Self {
+    pub(in crate::exec) fn new(statement: &'p Statement, parameters: &'p [Datum], context: &'p ExecContext) -> Self {
         Self {
             context,
+            root: &statement.plan,
             parameters,
             slots: vec![Datum::Null; statement.vars.count()],
             overflow: None,
@@ -218,6 +221,9 @@ impl<'p> Runtime<'p> {
 
     pub(super) async fn call_effect(&mut self, effect: Effect, args: Vec<Datum>) -> Result<Datum> {
         self.before_effect().await?;
+        if effect.prevents_retry() {
+            self.before_lasting_effect().await?;
+        }
         self.context.effects.call(effect, args, self.context).await
     }
 

@@ -54,7 +54,8 @@ impl<'p> Operator<'p> for Barrier<'p> {
 
 pub(super) struct Filter<'p> {
     pub(super) input: Node<'p>,
-    pub(super) predicate: &'p Expr,
+    /// `None` if all rows of the input satisfy it.
+    pub(super) predicate: Option<&'p Expr>,
 }
 
 impl<'p> Operator<'p> for Filter<'p> {
@@ -64,7 +65,7 @@ impl<'p> Operator<'p> for Filter<'p> {
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         while self.input.next(runtime).await? {
-            if runtime.eval(self.predicate).await?.is_true() {
+            if runtime.holds(self.predicate).await? {
                 return Ok(true);
             }
         }

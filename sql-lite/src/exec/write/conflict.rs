@@ -11,6 +11,7 @@ use flotilla_types::{Key, Strength, Wait};
 use super::ELEMENT_BYTES;
 use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
+use crate::codec::existence;
 use crate::context::{Environment, InOrder, KeyLock, Reservation};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
@@ -181,7 +182,9 @@ impl Clause<'_> {
     async fn read(self, keys: &[ArbiterKey], wait: Wait) -> Result<Option<Vec<Option<StoredRow>>>> {
         let Self { target, lock, context } = self;
         let entry_keys = keys.iter().map(|(_, key)| key.clone()).collect();
-        let entries = context.txn().lock_in_order(entry_keys, KeyLock::Absent, wait).await?;
+        // Only the row that an entry belongs to is used, so an update of its columns must not invalidate this read.
+        let txn = context.txn().projected(Some(existence()));
+        let entries = txn.lock_in_order(entry_keys, KeyLock::Absent, wait).await?;
         let mut found: Vec<Option<StoredRow>> = Vec::with_capacity(keys.len());
         for ((position, key), entry) in keys.iter().zip(entries) {
             let row_key = entry.map(|entry| index_codec(&target.table, *position).primary_key(key, &entry.value));

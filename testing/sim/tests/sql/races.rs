@@ -47,9 +47,10 @@ fn an_index_that_a_truncation_completes_after_its_build_has_failed_is_reported_a
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let (builder, truncater, locker) = (sql.connect(1), sql.connect(2), sql.connect(3));
-        sql.run(&builder, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0)");
-        sql.run(&locker, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT * FROM t WHERE k = 2 FOR UPDATE");
-        let build = sql.start(&builder, "CREATE UNIQUE INDEX i ON t (v)", Recorder::default());
+        sql.run(&builder, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0)");
+        // A batch of one row waits for the row's lock, and then fails to compute its entry.
+        sql.run(&locker, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT * FROM t FOR UPDATE");
+        let build = sql.start(&builder, "CREATE INDEX i ON t ((1 / v))", Recorder::default());
         sql.cluster.run_for(Duration::from_secs(2));
         // The truncation queues for the table's lock ahead of the removal of the index.
         let truncation = sql.start(&truncater, "TRUNCATE t", Recorder::default());

@@ -35,6 +35,16 @@ const CASES: &[(&str, &str, &[&str])] = &[
         "SELECT k, w FROM t LEFT JOIN u USING (g) WHERE v < 25 FOR UPDATE OF t",
         &["1 NULL", "2 100"],
     ),
+    (
+        "v = 11 WHERE k = 1",
+        "SELECT k, y FROM t LEFT JOIN LATERAL (SELECT v + 1 AS y) s ON true WHERE v < 25 FOR UPDATE OF t",
+        &["1 12", "2 21"],
+    ),
+    (
+        "g = 2 WHERE k = 1",
+        "SELECT k, w FROM t LEFT JOIN LATERAL (SELECT w FROM u WHERE u.g = t.g) s ON true WHERE v < 25 FOR UPDATE OF t",
+        &["1 NULL", "2 100"],
+    ),
     // Subqueries read the statement's snapshot.
     ("g = 2 WHERE k = 1", "DELETE FROM t WHERE (SELECT w FROM u WHERE u.g = t.g) = 100 RETURNING k", &["2"]),
     ("v = 11 WHERE k = 1", "UPDATE t SET v = v + (SELECT sum(v) FROM t) WHERE k = 1 RETURNING v", &["71"]),
@@ -59,15 +69,18 @@ fn only_the_changed_row_is_checked_again() {
         let mut sql = SqlCluster::new(1);
         let (a, b) = (sql.connect_read_committed(1), sql.connect_read_committed(2));
         sql.run(&a, SCHEMA);
-        for (change, statement, expected) in CASES {
+        // The shorter wait is within the maximum clock offset.
+        let runs = [1000, 60].into_iter().flat_map(|wait_ms| CASES.iter().map(move |case| (wait_ms, case)));
+        for (wait_ms, (change, statement, expected)) in runs {
             sql.run(&a, RESET);
             sql.run(&a, &format!("BEGIN; UPDATE t SET {change}; INSERT INTO t VALUES (9, 1, 0)"));
-            let pending = sql.start_and_pause(&b, statement);
+            let pending = sql.start(&b, statement, Recorder::default());
+            sql.cluster.run_for(Duration::from_millis(wait_ms));
             assert!(!pending.is_complete(), "{statement} did not wait");
             sql.run(&a, "COMMIT");
             let mut rows: Vec<_> = sql.wait(&pending).unwrap().rows().iter().map(|row| row.join(" ")).collect();
             rows.sort();
-            assert_eq!(rows, *expected, "SET {change}, then {statement}");
+            assert_eq!(rows, *expected, "SET {change}, then {statement} for {wait_ms} ms");
             let checked = sql.run(&a, "CHECK TABLE t");
             assert!(checked.iter().all(|index| index.ends_with(" 0 0")), "{statement}: {checked:?}");
         }
@@ -122,7 +135,7 @@ fn a_long_update_finishes_beside_constant_small_writers() {
     });
 }
 
-/// Each query reads one row at its start and another at its end. Both change within its uncertainty interval.
+/// Each query reads one row at its start and another at its end. Both change within the maximum clock offset.
 #[test]
 fn a_query_does_not_fail_after_it_has_sent_rows() {
     with_stack(|| {

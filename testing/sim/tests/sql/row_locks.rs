@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use flotilla_sql_lite::data_span;
+
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 
 const SCHEMA: &str = "
@@ -157,6 +159,82 @@ fn a_statement_that_waits_for_a_row_has_locked_the_earlier_ones_and_no_later_one
 }
 
 #[test]
+fn nowait_and_skip_locked_find_no_lock_of_an_acknowledged_commit() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, "ALTER TABLE parent SPLIT AT VALUES (2)");
+        for query in [
+            "SELECT id FROM parent FOR UPDATE NOWAIT",
+            "SELECT id FROM parent FOR UPDATE SKIP LOCKED",
+            "SET lock_timeout = 1; SELECT id FROM parent",
+        ] {
+            sql.cluster.run_for(Duration::from_secs(1));
+            // The record stays STAGING for a while after the acknowledgement.
+            sql.cluster.reject_commits(4);
+            sql.run(&a, "UPDATE parent SET n = n + 1");
+            assert_eq!(sql.run(&b, query), ["1", "2", "3"], "{query}");
+        }
+    });
+}
+
+#[test]
+fn nowait_finds_no_lock_of_an_acknowledged_rollback() {
+    const LOCK: &str = "SELECT id FROM t FOR UPDATE NOWAIT";
+    with_stack(|| {
+        let mut sql = SqlCluster::with_delay(1, Duration::from_millis(30));
+        let sessions = [1, 2, 3].map(|node| sql.connect_read_committed(node));
+        sql.run(&sessions[0], "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)");
+        sql.cluster.run_for(Duration::from_secs(8));
+        // One of the second sessions is next to the leader, and so faster than the rollback's request.
+        for (first, second) in [(0, 1), (1, 2), (2, 0)] {
+            sql.run(&sessions[first], &format!("BEGIN; {LOCK}"));
+            sql.run(&sessions[first], "ROLLBACK");
+            assert_eq!(sql.run(&sessions[second], LOCK), ["1"]);
+        }
+    });
+}
+
+#[test]
+fn an_index_build_locks_no_row_that_nobody_writes() {
+    with_stack(|| {
+        let mut sql = SqlCluster::with_delay(1, Duration::from_millis(10));
+        let (a, b) = (sql.connect(1), sql.connect_read_committed(2));
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int)");
+        sql.run(&a, "INSERT INTO t SELECT g, g FROM generate_series(1, 200) g");
+        let build = sql.start(&a, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (v)", Recorder::default());
+        let limit = sql.cluster.now() + Duration::from_secs(60);
+        while !build.is_complete() {
+            assert!(sql.cluster.now() < limit, "the build did not finish");
+            assert_eq!(sql.run(&b, "SELECT k FROM t WHERE k = 1 FOR UPDATE NOWAIT"), ["1"]);
+        }
+        sql.wait(&build).unwrap();
+        assert!(sql.run(&a, "CHECK TABLE t").contains(&"i 200 0 0".to_owned()));
+    });
+}
+
+#[test]
+fn thousands_of_locks_and_their_waiter_outlast_splits_transfers_and_the_request_timeout() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int)");
+        sql.run(&a, "INSERT INTO t SELECT g, 0 FROM generate_series(1, 2000) g");
+        let oid = sql.run(&a, "SELECT 't'::regclass::oid");
+        let start = data_span(&[oid[0].parse().unwrap()]).start;
+        sql.run(&a, "BEGIN; SELECT FROM t FOR UPDATE; UPDATE t SET v = 1 WHERE k % 2 = 1");
+        let waiter = sql.start_and_pause(&b, "UPDATE t SET v = v + 1 WHERE k = 1");
+        let admin = sql.connect(3);
+        sql.run(&admin, "ALTER TABLE t SPLIT AT VALUES (1000)");
+        let other = sql.cluster.leader(&start).unwrap() % 3 + 1;
+        assert!(sql.cluster.transfer(&start, other));
+        sql.cluster.run_for(Duration::from_secs(65));
+        assert!(!waiter.is_complete());
+        sql.run(&a, "COMMIT");
+        sql.wait(&waiter).unwrap();
+        assert_eq!(sql.run(&b, "SELECT sum(v) FROM t"), ["1001"]);
+    });
+}
+
+#[test]
 fn a_deadlock_fails_one_transaction_with_40p01() {
     const ROWS: [&str; 2] = ["UPDATE parent SET n = 1 WHERE id = 1", "UPDATE parent SET n = 1 WHERE id = 2"];
     const ADVISORY: [&str; 2] = ["SELECT pg_advisory_xact_lock(1)", "SELECT pg_advisory_xact_lock(2)"];
@@ -269,5 +347,56 @@ fn a_shared_advisory_lock_outlasts_a_deadlock_over_its_exclusive_mode() {
         assert!(!upgrade.is_complete());
         assert_eq!(sql.run(&b, "SELECT pg_advisory_unlock_shared(1)"), ["t"]);
         sql.wait(&upgrade).unwrap();
+    });
+}
+
+#[test]
+fn many_unreleased_savepoints_can_each_keep_a_version_of_one_row() {
+    with_stack(|| {
+        let (mut sql, a, _) = setup();
+        sql.run(&a, "CREATE TABLE large (v text)");
+        let update = |n: u32| format!("SAVEPOINT s{n}; UPDATE parent SET n = {n} WHERE id = 1");
+        let updates: Vec<String> = (1..=80).map(update).collect();
+        sql.run(&a, &format!("BEGIN; {}", updates.join("; ")));
+        // These rows do not fit in the write buffer, so the versions become part of the row's lock.
+        sql.run(&a, "INSERT INTO large SELECT repeat('x', 500000) FROM generate_series(1, 3)");
+        assert_eq!(sql.run(&a, "ROLLBACK TO s10; COMMIT; SELECT n FROM parent WHERE id = 1"), ["9"]);
+    });
+}
+
+#[test]
+fn conditions_outside_a_locking_subquery_limit_its_locks() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, "CREATE VIEW locking AS SELECT * FROM parent FOR UPDATE");
+        for statement in [
+            "SELECT id FROM (SELECT * FROM parent FOR UPDATE) x WHERE id = 2",
+            "SELECT id FROM locking WHERE code = 2",
+            "SELECT x.n FROM locking x JOIN parent p USING (id) WHERE p.id = 2",
+            "SELECT x.n FROM parent p LEFT JOIN locking x USING (id) WHERE p.id = 2",
+            "UPDATE parent p SET n = x.n + 1 FROM locking x WHERE x.id = p.id AND p.id = 2",
+            "UPDATE parent SET n = 1 WHERE id = 2 AND id IN (SELECT id FROM parent FOR UPDATE SKIP LOCKED)",
+        ] {
+            sql.run(&a, &format!("BEGIN; {statement}"));
+            let free = sql.run(&b, "SELECT id FROM parent ORDER BY id FOR UPDATE SKIP LOCKED");
+            assert_eq!(free, ["1", "3"], "{statement}");
+            sql.run(&a, "ROLLBACK");
+        }
+    });
+}
+
+#[test]
+fn a_write_beside_a_statement_that_takes_an_advisory_lock_does_not_fail_it() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        // The statement reads one row, takes the lock, and then reads the row that the other session has changed.
+        let read = "SELECT pg_advisory_lock(id), pg_sleep(0.2), (SELECT n FROM parent WHERE id = p.id + 1) \
+                    FROM parent p WHERE id = 1";
+        for _ in 0..5 {
+            let reader = sql.start(&a, read, Recorder::default());
+            sql.run(&b, "UPDATE parent SET n = n + 1 WHERE id = 2");
+            sql.wait(&reader).unwrap();
+            assert_eq!(sql.run(&a, "SELECT pg_advisory_unlock(1), pg_advisory_unlock(1)"), ["t f"]);
+        }
     });
 }

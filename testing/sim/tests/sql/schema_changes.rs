@@ -119,7 +119,7 @@ fn only_read_committed_releases_the_tables_that_were_used_after_a_savepoint() {
     });
 }
 
-/// `DROP DATABASE` is the one change that does not wait for the users of a table.
+/// `DROP DATABASE ... WITH (FORCE)` is the one change that does not wait for the users of a table.
 #[test]
 fn a_writer_cannot_commit_after_its_database_was_dropped() {
     with_stack(|| {
@@ -128,7 +128,9 @@ fn a_writer_cannot_commit_after_its_database_was_dropped() {
         let b = sql.connect_as(2, "root", "d").unwrap();
         sql.run(&b, "CREATE TABLE t (k int)");
         sql.run(&b, "BEGIN ISOLATION LEVEL READ COMMITTED; INSERT INTO t VALUES (1)");
-        sql.run(&a, "DROP DATABASE d");
+        assert_eq!(sql.error(&a, "DROP DATABASE d"), "55006");
+        sql.run(&b, "INSERT INTO t VALUES (2)");
+        sql.run(&a, "DROP DATABASE d WITH (FORCE)");
         wait_until(&mut sql, |sql| sql.jobs(1).iter().all(|job| job.state.is_finished()));
         assert_eq!(sql.error(&b, "COMMIT"), "40001");
         assert_eq!(stored_keys(&mut sql).len(), 2);
@@ -152,13 +154,15 @@ fn a_cancelled_index_build_leaves_no_index() {
 fn an_index_build_survives_the_node_that_started_it() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
+        // Only a batch of one row waits for a row lock.
+        sql.run(&b, "DELETE FROM t WHERE k = 1");
         sql.run(&b, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT * FROM t WHERE k = 2 FOR UPDATE");
         let build = sql.start(&a, "CREATE INDEX by_v ON t (v)", Recorder::default());
         sql.cluster.run_for(BLOCKED);
         assert!(!build.is_complete());
         sql.cluster.crash(1, Duration::from_secs(1));
         sql.run(&b, "ROLLBACK");
-        wait_until(&mut sql, |sql| sql.run(&b, "CHECK TABLE t") == ["t_pkey 2 0 0", "by_v 2 0 0"]);
+        wait_until(&mut sql, |sql| sql.run(&b, "CHECK TABLE t") == ["t_pkey 1 0 0", "by_v 1 0 0"]);
     });
 }
 

@@ -123,3 +123,35 @@ fn a_new_leaseholder_skips_at_most_one_block_and_nothing_after_a_pause() {
         assert_eq!(sql.cluster.failures(), Vec::<String>::new());
     });
 }
+
+#[test]
+fn concurrent_inserts_of_several_rows_skip_no_values() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let sessions = [1, 2, 3].map(|node| sql.connect_read_committed(node));
+        sql.run(&sessions[0], "CREATE TABLE t (k serial PRIMARY KEY, v int)");
+        for rows in [2, 3, 10, 100] {
+            let insert = format!("INSERT INTO t (v) VALUES {}", vec!["(1)"; rows].join(", "));
+            let inserts = sessions.each_ref().map(|session| sql.start(session, &insert, Recorder::default()));
+            for pending in &inserts {
+                sql.wait(pending).unwrap();
+            }
+        }
+        assert_eq!(sql.run(&sessions[0], "SELECT count(*), max(k) FROM t"), ["345 345"]);
+    });
+}
+
+#[test]
+fn a_slow_statement_reserves_no_values() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE SEQUENCE s");
+        let draw = "SELECT nextval('s'), pg_sleep(2) FROM generate_series(1, 8)";
+        let slow = sql.start(&a, draw, Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(9));
+        assert_eq!(number(&mut sql, &b, "SELECT nextval('s')"), 6);
+        sql.wait(&slow).unwrap();
+        assert_eq!(number(&mut sql, &a, "SELECT currval('s')"), 9);
+    });
+}

@@ -103,6 +103,20 @@ fn an_update_of_a_parent_invalidates_no_foreign_key_check() {
 }
 
 #[test]
+fn an_insertion_that_does_nothing_depends_only_on_the_existence_of_the_row() {
+    with_stack(|| {
+        let (mut sql, a, b) = warehouses(false);
+        sql.run(&a, "BEGIN; INSERT INTO w (id) VALUES (1) ON CONFLICT (id) DO NOTHING");
+        sql.run(&b, "UPDATE w SET ytd = ytd + 1 WHERE id = 1; SELECT * FROM orders");
+        sql.run(&a, "INSERT INTO orders VALUES (1); COMMIT");
+
+        sql.run(&a, "BEGIN; INSERT INTO w (id) VALUES (1) ON CONFLICT (id) DO NOTHING");
+        sql.run(&b, "DELETE FROM w WHERE id = 1; SELECT * FROM orders");
+        assert_eq!(sql.error(&a, "INSERT INTO orders VALUES (2); COMMIT"), "40001");
+    });
+}
+
+#[test]
 fn write_skew_through_columns_is_prevented_with_and_without_intents() {
     with_stack(|| {
         for (shares_range, more) in [(true, ""), (false, ""), (false, FLUSH)] {

@@ -450,3 +450,215 @@ fn locking_a_view_locks_its_tables_with_the_privileges_of_its_owner() {
         sql.wait(&select).unwrap();
     });
 }
+
+#[test]
+fn a_deadlock_through_a_change_that_an_index_build_waits_for_fails_the_build() {
+    with_stack(|| {
+        let (mut sql, [migration, writer, other]) = with_tables();
+        sql.run(&migration, "SELECT pg_advisory_lock(1)");
+        sql.run(&writer, &format!("{BEGIN}; UPDATE t SET v = 0"));
+        let build = start_blocked(&mut sql, &migration, "CREATE INDEX CONCURRENTLY i ON t (v)");
+        sql.run(&other, &format!("{BEGIN}; COMMENT ON TABLE t IS 'text'"));
+        sql.run(&writer, "COMMIT");
+        let lock = sql.start(&other, "SELECT pg_advisory_xact_lock(1)", Recorder::default());
+        assert_eq!(code(sql.wait(&build)), Some("40P01"));
+        sql.run(&migration, "SELECT pg_advisory_unlock(1)");
+        sql.wait(&lock).unwrap();
+        sql.run(&other, "COMMIT");
+    });
+}
+
+#[test]
+fn the_share_mode_conflicts_as_in_postgres() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        for (mode, conflicts) in [
+            ("ACCESS SHARE", false),
+            ("ROW SHARE", false),
+            ("ROW EXCLUSIVE", true),
+            ("SHARE UPDATE EXCLUSIVE", true),
+            ("SHARE", false),
+            ("SHARE ROW EXCLUSIVE", true),
+            ("EXCLUSIVE", true),
+            ("ACCESS EXCLUSIVE", true),
+        ] {
+            for (held, wanted) in [("SHARE", mode), (mode, "SHARE")] {
+                sql.run(&a, &format!("BEGIN; LOCK t IN {held} MODE"));
+                let result = sql.try_run(&b, &format!("BEGIN; LOCK t IN {wanted} MODE NOWAIT"));
+                assert_eq!(code(result), conflicts.then_some("55P03"), "{wanted} beside {held}");
+                sql.run(&a, "ROLLBACK");
+                sql.run(&b, "ROLLBACK");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_sharer_goes_ahead_of_its_waiters_and_a_new_one_queues_behind_them() {
+    with_stack(|| {
+        let (mut sql, [first, writer, second]) = with_tables();
+        sql.run(&first, &format!("{BEGIN}; LOCK t IN SHARE MODE"));
+        let insert = start_blocked(&mut sql, &writer, &format!("{BEGIN}; INSERT INTO t VALUES (3, 3)"));
+        let share = start_blocked(&mut sql, &second, &format!("{BEGIN}; LOCK t IN SHARE MODE"));
+        sql.run(&first, "INSERT INTO t VALUES (4, 4); LOCK t IN SHARE UPDATE EXCLUSIVE MODE");
+        assert!(!insert.is_complete());
+        sql.run(&first, "COMMIT");
+        sql.wait(&insert).unwrap();
+        sql.cluster.run_for(BLOCKED);
+        assert!(!share.is_complete());
+        sql.run(&writer, "COMMIT");
+        sql.wait(&share).unwrap();
+        assert_eq!(sql.run(&second, "SELECT count(*) FROM t"), ["4"]);
+    });
+}
+
+#[test]
+fn several_transactions_build_indexes_on_one_table_at_once() {
+    with_stack(|| {
+        let (mut sql, [a, b, single]) = with_tables();
+        sql.run(&a, &format!("{BEGIN}; CREATE INDEX a1 ON t (v)"));
+        sql.run(&b, "BEGIN; CREATE UNIQUE INDEX b ON t (v, k)");
+        sql.run(&single, "CREATE INDEX single ON t (k, v)");
+        let insert = start_blocked(&mut sql, &single, "INSERT INTO t VALUES (3, 3)");
+        sql.run(&a, "CREATE INDEX a2 ON t (v DESC); COMMIT");
+        sql.cluster.run_for(BLOCKED);
+        assert!(!insert.is_complete());
+        sql.run(&b, "COMMIT");
+        sql.wait(&insert).unwrap();
+        let mut checked = sql.run(&single, "CHECK TABLE t");
+        checked.sort();
+        assert_eq!(checked, ["a1 3 0 0", "a2 3 0 0", "b 3 0 0", "single 3 0 0", "t_pkey 3 0 0"]);
+
+        sql.run(&a, &format!("{BEGIN}; CREATE INDEX same ON u (v)"));
+        sql.run(&b, &format!("{BEGIN}; TABLE t"));
+        let second = start_blocked(&mut sql, &b, "CREATE INDEX same ON u (k, v)");
+        sql.run(&a, "COMMIT");
+        assert_eq!(code(sql.wait(&second)), Some("42P07"));
+    });
+}
+
+#[test]
+fn the_victim_of_a_deadlock_with_a_table_lock_continues_from_its_savepoint() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        sql.run(&a, "CREATE TABLE kept (v int)");
+        let advisory = "SELECT pg_advisory_xact_lock(1)";
+        let cases = [
+            ("LOCK t", "LOCK u", "LOCK u", "LOCK t"),
+            ("TABLE t", "TABLE t", "LOCK t", "LOCK t"),
+            ("LOCK t IN SHARE MODE", "LOCK t IN SHARE MODE", "DELETE FROM t WHERE k = 1", "DELETE FROM t WHERE k = 2"),
+            ("TABLE t", "UPDATE u SET v = 0", "UPDATE u SET v = 1", "LOCK t"),
+            ("TABLE t", advisory, advisory, "LOCK t"),
+        ];
+        for (first_of_a, first_of_b, second_of_a, second_of_b) in cases {
+            sql.run(&a, &format!("{BEGIN}; INSERT INTO kept VALUES (1); SAVEPOINT s; {first_of_a}"));
+            sql.run(&b, &format!("{BEGIN}; INSERT INTO kept VALUES (2); SAVEPOINT s; {first_of_b}"));
+            let of_a = start_blocked(&mut sql, &a, second_of_a);
+            let of_b = sql.start(&b, second_of_b, Recorder::default());
+            let mut codes = [code(sql.wait(&of_a)), code(sql.wait(&of_b))];
+            codes.sort();
+            assert_eq!(codes, [None, Some("40P01")], "{second_of_a} and {second_of_b}");
+            sql.run(&a, "ROLLBACK TO s; COMMIT");
+            sql.run(&b, "ROLLBACK TO s; COMMIT");
+        }
+        assert_eq!(sql.run(&a, "SELECT count(*) FROM kept"), [(2 * cases.len()).to_string()]);
+    });
+}
+
+#[test]
+fn a_shared_lock_outlasts_a_deadlock_over_its_upgrade() {
+    with_stack(|| {
+        let (mut sql, [a, b, _]) = with_tables();
+        sql.run(&a, &format!("{BEGIN}; TABLE t; SAVEPOINT s"));
+        sql.run(&b, &format!("{BEGIN}; TABLE t; SAVEPOINT s"));
+        let of_a = start_blocked(&mut sql, &a, "ALTER TABLE t ADD c int");
+        let of_b = sql.start(&b, "ALTER TABLE t ADD c int", Recorder::default());
+        sql.cluster.run_for(2 * BLOCKED);
+        assert_ne!(of_a.is_complete(), of_b.is_complete(), "the victim has lost its lock, or there is none");
+        let ((victim, failed), (survivor, waiting)) =
+            if of_a.is_complete() { ((a, of_a), (b, of_b)) } else { ((b, of_b), (a, of_a)) };
+        assert_eq!(code(sql.wait(&failed)), Some("40P01"));
+        sql.run(&victim, "ROLLBACK TO s; INSERT INTO t VALUES (3, 3); COMMIT");
+        sql.wait(&waiting).unwrap();
+        assert_eq!(sql.run(&survivor, "COMMIT; SELECT count(*), count(c) FROM t"), ["3 0"]);
+    });
+}
+
+#[test]
+fn dropping_a_database_waits_for_its_open_transactions() {
+    with_stack(|| {
+        let (mut sql, [root, _, _]) = with_tables();
+        sql.run(&root, "CREATE DATABASE d");
+        let user = sql.connect_as(2, "root", "d").unwrap();
+        let creations: Vec<_> = (0..10).map(|number| format!("CREATE TABLE t{number} (k int)")).collect();
+        sql.run(&user, &creations.join("; "));
+        sql.run(&user, &format!("{BEGIN}; INSERT INTO t5 VALUES (1)"));
+        let removal = start_blocked(&mut sql, &root, "DROP DATABASE d");
+        sql.run(&user, "COMMIT");
+        sql.wait(&removal).unwrap();
+    });
+}
+
+#[test]
+fn a_node_that_reads_only_the_changed_descriptors_has_the_same_catalog_as_after_a_scan() {
+    with_stack(|| {
+        let (mut sql, [migration, _, other]) = with_tables();
+        let catalog = "SELECT relname, oid, obj_description(oid, 'pg_class') FROM pg_class
+                       WHERE relnamespace = 2200 ORDER BY oid";
+        let many: Vec<_> = (0..70).map(|number| format!("CREATE VIEW w{number} AS SELECT 1")).collect();
+        for changes in [
+            vec!["ALTER TABLE t RENAME TO x; ALTER TABLE u RENAME TO t; ALTER TABLE x RENAME TO u".to_owned()],
+            vec!["DROP TABLE t".to_owned(), "CREATE TABLE t ()".to_owned(), "CREATE SEQUENCE s".to_owned()],
+            vec![many.join("; "), "DROP VIEW w0".to_owned()],
+            (1..4).map(|number| format!("COMMENT ON VIEW w{number} IS 'text'")).collect(),
+        ] {
+            sql.run(&other, catalog);
+            for change in &changes {
+                sql.run(&migration, change);
+            }
+            // A version of the past that the node has not cached is read with a scan of all descriptors.
+            let (seen, at) = (sql.run(&other, catalog), sql.cluster.router(3).unwrap().clock().now().unwrap());
+            sql.run(&other, &format!("COMMENT ON SCHEMA public IS '{at}'"));
+            sql.run(&other, catalog);
+            sql.run(&other, &format!("BEGIN AS OF SYSTEM TIME '{at}'"));
+            assert_eq!(seen, sql.run(&other, catalog), "{changes:?}");
+            sql.run(&other, "COMMIT");
+        }
+    });
+}
+
+/// A refresh of the table takes eight requests to a distant range, and the node keeps reading the catalog's state.
+#[test]
+fn a_change_that_has_scanned_a_large_table_commits_without_reading_it_again() {
+    const POOLED_SCANS: &str = "scans in the read pool";
+    with_stack(|| {
+        let mut sql = SqlCluster::with_delay(1, Duration::from_millis(100));
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE TABLE big AS SELECT g FROM generate_series(1, 30000) g");
+        let start = data_span(&[sql.run(&session, "SELECT 'big'::regclass::oid")[0].parse().unwrap()]).start;
+        assert!(sql.cluster.split(&start));
+        for (key, node) in [(data_span(&[0]).start, 1), (start, 2)] {
+            sql.cluster.run_for(BLOCKED);
+            assert!(sql.cluster.leader(&key) == Some(node) || sql.cluster.transfer(&key, node));
+        }
+        for level in ["READ COMMITTED", "SERIALIZABLE"] {
+            sql.cluster.run_for(BLOCKED);
+            sql.run(&session, &format!("BEGIN ISOLATION LEVEL {level}; ALTER TABLE big ADD CHECK (g > 0)"));
+            let before = sql.cluster.count(POOLED_SCANS);
+            sql.run(&session, "COMMIT");
+            let scans = sql.cluster.count(POOLED_SCANS) - before;
+            assert!(scans < 8, "{scans} long reads in the commit at {level}");
+        }
+    });
+}
+
+#[test]
+fn the_clean_up_of_a_rolled_back_rewrite_does_not_fail_the_transaction_that_has_read_it() {
+    with_stack(|| {
+        let (mut sql, [session, _, _]) = with_tables();
+        sql.run(&session, "BEGIN; SAVEPOINT s; ALTER TABLE t ALTER v TYPE text; TABLE t; ROLLBACK TO s");
+        sql.cluster.run_for(WINDOW_CLOSED);
+        sql.run(&session, "ALTER TABLE u ADD c int");
+        sql.run(&session, "COMMIT");
+    });
+}
