@@ -4,6 +4,7 @@
 //! a cost that the request needs. `flotilla-bench breakdown` measures the same on a cluster (docs/performance.md).
 
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use flotilla_proto::v1::{self, kv_client::KvClient};
 use tokio_postgres::NoTls;
@@ -17,8 +18,9 @@ const SELECT_MAX: u64 = 146;
 const SCAN_MAX: u64 = 145;
 /// The number of requests in one measurement.
 const REQUESTS: u64 = 200;
-/// The node's periodic work only ever adds allocations, so a measurement above the bound is repeated.
-const ROUNDS_MAX: usize = 10;
+/// The node's other work only ever adds allocations, so a measurement above the bound is repeated for this long. That
+/// outlasts the schema change window, in which every statement also reads the catalog's version.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn allocations(node: &Process) -> u64 {
     node.metric("flotilla_allocations_total").await.unwrap()
@@ -35,15 +37,13 @@ async fn is_within(node: &Process, name: &str, bound: u64, request: impl AsyncFn
         let before = allocations(node).await;
         per_scrape = per_scrape.min(allocations(node).await - before);
     }
-    for _ in 0..ROUNDS_MAX {
+    let deadline = Instant::now() + PATIENCE;
+    while lowest > bound && Instant::now() < deadline {
         let before = allocations(node).await;
         for _ in 0..REQUESTS {
             request().await;
         }
         lowest = lowest.min((allocations(node).await - before).saturating_sub(per_scrape) / REQUESTS);
-        if lowest <= bound {
-            break;
-        }
     }
     // Unlike `eprintln!`, this is also shown if the test passes. A count of zero means that jemalloc does not count.
     let line = format!("allocations per {name}: {lowest}, at most {bound}\n");
