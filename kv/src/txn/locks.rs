@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Command, Grants, Isolation, Key, KeySpan, LockOp, RangeDescriptor, Reply, Seq, SeqRange, Strength, Timestamp,
-    TxnHeader, TxnId, TxnOp, Wait, is_ignored,
+    TxnHeader, TxnId, TxnOp, TxnOpResult, Wait, is_ignored,
 };
 use futures::future::{BoxFuture, try_join_all};
 
@@ -250,6 +250,17 @@ impl Txn {
         self.seq = self.seq.next();
         let header = self.header(&key, self.seq, Wait::Error)?;
         self.router.send_lock_ops(&header, &[key], &BTreeMap::new(), LockOp::Release, deadline).await
+    }
+
+    /// Returns whether another transaction is waiting for a lock on `key` that conflicts with `strength`. A request
+    /// with [`Wait::Error`] overtakes such waiters, so a caller that must not do that asks first.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn is_awaited(&mut self, key: Key, strength: Strength, deadline: Duration) -> Result<bool, KvError> {
+        let (header, op) = (self.header(&key, Seq::default(), Wait::Error)?, LockOp::QueryQueue { strength });
+        let reply = self.router.send_lock_op(&header, &[key], &BTreeMap::new(), op, deadline).await?;
+        Ok(matches!(reply, Some(Reply::Txn { result: TxnOpResult::Waiting(true), .. })))
     }
 
     /// Acquires all unreplicated locks of a SERIALIZABLE transaction again, as replicated ones. This may raise the

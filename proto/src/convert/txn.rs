@@ -381,6 +381,7 @@ fn lock_op_out(op: LockOp) -> txn_locks::Op {
         LockOp::Validate { at } => txn_locks::Op::Validate(at.into()),
         LockOp::Release => txn_locks::Op::Release(true),
         LockOp::QueryWait { holder } => txn_locks::Op::QueryWait(id_out(holder)),
+        LockOp::QueryQueue { strength } => txn_locks::Op::QueryQueue(lock_out(Some(strength)).into()),
         LockOp::CancelWait { holder } => txn_locks::Op::CancelWait(id_out(holder)),
     }
 }
@@ -390,6 +391,9 @@ fn lock_op_in(op: txn_locks::Op) -> Result<LockOp, WireError> {
         txn_locks::Op::Validate(at) => LockOp::Validate { at: at.into() },
         txn_locks::Op::Release(_) => LockOp::Release,
         txn_locks::Op::QueryWait(holder) => LockOp::QueryWait { holder: id_in(&holder)? },
+        txn_locks::Op::QueryQueue(strength) => {
+            LockOp::QueryQueue { strength: required(strength.try_into().ok().and_then(lock_in), "query_queue")? }
+        }
         txn_locks::Op::CancelWait(holder) => LockOp::CancelWait { holder: id_in(&holder)? },
     })
 }

@@ -126,6 +126,7 @@ pub(super) fn commands() -> Vec<Command> {
         op(TxnOp::Locks { keys: vec![key(1), key(2)], op: LockOp::Validate { at: at(4) } }),
         op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::Release }),
         op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::QueryWait { holder: TxnId([3; 16]) } }),
+        op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::QueryQueue { strength: Strength::Shared } }),
         op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::CancelWait { holder: TxnId([3; 16]) } }),
         op(TxnOp::Scan { span: span(), reverse: true, rows_max: 3, bytes_max: 4 }),
         op(TxnOp::Write { key: key(1), value: Some(value.clone()), was_read: true }),

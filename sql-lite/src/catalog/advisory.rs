@@ -140,8 +140,14 @@ impl AdvisoryLocks {
             }
             None => Transaction::begin(&self.router, TxnOptions { durable_locks: true, ..TxnOptions::default() })?,
         };
+        let strength = if shared { Strength::Shared } else { Strength::Exclusive };
+        // As in PostgreSQL, an attempt does not overtake waiters. Those imply a holder, which alone makes the most
+        // common attempt fail: the one for the exclusive mode by a session that has neither mode.
+        let may_overtake = self.held.get_mut(&key).map_or(shared, |held| !held.holds(shared).is_held());
+        if !wait && may_overtake && Box::pin(txn.is_awaited(self.stored_key(key), strength)).await? {
+            return Ok(false);
+        }
         if !self.held.get(&key).is_some_and(|held| held.is_exclusive || shared) {
-            let strength = if shared { Strength::Shared } else { Strength::Exclusive };
             let policy = if wait { Wait::Block } else { Wait::Error };
             if let Some(held) = self.held.get_mut(&key) {
                 held.undo_upgrade().await;

@@ -553,6 +553,11 @@ impl Transaction {
         Ok(self.0.state.lock().await.txn()?.weaken_lock(key, strength, self.deadline()).await?)
     }
 
+    /// Returns whether another transaction waits for a conflicting lock on `key`; see [`Txn::is_awaited`].
+    pub(crate) async fn is_awaited(&self, key: Key, strength: Strength) -> Result<bool> {
+        Ok(self.0.state.lock().await.txn()?.is_awaited(key, strength, self.deadline()).await?)
+    }
+
     /// Like [`Self::rollback_to`], but also releases the locks that were taken since. The time limits do not apply.
     pub(crate) async fn rollback_and_unlock(&self, savepoint: Savepoint) -> Result<()> {
         let mut state = self.0.state.lock().await;

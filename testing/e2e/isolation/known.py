@@ -6,7 +6,7 @@ Each function recognizes one `Difference`, and its docstring is the explanation.
 import re
 
 from schedule import Step
-from sessions import DEADLOCK, Outcome
+from sessions import DEADLOCK
 
 KNOWN = {}
 
@@ -97,8 +97,9 @@ def moved_row_is_not_locked(difference, _):
     is_blocked = not difference.expected or difference.expected.text == "ERROR 55P03"
     if not key or not is_blocked or is_aborted(difference):
         return False
-    moves = [re.match(rf"UPDATE \w+ SET id = {key[1]} WHERE id = (\d+)$", step.sql) for step, _ in difference.history]
-    old_keys = {move[1] for move in moves if move} - {key[1]}
+    moves = [re.match(r"UPDATE \w+ SET id = (\d+) WHERE id = (\d+)$", step.sql) for step, _ in difference.history]
+    # A statement that names the old key meets that lock too, if it was waiting behind the one that skipped the row.
+    old_keys = {move[2] for move in moves if move and move[1] != move[2] and key[1] in move.groups()}
     resumed = [got for step, outcomes in difference.history for name, got in outcomes.items() if name != step.session]
     has_skipped = any(outcome.text.endswith(" 0") for outcome in resumed)
     return has_skipped and any(others_have_run(difference, rf".* WHERE id = {old}\b") for old in old_keys)
@@ -125,18 +126,6 @@ def deadlock_is_retried(difference, _):
     is_first = lambda name: len(transaction(difference.history, name)) == 1
     has_continued = bool(difference.history[-1][1])
     return any(map(is_first, difference.possible_victims)) and has_continued and not is_aborted(difference)
-
-
-@known
-def holder_passes_advisory_waiters(difference, _):
-    """A session that holds an advisory lock gets it in the other mode from pg_try_advisory_lock and its variants, even
-    if another session is waiting. PostgreSQL lets a holder pass the queue only in the functions that wait."""
-    step, outcomes = difference.step, (difference.expected, difference.actual)
-    if "pg_try_advisory" not in step.sql or outcomes != (Outcome("SELECT 1 (f)"), Outcome("SELECT 1 (t)")):
-        return False
-    own = [earlier.sql for earlier, _ in difference.history[:-1] if earlier.session == step.session]
-    is_waiting = len(difference.history) > sum(len(finished) for _, finished in difference.history)
-    return is_waiting and any("_lock" in sql and sql[-3:] == step.sql[-3:] for sql in own)
 
 
 @known

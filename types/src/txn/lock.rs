@@ -142,6 +142,11 @@ pub enum LockOp {
         /// The transaction that is thought to block it.
         holder: TxnId,
     },
+    /// Checks whether another transaction is waiting, at this moment, for a conflicting lock on one of the keys.
+    QueryQueue {
+        /// The strength that this transaction is about to request.
+        strength: Strength,
+    },
     /// Fails the request `TxnHeader::seq` with `TxnRejection::Deadlock`, if it is still waiting for a lock of `holder`
     /// on one of the keys.
     CancelWait {

@@ -240,7 +240,7 @@ pub enum TxnOpResult {
     },
     /// The result of `QueryIntent`: whether the intent exists.
     IntentFound(bool),
-    /// The result of `LockOp::QueryWait`: whether the transaction is waiting.
+    /// The result of `LockOp::QueryWait` and `LockOp::QueryQueue`: whether there is such a wait.
     Waiting(bool),
     /// The result of `LockOp::QueryWait` if `LockOp::CancelWait` may end the wait: the request that is waiting.
     CancellableWait(Seq),

@@ -38,6 +38,13 @@ impl Evaluator<'_> {
                 }
                 Ok(Evaluated::Respond(reply(header, TxnOpResult::Waiting(false))))
             }
+            LockOp::QueryQueue { strength } => {
+                let aborted = self.caches.txns.aborted();
+                let is_awaited = keys.iter().flat_map(|key| self.lock_waits.queued_for(key)).any(|(txn, wanted)| {
+                    txn != header.meta.id && wanted.conflicts_with(strength) && !aborted.contains(txn)
+                });
+                Ok(Evaluated::Respond(reply(header, TxnOpResult::Waiting(is_awaited))))
+            }
             LockOp::CancelWait { holder } => {
                 for key in keys {
                     self.lock_waits.cancel_wait(header, &LockedBy { key: key.clone(), holder }, effects);

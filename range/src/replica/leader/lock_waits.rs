@@ -431,6 +431,16 @@ impl LockWaits {
         Some(if is_cancellable { TxnOpResult::CancellableWait(header.seq) } else { TxnOpResult::Waiting(true) })
     }
 
+    /// Returns the transactions in the queue of `key`, each with the strength that it is waiting for.
+    pub(super) fn queued_for<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = (TxnId, Strength)> + 'a {
+        self.queues.get(key).into_iter().flat_map(|queue| &queue.waiting).filter_map(move |arrival| {
+            let RangeCommand::Txn { header, op } = &self.waiters.get(arrival)?.pending.request.command else {
+                return None;
+            };
+            Some((header.meta.id, op.strength_on(key)?))
+        })
+    }
+
     /// Fails all copies of the request `header.seq` that are waiting for the lock `by`. The sequence number keeps a
     /// delayed or repeated cancellation from ending a later wait.
     pub(super) fn cancel_wait(&mut self, header: &TxnHeader, by: &LockedBy, effects: &mut Vec<Effect>) {

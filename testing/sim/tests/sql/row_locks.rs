@@ -316,6 +316,26 @@ fn an_advisory_lock_becomes_shared_when_its_exclusive_mode_is_released() {
 }
 
 #[test]
+fn an_attempt_at_an_advisory_lock_does_not_overtake_a_waiter() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        let c = sql.connect_read_committed(2);
+        let probe = "SELECT pg_try_advisory_xact_lock_shared(1), pg_try_advisory_xact_lock(1)";
+        sql.run(&a, "SELECT pg_advisory_lock_shared(1)");
+        let cancel = b.session.try_lock().unwrap().cancel_handle();
+        let waiter = sql.start_and_pause(&b, "SELECT pg_advisory_lock(1)");
+        assert_eq!(sql.run(&c, probe), ["f f"]);
+        assert_eq!(sql.run(&a, probe), ["t f"]);
+
+        cancel.cancel();
+        assert_eq!(sql.wait(&waiter).unwrap_err().state.code(), "57014");
+        sql.cluster.run_for(Duration::from_millis(100));
+        assert_eq!(sql.run(&c, probe), ["t f"]);
+        assert_eq!(sql.run(&a, probe), ["t t"]);
+    });
+}
+
+#[test]
 fn a_shared_advisory_lock_outlasts_a_cancelled_wait_for_its_exclusive_mode() {
     with_stack(|| {
         let (mut sql, a, b) = setup();
