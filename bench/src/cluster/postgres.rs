@@ -16,11 +16,13 @@ use crate::error::ServerError;
 /// The cluster's name in logs and error messages.
 pub(crate) const NAME: &str = "postgres";
 /// The settings of all three servers that affect performance or durability. All others have their defaults.
-pub(crate) const SETTINGS: [&str; 5] = [
+pub(crate) const SETTINGS: [&str; 6] = [
     "fsync=on",
     "synchronous_commit=on",
     "synchronous_standby_names=ANY 1 (server2, server3)",
     "shared_buffers=1GB",
+    // With the default, sysbench fails at SERIALIZABLE with "out of shared memory".
+    "max_pred_locks_per_transaction=4096",
     // With the default of 1 GB, the load could cause a checkpoint during a measurement.
     "max_wal_size=8GB",
 ];

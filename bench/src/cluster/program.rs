@@ -74,8 +74,8 @@ impl Program {
         command
     }
 
-    /// Runs the program to completion and returns its standard output. Fails with the end of its standard error if it
-    /// exits with a nonzero status, and kills it after `timeout`.
+    /// Runs the program to completion and returns its standard output. Fails with the end of its output if it exits
+    /// with a nonzero status, and kills it after `timeout`.
     pub(crate) async fn output(
         &self,
         arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -86,7 +86,9 @@ impl Program {
         let output = output.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
         let output = output.map_err(|error| ServerError::System(format!("run {program}"), error))?;
         if !output.status.success() {
-            return Err(ServerError::Program { program, status: output.status, output: tail(&output.stderr) });
+            // sysbench writes its errors to standard output.
+            let text = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+            return Err(ServerError::Program { program, status: output.status, output: tail(text) });
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
