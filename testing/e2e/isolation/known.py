@@ -90,19 +90,34 @@ def reinserted_row_is_rechecked(difference, _):
 
 
 @known
-def moved_row_is_not_locked(difference, _):
+def moved_row_is_not_locked(difference, reference):
     """If a statement waits for a row that it selects by primary key, and the key changes, the statement skips the row.
     PostgreSQL does too, but keeps a lock on the row under its new key, for which others then wait."""
-    key = re.search(r"(?:WHERE id = |VALUES \()(\d+)", difference.step.sql)
     is_blocked = not difference.expected or difference.expected.text == "ERROR 55P03"
-    if not key or not is_blocked or is_aborted(difference):
+    if not difference.actual or not (is_blocked or "SKIP LOCKED" in difference.step.sql) or is_aborted(difference):
         return False
-    moves = [re.match(r"UPDATE \w+ SET id = (\d+) WHERE id = (\d+)$", step.sql) for step, _ in difference.history]
-    # A statement that names the old key meets that lock too, if it was waiting behind the one that skipped the row.
-    old_keys = {move[2] for move in moves if move and move[1] != move[2] and key[1] in move.groups()}
-    resumed = [got for step, outcomes in difference.history for name, got in outcomes.items() if name != step.session]
-    has_skipped = any(outcome.text.endswith(" 0") for outcome in resumed)
-    return has_skipped and any(others_have_run(difference, rf".* WHERE id = {old}\b") for old in old_keys)
+    history = difference.history
+    moves = [re.match(r"UPDATE \w+ SET id = (\d+) WHERE id = (\d+)$", step.sql) for step, _ in history]
+    old_keys = {move[2] for move in moves if move and move[1] != move[2]}
+
+    def has_skipped(position, step):
+        key = re.search(r"WHERE id = (\d+)", step.sql)
+        if step == difference.step or not key or key[1] not in old_keys or step.session in history[position][1]:
+            return False
+        results = [outcomes[step.session] for _, outcomes in history[position:] if step.session in outcomes]
+        return bool(results) and results[0].text.endswith(" 0")
+
+    # Without the statements that have skipped the row, PostgreSQL must give the same result.
+    steps = [step for position, (step, _) in enumerate(history) if not has_skipped(position, step)]
+    if len(steps) == len(history):
+        return False
+    name = difference.step.session
+    count = sum(step.session == name for step in steps)
+    for trace in reference.traces(difference.schedule.with_steps(steps)):
+        results = [event.finished[name] for event in trace if name in event.finished]
+        if results[count - 1 : count] == [difference.actual]:
+            return True
+    return False
 
 
 @known
