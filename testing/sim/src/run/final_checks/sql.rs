@@ -47,9 +47,12 @@ fn jobs_finished(run: &mut Run) -> Result<(), String> {
     }
     for job in jobs {
         let is_build = job.kind == INDEX_BUILD;
+        // A build waits for open writers only as long as the `lock_timeout` of its statement.
+        let has_lock_timeout = !job.payload["work"]["lock_timeout"].is_null();
+        let is_expected = |error: &str| error.contains("23505") || (has_lock_timeout && error.contains("55P03"));
         match &job.error {
             None => run.world.trace.count(if is_build { "SQL index build jobs" } else { "SQL storage deletion jobs" }),
-            Some(error) if is_build && error.contains("23505") => run.world.trace.count("SQL index builds failed"),
+            Some(error) if is_build && is_expected(error) => run.world.trace.count("SQL index builds failed"),
             Some(error) if is_build && error.contains("did not commit") => {
                 run.world.trace.count("SQL index builds rolled back")
             }
