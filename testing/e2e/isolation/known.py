@@ -4,6 +4,7 @@ Each function recognizes one `Difference`, and its docstring is the explanation.
 """
 
 import re
+from dataclasses import replace
 
 from schedule import Step
 from sessions import DEADLOCK
@@ -56,8 +57,12 @@ def victims(difference):
 @known
 def duplicate_key_without_waiting(difference, reference):
     """A statement that meets a duplicate key does not wait for an uncommitted update of that row which keeps the key.
-    PostgreSQL waits, and then gives the same result, whether the update commits or not."""
-    if difference.expected or difference.actual.text not in ("ERROR 23505", "INSERT 0 0"):
+    PostgreSQL waits, and then gives the same result, whether the update commits or not. If its wait completes a
+    deadlock, there is none here."""
+    last, outcomes = difference.history[-1]
+    if difference.expected == DEADLOCK and last.session in difference.possible_victims:
+        difference = replace(difference, step=last, expected=None, actual=outcomes.get(last.session))
+    if difference.expected or not difference.actual or difference.actual.text not in ("ERROR 23505", "INSERT 0 0"):
         return False
     # The statements that are still waiting come after this one.
     has_finished = lambda position, name: any(name in outcomes for _, outcomes in difference.history[position:])
