@@ -418,14 +418,16 @@ impl Run {
         host.is_none_or(|host| host.node.is_none() || host.disk.boot != boot)
     }
 
-    /// Queries the outcome of up to 16 ambiguous transactions, each through a random gateway.
+    /// Queries the outcome of up to 16 ambiguous transactions, or at the end of all, each through a random gateway.
     fn resolve_transactions(&mut self) {
         let up = self.world.up();
         let unknown: Vec<usize> = {
             let log = self.txns.lock();
             (0..log.len()).filter(|index| transactions::may_resolve(&log[*index], self.world.now())).collect()
         };
-        for index in unknown.into_iter().take(16) {
+        // The oldest outcomes may never become known. They must not hide later commits from the final checks.
+        let limit = if self.ending { usize::MAX } else { 16 };
+        for index in unknown.into_iter().take(limit) {
             let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else {
                 return;
             };
