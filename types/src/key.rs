@@ -198,6 +198,8 @@ pub mod keys {
     pub const SYSTEM: Key = Key(bytes::Bytes::from_static(b"\x03"));
     /// The first key of the SQL keyspace.
     pub const SQL: Key = Key(bytes::Bytes::from_static(b"\x08"));
+    /// The prefix of the SQL catalog, which is table 0.
+    pub const SQL_CATALOG: Key = Key(bytes::Bytes::from_static(b"\x08\x28"));
     /// The first key of the coordination keyspace.
     pub const COORDINATION: Key = Key(bytes::Bytes::from_static(b"\x0c"));
     /// The first key of the user keyspace.
@@ -375,9 +377,8 @@ impl KeySpan {
     /// Returns the keys that both spans contain, or `None` if they do not overlap.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Option<Self> {
-        let start = self.start.clone().max(other.start.clone());
-        let end = self.end.clone().min(other.end.clone());
-        Self::new(start, end).ok()
+        let (start, end) = (std::cmp::max(&self.start, &other.start), std::cmp::min(&self.end, &other.end));
+        (start < end).then(|| Self { start: start.clone(), end: end.clone() })
     }
 
     /// Moves each bound that lies inside a SQL index outwards to the bound of that index. See

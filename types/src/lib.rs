@@ -8,6 +8,7 @@
 //! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
 //! - Watches and coordination: [`FeedRequest`], [`Change`] and [`Fence`].
 //! - Offline ranges: [`RestoreState`] and [`RestoreOp`].
+//! - Loading and clearing the spans of SQL indexes: [`BulkOp`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
 //! - Limits on the resources that clients share: [`budget`].
@@ -27,12 +28,15 @@
 
 mod backup_location;
 pub mod budget;
+mod bulk;
+pub mod condensed;
 pub mod counter;
 mod descriptor;
 mod descriptor_record;
 mod error;
 mod feed;
 mod fence;
+mod gc_ttl;
 mod hash;
 mod hlc;
 mod id;
@@ -52,12 +56,15 @@ mod txn;
 mod version;
 
 pub use backup_location::BackupLocation;
+pub use bulk::{BulkOp, BulkReply, SkipReason};
+pub use condensed::CondensedSpans;
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
 pub use feed::{
     Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, SegmentId, SubscriptionId,
 };
 pub use fence::Fence;
+pub use gc_ttl::{GcTtl, GcTtls};
 pub use hash::stable_hash;
 pub use hlc::{ClockError, Hlc, Timestamp, TimestampError, milliseconds, nanoseconds, rounded};
 pub use id::{
@@ -87,4 +94,5 @@ pub use txn::{
     Staged, Staging, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection,
     TxnStatus, Wait, WaitsFor, is_ignored,
 };
+pub use txn::{PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 pub use version::{ClusterVersion, VersionRange};

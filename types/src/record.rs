@@ -71,6 +71,26 @@ impl RecordWriter {
         record
     }
 
+    /// Appends a byte string or its absence, with a prefix of one byte for each seven bits of its length. Use this for
+    /// lists of many short strings.
+    #[must_use]
+    pub fn compact(mut self, value: Option<&[u8]>) -> Self {
+        let mut prefix = value.map_or(0, |value| value.len() + 1);
+        while prefix >= 0x80 {
+            self.0.push(prefix as u8 | 0x80);
+            prefix >>= 7;
+        }
+        self.0.push(prefix as u8);
+        self.0.extend_from_slice(value.unwrap_or_default());
+        self
+    }
+
+    /// Returns the number of bytes that [`Self::compact`] appends.
+    #[must_use]
+    pub fn compact_size(value: Option<&[u8]>) -> usize {
+        value.map_or(1, |value| (value.len() + 1).ilog2() as usize / 7 + 1 + value.len())
+    }
+
     /// Returns the encoded record.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
@@ -164,6 +184,29 @@ impl<'a> RecordReader<'a> {
     /// Fails if the record is truncated.
     pub fn bytes(&mut self) -> Result<&'a [u8], RecordError> {
         let length = self.u32()? as usize;
+        self.take(length)
+    }
+
+    /// Reads what [`RecordWriter::compact`] has written.
+    ///
+    /// # Errors
+    /// Fails if the record is truncated, or if the length is not in its shortest form.
+    pub fn compact(&mut self) -> Result<Option<&'a [u8]>, RecordError> {
+        let mut prefix = 0_usize;
+        for shift in [0, 7, 14, 21, 28] {
+            let byte = self.u8()?;
+            prefix |= usize::from(byte & 0x7f) << shift;
+            if byte == 0 && shift > 0 {
+                break;
+            }
+            if byte < 0x80 {
+                return prefix.checked_sub(1).map(|length| self.take(length)).transpose();
+            }
+        }
+        self.reject("a length is malformed")
+    }
+
+    fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
         let Some((bytes, rest)) = self.rest.split_at_checked(length) else {
             return self.reject("the record is truncated");
         };
@@ -177,5 +220,21 @@ impl<'a> RecordReader<'a> {
     /// Fails if there are trailing bytes.
     pub fn end(self) -> Result<(), RecordError> {
         if self.rest.is_empty() { Ok(()) } else { self.reject("unexpected trailing bytes") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compact_strings_round_trip_and_have_the_announced_size() {
+        let bytes = vec![7; 20_000];
+        let values = [0, 1, 126, 127, 128, 16_382, 16_383, 20_000].map(|length| Some(&bytes[..length]));
+        for value in values.into_iter().chain([None]) {
+            let record = RecordWriter::new(1).compact(value).finish();
+            assert_eq!(record.len(), 1 + RecordWriter::compact_size(value));
+            assert_eq!(RecordReader::new("test", 1, &record).unwrap().compact(), Ok(value));
+        }
     }
 }

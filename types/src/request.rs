@@ -10,9 +10,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    AbortedBy, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation, Increment, Key,
-    KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve,
-    RestoreOp, Row, ScanResult, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
+    AbortedBy, BulkOp, BulkReply, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation,
+    Increment, Key, KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId,
+    RequestId, Resolve, RestoreOp, Row, ScanResult, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult,
+    TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -73,6 +74,8 @@ pub enum Command {
         /// The operation to perform.
         op: RestoreOp,
     },
+    /// Loads or clears a part of a SQL index.
+    Bulk(BulkOp),
 }
 
 /// Selects the timestamp of a non-transactional read.
@@ -382,6 +385,8 @@ pub enum Reply {
     Admin(Vec<RangeDescriptor>),
     /// The result of `Command::Feed`.
     Feed(Box<FeedReply>),
+    /// The result of `Command::Bulk`.
+    Bulk(BulkReply),
 }
 
 /// The state of a transaction, as reported by the range that holds its record.
@@ -442,6 +447,7 @@ impl Command {
             Self::Resolve(resolve) => resolve.span(),
             Self::Feed(_) => self.as_changes().map(|changes| changes.span.clone()),
             Self::Restore { op, .. } => op.span(),
+            Self::Bulk(op) => op.span(),
             Self::Admin(_) => None,
         }
     }
@@ -468,6 +474,7 @@ impl Command {
                 header,
                 op: TxnOp::Get { lock: None, .. } | TxnOp::GetMany { lock: None, .. } | TxnOp::Scan { .. },
             } if header.historical => Some(header.read),
+            Self::Txn { header, op: TxnOp::ScanMany(_) } if header.historical => Some(header.read),
             _ => None,
         }
     }
@@ -498,20 +505,26 @@ fn covering_span<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeyS
 }
 
 impl RangeRequest {
+    /// Returns whether the receiving node must pass the request to its SQL layer, instead of directly to its store.
+    #[must_use]
+    pub fn needs_processing(&self) -> bool {
+        matches!(&self.command, Command::Txn { op: TxnOp::ScanMany(scan), .. } if scan.processing.is_some())
+    }
+
     /// Estimates the memory that the request occupies, in bytes. A single key is limited at admission, so only values
     /// and lists of keys are measured.
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         let values = match &self.command {
             Command::Write { write, .. } => write_size(write),
-            Command::Restore { op: RestoreOp::Load(rows), .. } => {
-                rows.iter().map(|(key, value)| key_size(key) + value.len()).sum()
-            }
+            Command::Restore { op: RestoreOp::Load(rows), .. } => rows_size(rows),
+            Command::Bulk(BulkOp::Load { rows, .. }) => rows_size(rows),
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
             Command::Txn { op: TxnOp::GetMany { keys, .. } | TxnOp::Locks { keys, .. }, .. } => {
                 keys.iter().map(key_size).sum()
             }
             Command::Txn { op: TxnOp::Batch { writes }, .. } => writes_size(writes),
+            Command::Txn { op: TxnOp::ScanMany(scan), .. } => scan.size_bytes(),
             Command::Txn { op: TxnOp::Refresh { spans, .. }, .. } => {
                 spans.iter().map(|read| key_size(&read.span.start) + key_size(&read.span.end)).sum()
             }
@@ -541,6 +554,10 @@ fn key_size(key: &Key) -> usize {
 
 fn writes_size(writes: &[(Key, Option<Bytes>)]) -> usize {
     writes.iter().map(|(key, value)| key_size(key) + length(value)).sum()
+}
+
+fn rows_size(rows: &[(Key, Bytes)]) -> usize {
+    rows.iter().map(|(key, value)| key_size(key) + value.len()).sum()
 }
 
 fn write_size(write: &Write) -> usize {

@@ -17,6 +17,7 @@ pub struct Row {
 
 impl Row {
     /// Returns the combined size of the key and the value, in bytes.
+    #[inline]
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         (self.key.as_bytes().len() + self.value.len()) as u64
@@ -31,6 +32,8 @@ pub struct ScanResult {
     /// The key at which to continue, or `None` if the scan reached the end of its span. This is the start key of the
     /// remaining span, or its exclusive end key for a reverse scan.
     pub resume: Option<Key>,
+    /// The number of keys that the scan stepped over without finding a row. Most of them are deleted.
+    pub skipped: u64,
 }
 
 impl ScanResult {

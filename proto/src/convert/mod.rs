@@ -5,6 +5,7 @@
 //!
 //! Helpers named `*_out` convert to the wire format, and helpers named `*_in` convert from it.
 
+mod bulk;
 mod descriptor;
 mod error;
 mod feed;
@@ -17,6 +18,7 @@ mod request;
 mod restore;
 #[cfg(any(test, feature = "fuzzing"))]
 mod samples;
+mod scan;
 #[cfg(test)]
 mod tests;
 mod txn;

@@ -4,6 +4,7 @@ use flotilla_types::{
     Key, PushResult, RangeReply, Reply, Row, ScanResult, Seq, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
 };
 
+use super::scan::{scanned_in, scanned_out};
 use super::{WireError, key_out, required, txn};
 use crate::internal::{self as wire, push_reply, query_reply::State, range_reply, txn_reply, write_reply};
 use crate::v1;
@@ -45,6 +46,7 @@ impl From<RangeReply> for wire::RangeReply {
                 range_reply::Reply::Resolved(wire::ResolveReply { resume: resume.map(Key::into_bytes) })
             }
             Reply::Feed(feed) => range_reply::Reply::Feed((*feed).into()),
+            Reply::Bulk(bulk) => range_reply::Reply::Bulk(bulk.into()),
             Reply::Admin(descriptors) => range_reply::Reply::Admin(wire::AdminReply {
                 descriptors: descriptors.iter().map(Into::into).collect(),
             }),
@@ -107,6 +109,7 @@ impl TryFrom<wire::RangeReply> for RangeReply {
             R::Collected(wire::Empty {}) => Reply::Collected,
             R::Resolved(resolved) => Reply::Resolved { resume: resolved.resume.map(Key::new) },
             R::Feed(feed) => Reply::Feed(Box::new(feed.try_into()?)),
+            R::Bulk(bulk) => Reply::Bulk(bulk.try_into()?),
             R::Admin(admin) => {
                 Reply::Admin(admin.descriptors.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }
@@ -119,7 +122,7 @@ impl From<ScanResult> for wire::ScanReply {
     fn from(scan: ScanResult) -> Self {
         let (walls, logicals) = scan.rows.iter().map(|row| (row.timestamp.wall, row.timestamp.logical)).unzip();
         let (keys, values) = scan.rows.into_iter().map(|row| (row.key.into_bytes(), row.value)).unzip();
-        Self { keys, values, walls, logicals, resume: scan.resume.map(Key::into_bytes) }
+        Self { keys, values, walls, logicals, resume: scan.resume.map(Key::into_bytes), skipped: scan.skipped }
     }
 }
 
@@ -127,14 +130,14 @@ impl TryFrom<wire::ScanReply> for ScanResult {
     type Error = WireError;
 
     fn try_from(scan: wire::ScanReply) -> Result<Self, WireError> {
-        let wire::ScanReply { keys, values, walls, logicals, resume } = scan;
+        let wire::ScanReply { keys, values, walls, logicals, resume, skipped } = scan;
         if [values.len(), walls.len(), logicals.len()] != [keys.len(); 3] {
             return Err(WireError::new("a scan's keys, values and timestamps differ in number"));
         }
         let timestamps = walls.into_iter().zip(logicals).map(|(wall, logical)| Timestamp { wall, logical });
         let parts = keys.into_iter().zip(values).zip(timestamps);
         let rows = parts.map(|((key, value), timestamp)| Row { key: Key::new(key), value, timestamp }).collect();
-        Ok(Self { rows, resume: resume.map(retained_key) })
+        Ok(Self { rows, resume: resume.map(retained_key), skipped })
     }
 }
 
@@ -149,8 +152,11 @@ fn op_result_out(result: TxnOpResult) -> txn_reply::Result {
     match result {
         TxnOpResult::Row(row) => OpResult::Row(wire::GetReply { row: row.map(Into::into) }),
         TxnOpResult::Rows(scan) => OpResult::Rows(scan.into()),
+        TxnOpResult::Scanned(scanned) => OpResult::Scanned(scanned_out(*scanned)),
         TxnOpResult::Written => OpResult::Written(wire::Empty {}),
         TxnOpResult::Compared { swapped, actual } => OpResult::Compared(wire::Compared { swapped, actual }),
+        TxnOpResult::WrittenShouldYield => OpResult::WrittenShouldYield(wire::Empty {}),
+        TxnOpResult::WrittenUpTo(key) => OpResult::WrittenUpTo(key.into_bytes()),
         TxnOpResult::Number(value) => OpResult::Number(value),
         TxnOpResult::Deleted { keys, resume } => OpResult::Deleted(wire::DeletedKeys {
             keys: keys.into_iter().map(Key::into_bytes).collect(),
@@ -170,8 +176,11 @@ fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
     Ok(match result {
         OpResult::Row(get) => TxnOpResult::Row(get.row.map(Row::try_from).transpose()?),
         OpResult::Rows(scan) => TxnOpResult::Rows(scan.try_into()?),
+        OpResult::Scanned(scanned) => TxnOpResult::Scanned(Box::new(scanned_in(scanned)?)),
         OpResult::Written(wire::Empty {}) => TxnOpResult::Written,
         OpResult::Compared(wire::Compared { swapped, actual }) => TxnOpResult::Compared { swapped, actual },
+        OpResult::WrittenShouldYield(wire::Empty {}) => TxnOpResult::WrittenShouldYield,
+        OpResult::WrittenUpTo(key) => TxnOpResult::WrittenUpTo(Key::new(key)),
         OpResult::Number(value) => TxnOpResult::Number(value),
         OpResult::Deleted(deleted) => TxnOpResult::Deleted {
             keys: deleted.keys.into_iter().map(retained_key).collect(),

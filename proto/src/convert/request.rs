@@ -21,6 +21,7 @@ impl From<&RangeRequest> for wire::RangeRequest {
             Command::Admin(admin) => admin_out(admin),
             Command::Restore { job, op } => range_request::Command::Restore(restore::step_out(*job, op)),
             Command::Feed(feed) => range_request::Command::Feed((&**feed).into()),
+            Command::Bulk(op) => range_request::Command::Bulk(op.into()),
         };
         let purpose = match request.origin.purpose {
             Purpose::Data => range_request::Purpose::Data,
@@ -133,6 +134,7 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
         let origin = Origin { account: Account(request.account), purpose, class };
         let command = match required(request.command, "a request's command")? {
             C::Feed(feed) => Command::Feed(Box::new(feed.try_into()?)),
+            C::Bulk(step) => Command::Bulk(step.try_into()?),
             C::Get(get) => Command::Read { at: at_in(get.at)?, read: Read::Get { key: key_in(get.key)? } },
             C::Scan(scan) => Command::Read {
                 at: at_in(scan.at)?,

@@ -1,6 +1,7 @@
 //! Conversions for the operations of a restore job.
 
-use flotilla_types::{Command, KeySpan, RestoreOp, RestorePhase};
+use bytes::Bytes;
+use flotilla_types::{Command, Key, KeySpan, RestoreOp, RestorePhase};
 
 use super::request::key_in;
 use super::{WireError, key_out, required};
@@ -17,10 +18,7 @@ pub(super) fn step_out(job: u64, op: &RestoreOp) -> wire::RestoreStep {
             };
             Op::SetPhase(SetPhase { key: key_out(key), span: Some(span_out(span)), phase: phase.into() })
         }
-        RestoreOp::Load(rows) => {
-            let rows = rows.iter().map(|(key, value)| Row { key: key_out(key), value: value.clone() });
-            Op::Load(Load { rows: rows.collect() })
-        }
+        RestoreOp::Load(rows) => Op::Load(Load { rows: rows_out(rows) }),
         RestoreOp::FirstRow(span) => Op::FirstRow(span_out(span)),
         RestoreOp::Clear(span) => Op::Clear(span_out(span)),
     };
@@ -42,34 +40,37 @@ pub(super) fn step_in(step: wire::RestoreStep) -> Result<Command, WireError> {
                 phase,
             }
         }
-        Op::Load(load) => {
-            let rows = load.rows.into_iter().map(|row| Ok((key_in(row.key)?, row.value)));
-            let rows = rows.collect::<Result<Vec<_>, WireError>>()?;
-            // A range latches the span from the first key to the last before it looks at the rows.
-            if !rows.is_sorted_by(|a, b| a.0 < b.0) {
-                return Err(WireError::new("the rows of a restore are not in ascending key order"));
-            }
-            RestoreOp::Load(rows)
-        }
+        Op::Load(load) => RestoreOp::Load(rows_in(load.rows)?),
         Op::FirstRow(span) => RestoreOp::FirstRow(span_in(span)?),
         Op::Clear(span) => RestoreOp::Clear(span_in(span)?),
     };
     Ok(Command::Restore { job: step.job_id, op })
 }
 
-fn span_out(span: &KeySpan) -> Span {
+pub(super) fn rows_out(rows: &[(Key, Bytes)]) -> Vec<Row> {
+    rows.iter().map(|(key, value)| Row { key: key_out(key), value: value.clone() }).collect()
+}
+
+pub(super) fn rows_in(rows: Vec<Row>) -> Result<Vec<(Key, Bytes)>, WireError> {
+    let rows = rows.into_iter().map(|row| Ok((key_in(row.key)?, row.value)));
+    let rows = rows.collect::<Result<Vec<_>, WireError>>()?;
+    // A range latches the span from the first key to the last before it looks at the rows.
+    if !rows.is_sorted_by(|a, b| a.0 < b.0) {
+        return Err(WireError::new("the rows to load are not in ascending key order"));
+    }
+    Ok(rows)
+}
+
+pub(super) fn span_out(span: &KeySpan) -> Span {
     Span { start: key_out(&span.start), end: key_out(&span.end) }
 }
 
-fn span_in(Span { start, end }: Span) -> Result<KeySpan, WireError> {
+pub(super) fn span_in(Span { start, end }: Span) -> Result<KeySpan, WireError> {
     wire::KeySpan { start, end }.try_into()
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use flotilla_types::Key;
-
     use super::*;
 
     #[test]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Admin, BatchOp, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage, FeedReply,
-    FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
+    Admin, BatchOp, BulkOp, BulkReply, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage,
+    FeedReply, FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
     ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, RestoreOp, RestorePhase, Row, ScanResult, SegmentId,
-    SequenceOp, StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
+    SequenceOp, SkipReason, StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
 };
 
 use super::txn_samples;
@@ -78,6 +78,19 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
     .chain(txn_samples::commands())
     .chain(feed_requests().map(|request| Command::Feed(Box::new(request))))
     .chain(restore_ops().map(|op| Command::Restore { job: 7, op }))
+    .chain(bulk_ops().map(Command::Bulk))
+}
+
+fn bulk_ops() -> [BulkOp; 2] {
+    let rows = [(key(1), Bytes::new()), (key(2), Bytes::from_static(b"value"))].into();
+    let span = KeySpan { start: key(1), end: key(9) };
+    [BulkOp::Load { rows, as_of: at(3) }, BulkOp::Clear { span, unused_since: at(4) }]
+}
+
+fn bulk_replies() -> [BulkReply; 3] {
+    let reasons = [SkipReason::Locked, SkipReason::Superseded, SkipReason::SameValue, SkipReason::OtherValue];
+    let loaded = BulkReply::Loaded { skipped: (0..).zip(reasons).collect(), should_yield: true };
+    [loaded, BulkReply::Cleared, BulkReply::NotCleared { due: at(5) }]
 }
 
 fn restore_ops() -> [RestoreOp; 6] {
@@ -132,7 +145,7 @@ pub(super) fn replies() -> impl Iterator<Item = Reply> {
     [
         Reply::Get(None),
         Reply::Get(Some(row.clone())),
-        Reply::Scan(ScanResult { rows: vec![row], resume: Some(key(2)) }),
+        Reply::Scan(ScanResult { rows: vec![row], resume: Some(key(2)), skipped: 7 }),
         Reply::Scan(ScanResult::default()),
         Reply::Protected,
         Reply::Write(WriteResult::Done),
@@ -144,6 +157,7 @@ pub(super) fn replies() -> impl Iterator<Item = Reply> {
     .into_iter()
     .chain(txn_samples::replies())
     .chain(feed_replies().map(|reply| Reply::Feed(Box::new(reply))))
+    .chain(bulk_replies().map(Reply::Bulk))
 }
 
 pub(super) fn errors() -> impl Iterator<Item = RangeError> {

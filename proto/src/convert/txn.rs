@@ -9,6 +9,7 @@ use flotilla_types::{
 };
 
 use super::request::key_in;
+use super::scan::{scan_many_in, scan_many_out};
 use super::{WireError, key_out, required};
 use crate::internal::{self as wire, range_error::Kind, range_request, txn_locks, txn_record_step, txn_step};
 use crate::v1;
@@ -148,8 +149,11 @@ impl From<&TxnHeader> for wire::TxnHeader {
             write: Some(header.write.into()),
             limit: Some(header.limit.into()),
             seq: header.seq.0,
+            read_seq: header.read_seq.map(|seq| seq.0),
             ignored: ignored_out(&header.ignored),
+            reacquire_below: header.reacquire_below.0,
             keep_from: header.keep_from.0,
+            recent_views: header.recent_views.iter().map(|seq| seq.0).collect(),
             can_forward: header.can_forward,
             historical: header.historical,
             wait: v1::WaitPolicy::from(header.wait).into(),
@@ -181,8 +185,11 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
             write: timestamp_in(header.write, "a transaction's write timestamp")?,
             limit,
             seq: Seq(header.seq),
+            read_seq: header.read_seq.map(Seq),
             ignored: ignored_in(header.ignored),
+            reacquire_below: Seq(header.reacquire_below),
             keep_from: Seq(header.keep_from),
+            recent_views: header.recent_views.into_iter().map(Seq).collect(),
             can_forward: header.can_forward,
             historical: header.historical,
             wait,
@@ -216,6 +223,7 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             reads: spans_out(commit.read_spans()),
             commit_max: commit.commit_max.map(Into::into),
         }),
+        TxnOp::ScanMany(scan) => Op::ScanMany(scan_many_out(scan)),
         TxnOp::Scan { span, reverse, rows_max, bytes_max } => Op::Scan(wire::Scan {
             at: None,
             span: Some(span.into()),
@@ -233,6 +241,7 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             Op::CompareAndSet(wire::CompareAndSwap { key: key_out(key), expected, new })
         }
         TxnOp::Increment(increment) => Op::Increment(increment.into()),
+        TxnOp::FindRolledBack { span } => Op::FindRolledBack(span.into()),
         TxnOp::DeleteRange { span, keys_max } => {
             Op::DeleteRange(wire::DeleteRange { span: Some(span.into()), keys_max: *keys_max })
         }
@@ -269,6 +278,7 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
                 commit_max: commit.commit_max.map(Into::into),
             }))
         }
+        Op::ScanMany(scan) => TxnOp::ScanMany(Box::new(scan_many_in(scan)?)),
         Op::Scan(scan) => TxnOp::Scan {
             span: required(scan.span, "a scan's span")?.try_into()?,
             reverse: scan.reverse,
@@ -292,6 +302,7 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
             TxnOp::CompareAndSet { key: key_in(swap.key)?, expected: swap.expected, new: swap.new }
         }
         Op::Increment(increment) => TxnOp::Increment(increment.try_into()?),
+        Op::FindRolledBack(span) => TxnOp::FindRolledBack { span: span.try_into()? },
         Op::DeleteRange(delete) => TxnOp::DeleteRange {
             span: required(delete.span, "a range delete's span")?.try_into()?,
             keys_max: delete.keys_max,

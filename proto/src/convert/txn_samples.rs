@@ -8,6 +8,7 @@ use flotilla_types::{
     ScanResult, Seq, SeqRange, Staged, Staging, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult,
     TxnRejection, TxnState, Wait, WaitsFor, Write, WriteResult, keys,
 };
+use flotilla_types::{PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 
 fn key(n: u8) -> Key {
     keys::user(&[n])
@@ -33,8 +34,11 @@ fn header(wait: Wait) -> TxnHeader {
         write: at(6),
         limit: at(9),
         seq: Seq(7),
+        read_seq: (wait == Wait::Error).then_some(Seq(0)),
         ignored: vec![SeqRange { from: Seq(2), to: Seq(4) }],
+        reacquire_below: Seq(2),
         keep_from: Seq(1),
+        recent_views: vec![Seq(0), Seq(2)],
         can_forward: true,
         historical: true,
         wait,
@@ -129,11 +133,14 @@ pub(super) fn commands() -> Vec<Command> {
         op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::QueryQueue { strength: Strength::Shared } }),
         op(TxnOp::Locks { keys: vec![key(1)], op: LockOp::CancelWait { holder: TxnId([3; 16]) } }),
         op(TxnOp::Scan { span: span(), reverse: true, rows_max: 3, bytes_max: 4 }),
+        op(scan_many(None)),
+        op(scan_many(Some(value.clone()))),
         op(TxnOp::Write { key: key(1), value: Some(value.clone()), was_read: true }),
         op(TxnOp::Write { key: key(1), value: None, was_read: false }),
         op(TxnOp::CompareAndSet { key: key(1), expected: Some(value), new: None }),
         op(TxnOp::Increment(Increment { key: key(1), by: -7 })),
         op(TxnOp::DeleteRange { span: span(), keys_max: 7 }),
+        op(TxnOp::FindRolledBack { span: span() }),
         op(TxnOp::Refresh { spans: vec![RefreshSpan::new(span(), at(3)), locked_read], to: at(4) }),
         op(TxnOp::Batch { writes: vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))] }),
         op(TxnOp::GetMany { keys: vec![key(1), key(2)], lock: Some(Strength::Shared), bytes_max: 9 }),
@@ -179,8 +186,11 @@ pub(super) fn replies() -> Vec<Reply> {
     vec![
         Reply::Txn { result: TxnOpResult::Row(None), locked: None },
         txn(TxnOpResult::Row(Some(row.clone()))),
-        txn(TxnOpResult::Rows(ScanResult { rows: vec![row.clone()], resume: Some(key(2)) })),
+        txn(TxnOpResult::Rows(ScanResult { rows: vec![row.clone()], resume: Some(key(2)), skipped: 7 })),
         Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(true), rows: Some(vec![None, Some(row)]) }),
+        txn(scanned(ScanOutput::Rows(packed_row()))),
+        txn(scanned(ScanOutput::Processed { output: Bytes::from_static(b"sum"), rows_read: 3 })),
+        txn(scanned(ScanOutput::Declined)),
         txn(TxnOpResult::Written),
         txn(TxnOpResult::Compared { swapped: false, actual: Some(Bytes::new()) }),
         txn(TxnOpResult::Number(-1)),
@@ -213,6 +223,8 @@ pub(super) fn replies() -> Vec<Reply> {
         txn(TxnOpResult::IntentFound(true)),
         txn(TxnOpResult::Waiting(true)),
         txn(TxnOpResult::CancellableWait(Seq(7))),
+        txn(TxnOpResult::WrittenUpTo(key(2))),
+        txn(TxnOpResult::WrittenShouldYield),
         Reply::Write(WriteResult::ConditionalTxn { succeeded: None, rows: None }),
         Reply::Collected,
         Reply::Resolved { resume: Some(key(1)) },
@@ -239,4 +251,23 @@ pub(super) fn errors() -> Vec<RangeError> {
         TxnRejection::AlreadyCommitted { at: at(2), succeeded: Some(true) },
     ];
     rejections.into_iter().map(RangeError::Txn).collect()
+}
+
+fn scan_many(program: Option<Bytes>) -> TxnOp {
+    let own_writes = vec![(key(2), None), (key(1), Some(Bytes::new()))];
+    let processing = program.map(|program| Processing { program, own_writes, input_bytes_max: 6 });
+    let spans = vec![KeySpan::point(key(2)), KeySpan::point(key(1))];
+    let (reverse, is_continued) = (true, true);
+    let scan = ScanMany { spans, reverse, rows_max: 3, span_rows_max: 4, bytes_max: 5, is_continued, processing };
+    TxnOp::ScanMany(Box::new(scan))
+}
+
+fn scanned(output: ScanOutput) -> TxnOpResult {
+    TxnOpResult::Scanned(Box::new(Scanned { output, resume: Some(key(2)), skipped: 7 }))
+}
+
+fn packed_row() -> PackedRows {
+    let mut rows = RowPacker::default();
+    rows.push(b"key", b"value");
+    rows.finish()
 }

@@ -4,12 +4,21 @@
 //! provisional value is an intent. The value is stored in the lock and becomes an MVCC version only when the
 //! transaction commits, so the versions never contain uncommitted data.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::{Seq, SeqRange, TxnMeta, is_ignored};
 use crate::{RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
+/// The kinds of a write in the encoded lock.
+const DELETION: u8 = 0;
+const INLINE_VALUE: u8 = 1;
+const EXTERNAL_VALUE: u8 = 2;
+/// The encoded size of a lock without its version, anchor and writes, and of a write without its value, in bytes.
+const FIXED_BYTES: usize = 146;
+const WRITE_BYTES: usize = 9;
 
 /// Maximum number of superseded values in a lock. It exceeds the number of savepoints that a SQL transaction can have,
 /// because some drivers create one for each statement and release none.
@@ -109,7 +118,9 @@ pub enum LockIf {
 /// The options of a locking read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LockOptions {
-    /// The keys that a read locks. With a condition, it also overtakes the waiters if no holder blocks it.
+    /// The keys that a read locks. With a condition, it also overtakes the waiters if no holder blocks it. A batch of
+    /// writes with [`LockIf::Absent`] writes nothing if one of its keys exists. With either condition, a SERIALIZABLE
+    /// batch is rejected if one of its keys has a version above the read timestamp.
     pub condition: LockIf,
     /// Whether a version above the read timestamp is no conflict: a read returns it, and a put or delete is placed
     /// above it. Only for READ COMMITTED.
@@ -160,9 +171,14 @@ pub enum LockOp {
 pub struct LockRecord {
     /// The transaction that holds the lock.
     pub txn: TxnMeta,
-    /// For an intent, a lower bound on the transaction's commit timestamp. Otherwise a timestamp above the commits of
-    /// the key's earlier holders.
+    /// For an intent, the timestamp of its first write, which is a lower bound on the transaction's commit timestamp.
+    /// Otherwise a timestamp above the commits of the key's earlier holders.
+    ///
+    /// Later writes leave it as it is. One that was rolled back can arrive at any time, and if it raised the intent
+    /// above the commit timestamp, readers would miss the earlier value and lock resolution would discard it.
     pub ts: Timestamp,
+    /// For an intent, the timestamp of its last write. That write counts only for a commit at or above it.
+    pub written_at: Timestamp,
     /// The first value of `ts`. A lock that was lost with a lease and then acquired again has a higher one.
     pub since: Timestamp,
     /// The leaseholder's clock when the lock was acquired, which shows that the holder was alive at that time. May be
@@ -175,6 +191,9 @@ pub struct LockRecord {
     /// The provisional values with their sequence numbers, oldest first. `None` is a deletion. All but the last are
     /// kept for rollbacks to savepoints, and for reads at an earlier sequence number.
     pub writes: Vec<(Seq, Option<Bytes>)>,
+    /// The writes whose values are stored under engine keys of their own, with the sizes of those values in bytes. In
+    /// `writes`, they have empty values.
+    pub external: BTreeMap<Seq, u32>,
 }
 
 /// The value that a transaction reads from its own lock.
@@ -184,6 +203,13 @@ pub enum OwnValue {
     NotWritten,
     /// The transaction's own write. `None` is a deletion.
     Value(Option<Bytes>),
+    /// The transaction's own write, whose value is not in the lock.
+    External {
+        /// The sequence number of the write.
+        seq: Seq,
+        /// The size of the value, in bytes.
+        size: u32,
+    },
 }
 
 impl LockRecord {
@@ -192,7 +218,8 @@ impl LockRecord {
     pub fn new(txn: TxnMeta, at: Timestamp, seq: Seq, strength: Strength) -> Self {
         let mut grants = Grants::default();
         grants.insert(strength, seq, &[]);
-        Self { txn, ts: at, since: at, acquired_at: at, seq, grants, writes: Vec::new() }
+        let (writes, external) = (Vec::new(), BTreeMap::new());
+        Self { txn, ts: at, written_at: at, since: at, acquired_at: at, seq, grants, writes, external }
     }
 
     /// Creates an intent, which request `seq` has written at `at`.
@@ -225,7 +252,11 @@ impl LockRecord {
     #[must_use]
     pub fn own_value(&self, seq: Seq, ignored: &[SeqRange]) -> OwnValue {
         let found = self.writes.iter().rfind(|(at, _)| *at <= seq && !is_ignored(ignored, *at));
-        found.map_or(OwnValue::NotWritten, |(_, value)| OwnValue::Value(value.clone()))
+        let Some((seq, value)) = found else { return OwnValue::NotWritten };
+        match self.external.get(seq) {
+            Some(size) => OwnValue::External { seq: *seq, size: *size },
+            None => OwnValue::Value(value.clone()),
+        }
     }
 
     /// Returns the value to commit: the newest write that was not rolled back.
@@ -234,15 +265,26 @@ impl LockRecord {
         self.own_value(Seq(u32::MAX), ignored)
     }
 
+    /// Returns the encoded size without the version. A buffer of the exact size needs a single allocation.
+    fn encoded_bytes(&self) -> usize {
+        let writes = self.writes.iter().map(|(_, value)| WRITE_BYTES + value.as_ref().map_or(0, Bytes::len));
+        FIXED_BYTES + self.txn.anchor.as_bytes().len() + writes.sum::<usize>()
+    }
+
     /// Encodes the lock in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.since);
-        let record = record.timestamp(self.acquired_at).u32(self.seq.0);
+        let record = RecordWriter::with_capacity(VERSION, self.encoded_bytes());
+        let record = self.txn.write(record).timestamp(self.ts).timestamp(self.since);
+        let record = record.timestamp(self.written_at).timestamp(self.acquired_at).u32(self.seq.0);
         let mut record = self.grants.0.iter().fold(record, |record, seq| record.u32(seq.0));
         record = record.u32(self.writes.len() as u32);
         for (seq, value) in &self.writes {
-            record = record.u32(seq.0).u8(u8::from(value.is_some())).bytes(value.as_deref().unwrap_or_default());
+            record = match (self.external.get(seq), value) {
+                (Some(size), _) => record.u32(seq.0).u8(EXTERNAL_VALUE).u32(*size),
+                (None, Some(value)) => record.u32(seq.0).u8(INLINE_VALUE).bytes(value),
+                (None, None) => record.u32(seq.0).u8(DELETION).bytes(&[]),
+            };
         }
         record.finish().into()
     }
@@ -254,27 +296,56 @@ impl LockRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lock", VERSION, bytes)?;
         let txn = TxnMeta::read(&mut record)?;
-        let (ts, since, acquired_at) = (record.timestamp()?, record.timestamp()?, record.timestamp()?);
+        let (ts, since) = (record.timestamp()?, record.timestamp()?);
+        let (written_at, acquired_at) = (record.timestamp()?, record.timestamp()?);
         let (seq, mut grants) = (Seq(record.u32()?), Grants::default());
         for granted in &mut grants.0 {
             *granted = Seq(record.u32()?);
         }
-        let count = record.u32()?;
-        let writes = (0..count).map(|_| read_write(&mut record)).collect::<Result<_, _>>()?;
+        let (count, mut external) = (record.u32()?, BTreeMap::new());
+        let writes: Vec<_> = (0..count).map(|_| read_write(&mut record, &mut external)).collect::<Result<_, _>>()?;
+        if !writes.is_sorted_by(|older, newer| older.0 < newer.0) {
+            return record.reject("the writes are out of order");
+        }
         record.end()?;
-        Ok(Self { txn, ts, since, acquired_at, seq, grants, writes })
+        Ok(Self { txn, ts, written_at, since, acquired_at, seq, grants, writes, external })
     }
 }
 
-fn read_write(record: &mut RecordReader<'_>) -> Result<(Seq, Option<Bytes>), RecordError> {
-    let (seq, has_value) = (Seq(record.u32()?), record.flag()?);
-    let value = Bytes::copy_from_slice(record.bytes()?);
-    Ok((seq, has_value.then_some(value)))
+fn read_write(
+    record: &mut RecordReader<'_>,
+    external: &mut BTreeMap<Seq, u32>,
+) -> Result<(Seq, Option<Bytes>), RecordError> {
+    let seq = Seq(record.u32()?);
+    match record.u8()? {
+        DELETION => record.bytes().map(|_| (seq, None)),
+        INLINE_VALUE => Ok((seq, Some(Bytes::copy_from_slice(record.bytes()?)))),
+        EXTERNAL_VALUE => {
+            external.insert(seq, record.u32()?);
+            Ok((seq, Some(Bytes::new())))
+        }
+        _ => record.reject("unknown kind of write"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_encoded_size_is_known_in_advance() {
+        let txn = TxnMeta {
+            id: TxnId([1; 16]),
+            anchor: crate::Key::new("anchor"),
+            anchored_at: Timestamp::ZERO,
+            min_ts: Timestamp::ZERO,
+            isolation: crate::Isolation::Serializable,
+            priority: crate::Priority::Normal,
+            commit_id: crate::RequestId([1; 16]),
+        };
+        let lock = LockRecord::intent(txn, Timestamp::ZERO, Seq(1), Some("value".into()));
+        assert_eq!(lock.encode().len(), 1 + lock.encoded_bytes());
+    }
 
     #[test]
     fn conflicts_are_those_of_postgresql() {

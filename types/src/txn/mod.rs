@@ -8,6 +8,7 @@ mod lock;
 mod one_phase;
 mod record;
 mod request;
+mod scan;
 
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ pub use request::{
     EndKind, EndTxn, Increment, LockedBy, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, RefreshSpan, Resolve,
     ResolveTarget, Staging, TxnHeader, TxnOp, TxnOpResult, TxnRejection, WaitsFor,
 };
+pub use scan::{PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 
 use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, Timestamp, TxnId};
 

@@ -288,8 +288,9 @@ mod tests {
             assert_eq!(TxnDedupRecord::decode(&bytes), Ok(record));
             assert!((0..bytes.len()).all(|cut| TxnDedupRecord::decode(&bytes[..cut]).is_err()));
         }
-        let writes = vec![(Seq(5), Some(Bytes::from_static(b"x"))), (Seq(7), None)];
-        let lock = LockRecord { writes, ..LockRecord::new(meta(), ts, Seq(3), Strength::Shared) };
+        let writes = vec![(Seq(4), Some(Bytes::new())), (Seq(5), Some(Bytes::from_static(b"x"))), (Seq(7), None)];
+        let external = [(Seq(4), 100)].into();
+        let lock = LockRecord { writes, external, ..LockRecord::new(meta(), ts, Seq(3), Strength::Shared) };
         let bytes = lock.encode();
         assert_eq!(LockRecord::decode(&bytes), Ok(lock));
         assert!((0..bytes.len()).all(|cut| LockRecord::decode(&bytes[..cut]).is_err()));

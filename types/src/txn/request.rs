@@ -12,7 +12,10 @@ use super::{
     InFlightWrite, Isolation, LockOp, LockOptions, OnePhaseCommit, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta,
     Wait,
 };
-use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
+use crate::{Key, KeySpan, Priority, Row, ScanMany, ScanResult, Scanned, Timestamp, TxnId};
+
+/// Maximum number of spans of a scan that get their own latches and entries in the timestamp cache.
+const SEPARATE_SPANS_MAX: usize = 256;
 
 /// The transaction state that accompanies every [`TxnOp`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,11 +31,20 @@ pub struct TxnHeader {
     pub limit: Timestamp,
     /// The operation's sequence number. A read sees the transaction's own writes with lower sequence numbers.
     pub seq: Seq,
+    /// If set, a read does not see the transaction's own writes above this sequence number, and a locking read with
+    /// `LockIf::Present` reports their keys as absent. A statement thus never finds the rows that it has written.
+    pub read_seq: Option<Seq>,
     /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
+    /// Below this sequence number, `ignored` may lack requests that were rolled back but have only taken locks. A lock
+    /// that was last changed below it is acquired again, or a delayed `LockOp::Release` could still remove it.
+    pub reacquire_below: Seq,
     /// Superseded values with lower sequence numbers can be dropped from a lock's history, because no savepoint or
     /// statement can see them.
     pub keep_from: Seq,
+    /// The highest sequence numbers at which a savepoint or statement sees the writes, in ascending order. A superseded
+    /// value above the first of them can be dropped unless it is the newest at one of the others.
+    pub recent_views: Vec<Seq>,
     /// Whether the range may advance `read` instead of rejecting the operation, because the transaction has no earlier
     /// reads to refresh. A bounded-staleness read then uses the newest timestamp that the replica can serve.
     pub can_forward: bool,
@@ -109,6 +121,8 @@ pub enum TxnOp {
         /// The scan stops after the row that brings the total size of keys and values to this many bytes.
         bytes_max: u64,
     },
+    /// Reads the rows of several spans.
+    ScanMany(Box<ScanMany>),
     /// Sets or deletes a key unconditionally.
     Write {
         /// The key to write.
@@ -119,7 +133,8 @@ pub enum TxnOp {
         /// and the range rejects the write instead of acquiring a useless lock.
         was_read: bool,
     },
-    /// Sets or deletes several distinct keys unconditionally.
+    /// Sets or deletes several distinct keys, which are in ascending order. With `LockIf::Absent` in the header, does
+    /// so only if none of them exists, and otherwise responds with `Compared`.
     Batch {
         /// The keys and their new values. `None` deletes the key.
         writes: Vec<(Key, Option<Bytes>)>,
@@ -167,6 +182,12 @@ pub enum TxnOp {
         /// The operation.
         op: LockOp,
     },
+    /// Lists the keys of a span on which the transaction's lock has a strength or a value that was rolled back. The
+    /// response is `Rows` with empty values. One request examines a bounded number of locks.
+    FindRolledBack {
+        /// The keys to examine.
+        span: KeySpan,
+    },
     /// Writes versions and commits the transaction, at or above its write timestamp. The response is `Reply::Ended`.
     Commit(Box<OnePhaseCommit>),
 }
@@ -213,9 +234,17 @@ pub enum TxnOpResult {
     Row(Option<Row>),
     /// The result of `Scan` and `GetMany`. The resume key of `GetMany` is the first of its keys that was not read.
     Rows(ScanResult),
+    /// The result of `ScanMany`.
+    Scanned(Box<Scanned>),
     /// The result of `Write` and `Batch`, and of the validation or release of locks.
     Written,
-    /// The result of `CompareAndSet`.
+    /// Like `Written`, for a `Batch` of streamed writes on a store that also serves many other requests. The statement
+    /// should leave time for those.
+    WrittenShouldYield,
+    /// The result of a `Batch` that has written only the keys before this one. Their locks, which keep earlier values,
+    /// fill a Raft command.
+    WrittenUpTo(Key),
+    /// The result of `CompareAndSet`, and of a `Batch` with a key that must be absent but exists.
     Compared {
         /// Whether the value matched and the key was written.
         swapped: bool,
@@ -320,6 +349,12 @@ pub enum EndKind {
     Abort,
 }
 
+impl EndKind {
+    /// A commit that is always rejected as too low, for SERIALIZABLE only. A coordinator sends it before a long
+    /// refresh, so that no push can overtake the commit that follows.
+    pub const ANNOUNCE: Self = Self::Commit(Timestamp::ZERO);
+}
+
 /// The condition that a pusher needs in order to get past the pushee's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PushKind {
@@ -347,12 +382,12 @@ pub struct PushTxn {
     pub pushee: TxnMeta,
     /// The condition that the pusher needs.
     pub kind: PushKind,
-    /// The waiting transaction. `None` for non-transactional requests, which hold no locks, and for requests that do
-    /// not wait.
+    /// The waiting transaction. `None` for non-transactional requests, which hold no locks, for requests that do not
+    /// wait, and for historical reads that force their push.
     pub pusher: Option<TxnMeta>,
     /// The pusher's priority.
     pub priority: Priority,
-    /// When the blocking lock was acquired. Counts as a heartbeat of the pushee.
+    /// When the blocking lock was acquired. Counts as a heartbeat of the pushee. Zero if no request is blocked.
     pub lock_acquired_at: Timestamp,
     /// Whether the pushee loses the conflict regardless of its priority: it was chosen as a deadlock victim, or it has
     /// delayed a historical read for too long.
@@ -536,8 +571,11 @@ impl TxnHeader {
             write: at,
             limit: at,
             seq,
+            read_seq: None,
             ignored: Vec::new(),
+            reacquire_below: Seq::default(),
             keep_from: seq,
+            recent_views: Vec::new(),
             can_forward: false,
             historical: false,
             wait: Wait::default(),
@@ -583,7 +621,8 @@ impl TxnOp {
                 let hull = spans.iter().map(|read| read.span.clone()).reduce(|all, span| all.hull(&span));
                 hull.unwrap_or(KeySpan { start: Key::MIN, end: Key::MIN })
             }
-            Self::Scan { span, .. } | Self::DeleteRange { span, .. } => span.clone(),
+            Self::ScanMany(scan) => scan.hull(),
+            Self::Scan { span, .. } | Self::DeleteRange { span, .. } | Self::FindRolledBack { span } => span.clone(),
         }
     }
 
@@ -592,6 +631,8 @@ impl TxnOp {
     #[must_use]
     pub fn batch_spans(&self) -> Option<Vec<KeySpan>> {
         match self {
+            // A longer list is treated as one span, like a scan, so that it does not keep the raftstore busy.
+            Self::ScanMany(scan) if scan.spans.len() <= SEPARATE_SPANS_MAX => Some(scan.spans.clone()),
             Self::GetMany { keys, .. } | Self::Locks { keys, .. } => {
                 Some(keys.iter().cloned().map(KeySpan::point).collect())
             }
@@ -606,7 +647,12 @@ impl TxnOp {
     pub const fn locks(&self) -> bool {
         match self {
             Self::Get { lock, .. } | Self::GetMany { lock, .. } => lock.is_some(),
-            Self::Scan { .. } | Self::Refresh { .. } | Self::QueryIntent { .. } | Self::Locks { .. } => false,
+            Self::Scan { .. }
+            | Self::ScanMany(_)
+            | Self::Refresh { .. }
+            | Self::QueryIntent { .. }
+            | Self::Locks { .. }
+            | Self::FindRolledBack { .. } => false,
             Self::Write { .. }
             | Self::Batch { .. }
             | Self::CompareAndSet { .. }
