@@ -11,6 +11,7 @@
 //! Any call may block on disk I/O, so never call the engine from a tokio thread.
 
 pub mod nonblocking;
+pub mod sorted;
 pub(crate) mod sst;
 
 use std::sync::Arc;
@@ -244,7 +245,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// Fails on an I/O error or a full disk. A failure affects only performance.
     fn set_low_write_load(&self, low: bool) -> Result<(), EngineError>;
-    /// Rebuilds in-memory indexes that had outgrown their memory. Call this periodically on a background thread. It
+    /// Rebuilds the parts of in-memory indexes that were given up. Call this periodically on a background thread. It
     /// affects only the cost of reads, and usually returns at once.
     fn maintain(&self) {}
     /// Verifies that the engine can still keep its data. Call this periodically: no other call reports a deleted file,

@@ -9,6 +9,7 @@
 //! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
 //! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
 //! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
+//! 03 enc(key), v, txn id (16), seq (be32)  key-local           an earlier value of an intent
 //! 04 enc(key), kind (1), txn id (16)       locks               1 exclusive, 2 shared
 //! 05 enc(key), !wall (be64), !logical (be32)   MVCC versions   newest first
 //! ```
@@ -19,7 +20,7 @@
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 
-use flotilla_types::{Key, KeySpan, RangeId, RequestId, Strength, Timestamp, TxnId};
+use flotilla_types::{Key, KeySpan, RangeId, RequestId, Seq, Strength, Timestamp, TxnId};
 use thiserror::Error;
 
 const STORE: u8 = 0x00;
@@ -180,6 +181,24 @@ pub fn txn_record(anchor: &Key, id: TxnId) -> Vec<u8> {
     key
 }
 
+/// Returns the key of the value that write `seq` of transaction `id` has given to `key`, if it is not in the lock.
+#[must_use]
+pub fn external_value(key: &Key, id: TxnId, seq: Seq) -> Vec<u8> {
+    let mut physical = encoded(ANCHOR, key);
+    physical.push(b'v');
+    physical.extend_from_slice(&id.0);
+    physical.extend_from_slice(&seq.0.to_be_bytes());
+    physical
+}
+
+/// Returns the prefix of all external values of the same logical key if `physical` is the key of an [`external_value`],
+/// and otherwise `None`.
+#[must_use]
+pub fn external_values_prefix(physical: &[u8]) -> Option<&[u8]> {
+    let (prefix, _) = physical.split_last_chunk::<20>()?;
+    (prefix.first() == Some(&ANCHOR) && prefix.ends_with(&[0, 1, b'v'])).then_some(prefix)
+}
+
 /// Returns the key of transaction `id`'s lock on `key`.
 #[must_use]
 pub fn lock(key: &Key, strength: Strength, id: TxnId) -> Vec<u8> {
@@ -243,7 +262,14 @@ pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
     Ok((decode_escaped(body).ok_or_else(invalid)?, TxnId(*id)))
 }
 
-/// Returns the physical span that contains all dedup records and transaction records anchored in `span`.
+/// Returns the transaction id in a lock key, without checking the rest of the key.
+#[must_use]
+pub fn lock_owner(physical: &[u8]) -> Option<TxnId> {
+    physical.last_chunk().copied().map(TxnId)
+}
+
+/// Returns the physical span that contains all dedup records and transaction records anchored in `span`, and the
+/// external values of its keys.
 #[must_use]
 pub fn dedup_record_span(span: &KeySpan) -> PhysicalSpan {
     (encoded(ANCHOR, &span.start), encoded(ANCHOR, &span.end))
@@ -314,16 +340,25 @@ pub fn decode_version(physical: &[u8]) -> Result<(Key, Timestamp), KeyError> {
     decoded.ok_or_else(|| KeyError { expected: "a version", key: physical.to_vec() })
 }
 
-/// Decodes a [`version_prefix`], and appends the logical key to `key`.
+/// Returns the logical key of a [`version_prefix`]. It is written to `scratch` only if it has an escaped byte.
 ///
 /// # Errors
 /// Fails if `prefix` is not the prefix of a version key.
-pub fn decode_version_prefix(prefix: &[u8], key: &mut Vec<u8>) -> Result<(), KeyError> {
-    let decoded = prefix.strip_prefix(&[VERSION]).and_then(|escaped| unescape(escaped, key));
-    decoded.ok_or_else(|| KeyError { expected: "a version", key: prefix.to_vec() })
+#[inline]
+pub fn decode_version_prefix<'a>(prefix: &'a [u8], scratch: &'a mut Vec<u8>) -> Result<&'a [u8], KeyError> {
+    let invalid = || KeyError { expected: "a version", key: prefix.to_vec() };
+    let [VERSION, body @ .., 0, 1] = prefix else { return Err(invalid()) };
+    // `contains` calls a function that only pays off for slices that are longer than most keys.
+    if body.iter().all(|byte| *byte != 0) {
+        return Ok(body);
+    }
+    scratch.clear();
+    unescape(&prefix[1..], scratch).ok_or_else(invalid)?;
+    Ok(scratch)
 }
 
 /// Splits a version key into its [`version_prefix`] and timestamp without allocating. Returns `None` for other keys.
+#[inline]
 #[must_use]
 pub fn split_version(physical: &[u8]) -> Option<(&[u8], Timestamp)> {
     let (rest, logical) = physical.split_last_chunk::<4>()?;
@@ -388,6 +423,10 @@ fn decode_escaped(escaped: &[u8]) -> Option<Key> {
 fn unescape(escaped: &[u8], key: &mut Vec<u8>) -> Option<()> {
     let body = escaped.strip_suffix(&[0, 1])?;
     key.reserve_exact(body.len());
+    if !body.contains(&0) {
+        key.extend_from_slice(body);
+        return Some(());
+    }
     let mut bytes = body.iter();
     while let Some(byte) = bytes.next() {
         key.push(*byte);
@@ -454,6 +493,9 @@ mod tests {
             prop_assert_eq!(decode_lock(&physical), Ok((key.clone(), TxnId(id))));
             prop_assert_eq!(filter_prefix(&physical), &lock_prefix(&key)[..]);
             prop_assert!(decode_dedup_record(&txn_record(&key, TxnId(id))).is_err());
+            let external = external_value(&key, TxnId(id), Seq(1));
+            prop_assert!(external_values_prefix(&external).is_some() && decode_dedup_record(&external).is_err());
+            prop_assert!(external_values_prefix(&txn_record(&key, TxnId(id))).is_none());
         }
 
         #[test]

@@ -34,6 +34,14 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
     Ok(locks)
 }
 
+/// Returns the shared or the exclusive lock of `txn` on `key`. This point lookup never steps over released locks.
+///
+/// # Errors
+/// Fails on a read error or a corrupt lock.
+pub fn get(reader: &dyn Reader, key: &Key, txn: TxnId, strength: Strength) -> Result<Option<LockRecord>, EngineError> {
+    reader.get(&keys::lock(key, strength, txn))?.as_deref().map(decode).transpose()
+}
+
 /// Calls `visit` for each lock in `span`, in key order, until it returns `false`.
 ///
 /// The locks of one key are visited either all or not at all, so `visit` may be called again after returning `false`.
@@ -69,17 +77,19 @@ pub fn walk(
     }
     let mut cursor = reader.cursor(&lower, &upper);
     let mut valid = if reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
-    let (mut last, mut cost, mut stop) = (None, 0, false);
+    // The prefix of the last key whose locks are to be visited, once that is known.
+    let (mut last, mut cost) = (None::<Vec<u8>>, 0);
     while valid {
         let (key, _) = keys::decode_lock(cursor.key()).map_err(|error| corrupt(error.to_string()))?;
-        if stop && last.as_ref() != Some(&key) {
+        if last.as_deref().is_some_and(|last| last != keys::filter_prefix(cursor.key())) {
             return Ok(Some(if reverse { key.next() } else { key }));
         }
         let value = cursor.value();
         cost += STEP_COST_BYTES + cursor.key().len() + value.len();
         let lock = decode(value)?;
-        last = Some(key.clone());
-        stop |= !visit(key, lock) || cost >= budget_bytes;
+        if !visit(key, lock) || cost >= budget_bytes {
+            last = Some(keys::filter_prefix(cursor.key()).to_vec());
+        }
         valid = if reverse { cursor.prev()? } else { cursor.next()? };
     }
     Ok(None)

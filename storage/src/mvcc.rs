@@ -10,14 +10,20 @@
 
 mod blocks;
 mod changes;
+mod deleted_spans;
 mod key_cursor;
+mod scanner;
+mod sorted_keys;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_types::{Key, KeySpan, RequestId, Row, ScanResult, Timestamp};
 use thiserror::Error;
 
 pub use self::changes::changes;
+pub use self::deleted_spans::{DeletedSpan, DeletedSpans};
 use self::key_cursor::KeyCursor;
+pub use self::scanner::Scanner;
+pub use self::sorted_keys::newest_of_sorted;
 use crate::engine::{EngineError, Reader, WriteBatch};
 use crate::keys;
 use crate::version_flags::{FLAG_DELETE, FLAG_REQUEST};
@@ -211,7 +217,11 @@ pub fn changed_in(
             _ => Changed::Nothing { resume: None },
         });
     }
-    let mut cursor = KeyCursor::new(reader, span, false)?;
+    first_change(&mut KeyCursor::new(reader, span, false)?, after, upto)
+}
+
+/// Implements [`changed_in`] for the keys of a forward `cursor`.
+fn first_change(cursor: &mut KeyCursor<'_>, after: Timestamp, upto: Timestamp) -> Result<Changed, EngineError> {
     while cursor.has_next() {
         if cursor.is_exhausted() {
             return Ok(Changed::Nothing { resume: Some(cursor.resume_key()?) });
@@ -248,28 +258,7 @@ pub fn scan(
     window: ReadWindow,
     bounds: ScanBounds,
 ) -> Result<ScanResult, MvccError> {
-    window.assert_valid();
-    let mut cursor = KeyCursor::new(reader, span, bounds.reverse)?;
-    let (mut result, mut bytes) = (ScanResult::default(), 0);
-    while cursor.has_next() {
-        let full = bytes >= bounds.bytes_max || (bounds.rows_max > 0 && result.rows.len() as u64 >= bounds.rows_max);
-        if cursor.is_exhausted() || (full && !result.rows.is_empty()) {
-            result.resume = Some(cursor.resume_key()?);
-            break;
-        }
-        match cursor.read(None, window.limit)? {
-            Some(version) if version.timestamp > window.at => {
-                return Err(MvccError::Uncertain { key: cursor.key()?, existing: version.timestamp });
-            }
-            Some(Version { timestamp, value: Some(value), .. }) => {
-                let row = Row { key: cursor.key()?, value, timestamp };
-                bytes += row.size_bytes();
-                result.rows.push(row);
-            }
-            _ => cursor.count_skipped(),
-        }
-    }
-    Ok(result)
+    Scanner::default().scan(reader, span, window, bounds)
 }
 
 /// Returns whether an encoded version value is an MVCC tombstone.
@@ -288,6 +277,13 @@ fn corrupt(cause: &str) -> EngineError {
 /// Decodes a version. `own` converts the payload, a slice of `value`, into owned bytes.
 fn decode(physical: &[u8], value: &[u8], own: impl FnOnce(&[u8]) -> Bytes) -> Result<Version, EngineError> {
     let (_, timestamp) = keys::split_version(physical).ok_or_else(|| corrupt("the key is not a version key"))?;
+    let (request, payload) = split_value(value)?;
+    Ok(Version { timestamp, request, value: payload.map(own) })
+}
+
+/// Splits the value of a version into its request id and its payload, which is `None` for an MVCC tombstone.
+#[inline]
+fn split_value(value: &[u8]) -> Result<(Option<RequestId>, Option<&[u8]>), EngineError> {
     let (flags, rest) = value.split_first().ok_or_else(|| corrupt("the value is empty"))?;
     if flags & !(FLAG_DELETE | FLAG_REQUEST) != 0 {
         return Err(corrupt("the value has unknown flags"));
@@ -298,6 +294,5 @@ fn decode(physical: &[u8], value: &[u8], own: impl FnOnce(&[u8]) -> Bytes) -> Re
         let (id, payload) = rest.split_first_chunk::<16>().ok_or_else(|| corrupt("the request id is truncated"))?;
         (Some(RequestId(*id)), payload)
     };
-    let value = (flags & FLAG_DELETE == 0).then(|| own(payload));
-    Ok(Version { timestamp, request, value })
+    Ok((request, (flags & FLAG_DELETE == 0).then_some(payload)))
 }

@@ -10,6 +10,7 @@ mod lock_index;
 mod point_reader;
 mod skipped;
 
+use std::cell::RefCell;
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use crate::os::open_files;
 
 use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;
+use point_reader::SnapshotLookups;
 use skipped::SkipCounter;
 pub use skipped::Skipped;
 
@@ -321,7 +323,7 @@ impl Engine for RocksEngine {
     fn snapshot(&self) -> Box<dyn Reader + Send> {
         let guard = self.gc.register_snapshot();
         let (cell, locks) = self.locks.snapshot(|| SnapshotCell::new(Arc::clone(&self.db), |db| db.snapshot()));
-        Box::new(RocksSnapshot { cell, locks, _guard: guard })
+        Box::new(RocksSnapshot { lookups: RefCell::default(), cell, locks, _guard: guard })
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
@@ -433,7 +435,7 @@ impl Engine for RocksEngine {
     }
 
     fn maintain(&self) {
-        self.locks.load_overflow(&self.db);
+        self.locks.load_unindexed(&self.db);
     }
 
     fn check_health(&self) -> Result<(), EngineError> {
@@ -497,6 +499,8 @@ self_cell!(
 
 /// An engine snapshot. It keeps the database open and delays GC thresholds that are published after it was taken.
 struct RocksSnapshot {
+    /// Declared first, so that its iterator is dropped before the snapshot.
+    lookups: RefCell<SnapshotLookups>,
     cell: SnapshotCell,
     locks: LockKeys,
     _guard: SnapshotGuard,
@@ -522,7 +526,7 @@ impl Reader for RocksSnapshot {
         if let Some(cursor) = self.locks.cursor(self, seek, upper) {
             return cursor.first_in_prefix(seek);
         }
-        self.cell.with_dependent(|_, snapshot| seek_first(&mut snapshot.raw_iterator_opt(prefix_options(upper)), seek))
+        self.cell.with_dependent(|db, snapshot| self.lookups.borrow_mut().first_in_prefix(db, snapshot, seek, upper))
     }
 }
 
@@ -568,9 +572,8 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn next(&mut self) -> Result<bool, EngineError> {
-        if self.iterator.valid() {
-            self.iterator.next();
-        }
+        // The call does nothing if the iterator is not on a key.
+        self.iterator.next();
         self.finish_move()
     }
 

@@ -7,37 +7,67 @@
 //! down.
 //!
 //! Invariant: every live lock key is in the index or in an *unindexed span*. Reads that overlap an unindexed span use a
-//! RocksDB iterator. A span is unindexed while it is being loaded, and if its keys did not fit into the index.
+//! RocksDB iterator. A span is unindexed while it is being loaded, if it has locks of a large transaction, and if its
+//! keys did not fit into the index. A large transaction thus takes neither the index's memory nor its CPU time, and an
+//! iterator is the faster way to read its locks (docs/design/adr/0064-many-intents.md).
 //!
 //! The index is a copy-on-write tree, so an engine snapshot copies it in constant time. It is never stored on disk.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_types::{CondensedSpans, Key, KeySpan, TxnId};
 use parking_lot::Mutex;
 use rocksdb::{DB, ReadOptions};
 use rpds::RedBlackTreeSetSync;
 
+use super::Skipped;
 use crate::engine::{Change, Cursor, EngineError, Reader, WriteBatch};
 use crate::keys::{self, PhysicalSpan};
 
 /// Approximate memory of one key's tree node and allocations, in addition to the key.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
+/// A transaction is large once it has written this many locks on the store.
+const LARGE_TXN_LOCKS: u32 = 16 << 10;
+/// Maximum number of unindexed spans.
+const UNINDEXED_SPANS_MAX: usize = 256;
+/// One call of `load_unindexed` starts no further span after it has stepped over this many tombstones.
+const LOAD_DELETED_MAX: u64 = 256 << 10;
 
 type KeySet = RedBlackTreeSetSync<Box<[u8]>>;
 
 /// The lock keys of the live engine or of one engine snapshot.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct LockKeys {
     keys: KeySet,
     /// The approximate memory of `keys`, and its limit.
     bytes: usize,
     bytes_max: usize,
-    /// An unindexed span that covers all keys that did not fit or could not be read.
-    overflow: Option<PhysicalSpan>,
+    /// Physical spans that cover the keys of large transactions, and those that did not fit or could not be read.
+    unindexed: Arc<CondensedSpans>,
     /// The unindexed spans that are being loaded.
     loading: Vec<PhysicalSpan>,
+}
+
+/// Finds the large transactions in constant memory. Transactions share counters, and each lock of another transaction
+/// takes one from the count of a counter's owner (Misra and Gries, "Finding Repeated Elements", 1982).
+struct LockCounts(Box<[(TxnId, u32); 256]>);
+
+impl LockCounts {
+    /// Counts the lock with this key, and returns whether its transaction is large.
+    fn add(&mut self, key: &[u8]) -> bool {
+        let Some(txn) = keys::lock_owner(key) else { return false };
+        let slot = txn.0.iter().fold(0_u8, |hash, byte| hash.wrapping_mul(31).wrapping_add(*byte));
+        let (owner, count) = &mut self.0[usize::from(slot)];
+        if *owner != txn && *count > 0 {
+            *count -= 1;
+            return false;
+        }
+        (*owner, *count) = (txn, (*count + 1).min(2 * LARGE_TXN_LOCKS));
+        *count > LARGE_TXN_LOCKS
+    }
 }
 
 impl LockKeys {
@@ -45,8 +75,9 @@ impl LockKeys {
     /// the lock keyspace or overlaps an unindexed span.
     pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
         let overlaps = |(start, end): &PhysicalSpan| start[..] < *upper && *lower < end[..];
-        let is_indexed =
-            keys::holds_only_locks(lower, upper) && !self.overflow.iter().chain(&self.loading).any(overlaps);
+        let is_indexed = keys::holds_only_locks(lower, upper)
+            && self.unindexed.overlapping(lower, upper).is_empty()
+            && !self.loading.iter().any(overlaps);
         is_indexed.then(|| {
             let (lower, upper) = (lower.to_vec(), upper.to_vec());
             LockCursor { reader, keys: self.keys.clone(), lower, upper, current: None }
@@ -76,22 +107,34 @@ impl LockKeys {
         between(&self.keys.clone(), start, end).for_each(|key| self.remove(key));
     }
 
-    fn add_overflow(&mut self, start: Vec<u8>, end: Vec<u8>) {
-        self.overflow = Some(match self.overflow.take() {
-            Some((old_start, old_end)) => (old_start.min(start), old_end.max(end)),
-            None => (start, end),
-        });
+    fn add_unindexed(&mut self, start: Vec<u8>, end: Vec<u8>) {
+        Arc::make_mut(&mut self.unindexed).insert(KeySpan { start: Key::new(start), end: Key::new(end) });
+    }
+}
+
+/// The lock keys of the live state, with the sizes of their transactions.
+struct LiveLocks {
+    index: LockKeys,
+    counts: LockCounts,
+}
+
+impl LiveLocks {
+    /// Indexes a key. Returns `false` if it does not fit or belongs to a large transaction.
+    fn try_insert(&mut self, key: &[u8]) -> bool {
+        !self.counts.add(key) && self.index.try_insert(key)
     }
 
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Put(key, _) => {
-                if !self.try_insert(key) {
-                    self.add_overflow(key.clone(), successor(key));
+                if !self.try_insert(key) && !self.index.unindexed.contains(key) {
+                    self.index.add_unindexed(key.clone(), successor(key));
                 }
             }
-            Change::Delete(key) => self.remove(key),
-            Change::DeleteRange(start, end) => self.remove_span(start, end),
+            // Removing a key copies and rebalances its path in the tree, even if the key is absent.
+            Change::Delete(key) if self.index.unindexed.contains(key) && !self.index.keys.contains(&key[..]) => {}
+            Change::Delete(key) => self.index.remove(key),
+            Change::DeleteRange(start, end) => self.index.remove_span(start, end),
         }
     }
 }
@@ -99,7 +142,7 @@ impl LockKeys {
 /// The lock keys of the engine's live state.
 pub(super) struct LockIndex {
     /// Locked during each write of locks, so that the keys and the database change together.
-    live: Mutex<LockKeys>,
+    live: Mutex<LiveLocks>,
     /// The span of each finished SST that awaits ingestion, by name.
     files: Mutex<BTreeMap<String, PhysicalSpan>>,
 }
@@ -108,7 +151,11 @@ impl LockIndex {
     /// Indexes the locks in `db`, using about `bytes_max` of memory at most. This iterates once over the tombstones of
     /// all released locks.
     pub(super) fn open(db: &DB, bytes_max: usize) -> Self {
-        let live = LockKeys { bytes_max, loading: vec![keys::all_locks()], ..LockKeys::default() };
+        let (unindexed, loading) = (Arc::new(CondensedSpans::new(UNINDEXED_SPANS_MAX)), vec![keys::all_locks()]);
+        let live = LiveLocks {
+            index: LockKeys { keys: KeySet::default(), bytes: 0, bytes_max, unindexed, loading },
+            counts: LockCounts(Box::new([(TxnId([0; 16]), 0); 256])),
+        };
         let index = Self { live: Mutex::new(live), files: Mutex::default() };
         index.load(db, &keys::all_locks());
         index
@@ -117,13 +164,13 @@ impl LockIndex {
     /// Like [`LockKeys::cursor`], for a reader of the live state.
     pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
         // Reads of other keys do not take the mutex.
-        keys::holds_only_locks(lower, upper).then(|| self.live.lock().cursor(reader, lower, upper))?
+        keys::holds_only_locks(lower, upper).then(|| self.live.lock().index.cursor(reader, lower, upper))?
     }
 
     /// Calls `snapshot`, which takes a snapshot of the database, and returns it with its lock keys.
     pub(super) fn snapshot<T>(&self, snapshot: impl FnOnce() -> T) -> (T, LockKeys) {
         let live = self.live.lock();
-        (snapshot(), live.clone())
+        (snapshot(), live.index.clone())
     }
 
     /// Calls `write`, which writes `batch` to the database, and updates the index if it succeeds.
@@ -161,45 +208,58 @@ impl LockIndex {
             Some((start.max(first), end.min(last))).filter(|(start, end)| start < end)
         };
         let spans: Vec<_> = names.iter().filter_map(locks_in).collect();
-        self.live.lock().loading.extend(spans.iter().cloned());
+        self.live.lock().index.loading.extend(spans.iter().cloned());
         let result = ingest();
         for span in &spans {
-            self.live.lock().remove_span(&span.0, &span.1);
+            self.live.lock().index.remove_span(&span.0, &span.1);
             self.load(db, span);
         }
         result
     }
 
-    /// Indexes the keys that did not fit earlier, if half of the index is free again.
-    pub(super) fn load_overflow(&self, db: &DB) {
-        let mut live = self.live.lock();
-        let has_capacity = live.bytes <= live.bytes_max / 2;
-        let Some(span) = live.overflow.take_if(|_| has_capacity) else { return };
-        live.loading.push(span.clone());
-        drop(live);
-        self.load(db, &span);
+    /// Indexes the unindexed spans, as far as large transactions have left them and half of the index is free.
+    pub(super) fn load_unindexed(&self, db: &DB) {
+        let (spans, mut deleted) = (Arc::clone(&self.live.lock().index.unindexed), 0);
+        for known in spans.spans() {
+            let mut live = self.live.lock();
+            if deleted >= LOAD_DELETED_MAX || live.index.bytes > live.index.bytes_max / 2 {
+                return;
+            }
+            // Writes may have merged the span with others since.
+            let current = Arc::make_mut(&mut live.index.unindexed).remove_containing(known.start.as_bytes());
+            let Some(KeySpan { start, end }) = current else { continue };
+            let span: PhysicalSpan = (start.into(), end.into());
+            live.index.loading.push(span.clone());
+            drop(live);
+            deleted += Skipped::during(|| self.load(db, &span)).1.deleted;
+        }
     }
 
     /// Adds the live keys of `span`, which must be listed in `loading`, and takes it off that list. Writes continue
     /// meanwhile, and index their own keys.
     fn load(&self, db: &DB, span: &PhysicalSpan) {
-        let unloaded = self.insert_from(db, span).err();
-        let mut live = self.live.lock();
-        let position = live.loading.iter().position(|loading| loading == span);
-        live.loading.swap_remove(position.expect("only the load of a span takes it off the list"));
-        if let Some(start) = unloaded {
-            live.add_overflow(start, span.1.clone());
+        let mut start = span.0.clone();
+        while start < span.1
+            && let Err(unloaded) = self.insert_from(db, &start, &span.1)
+        {
+            // The next SQL index may belong to a table that the large transaction has not touched.
+            start = end_of_index(&unloaded).filter(|end| *end < span.1).unwrap_or_else(|| span.1.clone());
+            self.live.lock().index.add_unindexed(unloaded, start.clone());
         }
+        let mut live = self.live.lock();
+        let position = live.index.loading.iter().position(|loading| loading == span);
+        live.index.loading.swap_remove(position.expect("only the load of a span takes it off the list"));
     }
 
-    /// Adds the live keys of a span. If the index is full or a read fails, returns the key from which the span is
-    /// incomplete. A read error is not reported here. The rest of the span stays unindexed, so a later read of it gets
-    /// the same error, and can quarantine the affected replica.
-    fn insert_from(&self, db: &DB, (start, end): &PhysicalSpan) -> Result<(), Vec<u8>> {
+    /// Adds the live keys in [start, end). If one is not indexed or a read fails, returns the key from which the span
+    /// is incomplete. A read error is not reported here. That part of the span stays unindexed, so a later read of it
+    /// gets the same error, and can quarantine the affected replica.
+    fn insert_from(&self, db: &DB, start: &[u8], end: &[u8]) -> Result<(), Vec<u8>> {
         let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end.clone());
+        options.set_iterate_upper_bound(end);
         options.set_total_order_seek(true);
-        let (mut iterator, mut position) = (db.raw_iterator_opt(options), start.clone());
+        options.fill_cache(false);
+        let (mut iterator, mut position) = (db.raw_iterator_opt(options), start.to_vec());
         let is_deleted = |key: &[u8]| matches!(db.get_pinned(key), Ok(None));
         iterator.seek(start);
         while let Some(key) = iterator.key() {
@@ -212,13 +272,19 @@ impl LockIndex {
             if is_deleted(key) {
                 let mut live = self.live.lock();
                 if is_deleted(key) {
-                    live.remove(key);
+                    live.index.remove(key);
                 }
             }
             iterator.next();
         }
         iterator.status().map_err(|_| position)
     }
+}
+
+/// Returns the end of the locks in the SQL index that has the lock with this key, or `None` outside an index.
+fn end_of_index(physical: &[u8]) -> Option<Vec<u8>> {
+    let (key, _) = keys::decode_lock(physical).ok()?;
+    Some(keys::lock_span(&KeySpan::prefix(Key::new(key.index_prefix()?.to_vec()))).1)
 }
 
 /// A cursor over locks that steps through the index instead of the database.
@@ -291,10 +357,9 @@ fn successor(key: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use flotilla_types::{Key, Strength, TxnId};
+    use flotilla_types::Strength;
 
     use super::*;
     use crate::engine::Engine;
@@ -335,7 +400,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), 100);
         write(&engine, 0..300, true);
-        assert_eq!(engine.locks.live.lock().keys.size(), 100);
+        assert_eq!(engine.locks.live.lock().index.keys.size(), 100);
         write(&engine, 0..10, false);
         write(&engine, 100..290, false);
         engine.maintain();
@@ -373,6 +438,34 @@ mod tests {
         assert_eq!(counts, [40; 50]);
         engine.maintain();
         let live = engine.locks.live.lock();
-        assert_eq!((live.bytes, &live.overflow, live.loading.len()), (0, &None, 0));
+        assert_eq!((live.index.bytes, live.index.unindexed.spans().len(), live.index.loading.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn a_large_transaction_leaves_the_index_to_the_others() {
+        const LARGE: u16 = LARGE_TXN_LOCKS as u16;
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), 2 * usize::from(LARGE) + 2);
+        let indexed = || engine.locks.live.lock().index.keys.size();
+        write(&engine, 0..LARGE + 2000, true);
+        write(&engine, 50_000..60_000, true);
+        assert_eq!(indexed(), usize::from(LARGE));
+
+        // A key between the two parts of the large transaction is locked again and again.
+        let mut batch = WriteBatch::default();
+        for txn in 2..100 {
+            let key = keys::lock(&Key::new("30000"), Strength::Exclusive, TxnId([txn; 16]));
+            batch.put(key.clone(), "lock");
+            batch.delete(key);
+        }
+        engine.write(&batch).unwrap();
+        assert_eq!(count(&engine, 29_999..30_001), (0, 0));
+
+        write(&engine, 0..LARGE + 2000, false);
+        write(&engine, 50_000..55_000, false);
+        engine.maintain();
+        assert_eq!(indexed(), 0, "the remaining locks are not loaded");
+        assert_eq!(count(&engine, 0..54_999), (0, 0), "the resolved part is indexed again");
+        assert_eq!(count(&engine, 55_000..60_000).0, 5000);
     }
 }

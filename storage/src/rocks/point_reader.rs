@@ -1,11 +1,12 @@
-//! The raftstore's reader: it reads only from memory, and reuses one RocksDB iterator for point lookups.
+//! The raftstore's reader: it reads only from memory, and reuses one RocksDB iterator for point lookups. So does an
+//! engine snapshot that has many lookups.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier};
+use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier, Snapshot};
 use self_cell::self_cell;
 
 use super::{RocksCursor, RocksEngine, engine_error, prefix_options, range_options, seek_first};
@@ -17,6 +18,8 @@ const SLOW_LOOKUP: Duration = Duration::from_millis(1);
 const BOUNDED_FOR: Duration = Duration::from_secs(1);
 /// Maximum number of deleted or overwritten entries that one move of a cursor steps over.
 const SKIPPED_ENTRIES_MAX: u64 = 1024;
+/// An engine snapshot keeps an iterator after this many lookups. Most snapshots have only a few.
+const LOOKUPS_BEFORE_REUSE: u32 = 8;
 
 self_cell!(
     struct CachedIterator {
@@ -134,6 +137,44 @@ impl Reader for PointReader {
     }
 }
 
+/// The point lookups of one engine snapshot. The hazard of [`PointReader`] applies, so a slow lookup ends the reuse.
+#[derive(Default)]
+pub(super) struct SnapshotLookups {
+    count: u32,
+    cached: Option<CachedIterator>,
+    is_bounded: bool,
+}
+
+impl SnapshotLookups {
+    /// Implements [`Reader::first_in_prefix`] for `snapshot`, which must be the same one of `db` in every call.
+    pub(super) fn first_in_prefix(
+        &mut self,
+        db: &Arc<DB>,
+        snapshot: &Snapshot<'_>,
+        seek: &[u8],
+        upper: &[u8],
+    ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        self.count = self.count.saturating_add(1);
+        if self.count > LOOKUPS_BEFORE_REUSE && !self.is_bounded {
+            let cached = self.cached.get_or_insert_with(|| {
+                let mut options = ReadOptions::default();
+                options.set_snapshot(snapshot);
+                options.set_prefix_same_as_start(true);
+                CachedIterator::new(Arc::clone(db), |db| db.raw_iterator_opt(options))
+            });
+            let started = Instant::now();
+            let found = cached.with_dependent_mut(|_, iterator| seek_first(iterator, seek));
+            if let Ok(found) = found {
+                self.is_bounded = found.is_none() && started.elapsed() >= SLOW_LOOKUP;
+                return Ok(found.filter(|(key, _)| key[..] < *upper));
+            }
+            // The error may come from a block beyond `upper`, which is irrelevant here.
+            self.is_bounded = true;
+        }
+        seek_first(&mut snapshot.raw_iterator_opt(prefix_options(upper)), seek)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use flotilla_types::{Key, Timestamp};
@@ -165,6 +206,26 @@ mod tests {
         point_reader.bounded_until.set(Some(Instant::now() + Duration::from_secs(3600)));
         assert_eq!(found(), [Some(97), None, Some(99)]);
         assert!(point_reader.cached.borrow().is_none(), "bounded lookups do not cache an iterator");
+    }
+
+    #[test]
+    fn the_reused_iterator_of_a_snapshot_sees_no_later_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(1 << 20)).unwrap();
+        let write = |wall, step| {
+            let mut batch = WriteBatch::default();
+            for name in (0..40_u8).step_by(step) {
+                mvcc::write(&mut batch, &Key::new(vec![name]), Timestamp::from_wall(wall), Some(b"v"), None);
+            }
+            engine.write(&batch).unwrap();
+        };
+        write(1, 2);
+        let snapshot = engine.snapshot();
+        write(2, 1);
+        for name in (0..40_u8).rev() {
+            let newest = mvcc::newest(snapshot.as_ref(), &Key::new(vec![name])).unwrap();
+            assert_eq!(newest.map(|version| version.timestamp.wall), name.is_multiple_of(2).then_some(1), "{name}");
+        }
     }
 
     /// Earlier RocksDB versions reported some cache misses as an empty value, which would be a wrong result here.
