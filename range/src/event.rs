@@ -17,7 +17,7 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::PhysicalSpan;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{
-    CheckId, Key, KeySpan, Protections, PushResult, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
+    CheckId, GcTtls, Key, KeySpan, Protections, PushResult, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, RangeSettings, ReplicaId, StoreId, Timestamp,
 };
 
@@ -164,6 +164,8 @@ pub enum Event {
     },
     /// The cluster's protected timestamps were read. A store raises no GC threshold before the first such event.
     Protections(Protections),
+    /// The GC TTLs of spans. They must have been read after the protections that follow this event.
+    GcTtls(GcTtls),
     /// The cluster settings were read. Before the first such event a store raises no GC threshold and advises no split,
     /// because the cluster's limits may be higher than the defaults.
     Settings(RangeSettings),
@@ -257,7 +259,8 @@ pub enum Effect {
     /// report [`Event::Measured`], even on failure.
     Measure(Box<MeasureJob>),
     /// Compact the span of a replica whose destruction or replacement by a snapshot is durable, to reclaim its disk
-    /// space. Another replica may own the span by now, and its data must be preserved.
+    /// space, or a span whose versions were cleared. Another replica may own the span by now, and its data must be
+    /// preserved.
     Reclaim {
         /// The span, in logical keys.
         span: KeySpan,

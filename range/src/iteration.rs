@@ -42,6 +42,9 @@ pub(crate) struct IterationOutput {
     pub(crate) applied: Vec<RangeId>,
     /// The number of entries that those ranges applied.
     pub(crate) entries_applied: u64,
+    /// The keys of the bulk requests that were evaluated, and the range of the last such request.
+    pub(crate) bulk_keys: usize,
+    pub(crate) last_bulk_range: Option<RangeId>,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
 }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
 mod basic;
+mod bulk;
 mod consistency_checks;
 mod corruption;
 mod dedup;
@@ -13,6 +14,7 @@ mod follower_reads;
 mod gc;
 mod hot_keys;
 mod instruction_count;
+mod large_txns;
 mod leader_transfer;
 mod linearizability;
 mod lock_wait_queue;

@@ -189,6 +189,11 @@ fn collect_tombstones(world: &mut World) {
 fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
     const DELETED: u32 = 15_000;
     let mut world = World::build_with(&[1], 1, GC).on_disk();
+    // Every scan is to be like the first under a lease, so the leader must not remember the deleted spans.
+    world.deleted_keys_min = u64::MAX;
+    world.kill(STORE);
+    world.restart(STORE);
+    world.run_until("a leader", |world| world.leader(USER).is_some());
     // Let the new leader's scan for garbage finish while the range is empty, because it holds back the GC threshold.
     world.run_busy_for(4 * GC.interval);
     // Without an older snapshot, RocksDB compacts the flushed file by itself, which races with tombstone GC.

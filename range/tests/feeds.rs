@@ -7,6 +7,7 @@ use flotilla_types::{
     SegmentId, StoreId, SubscriptionId, Timestamp, WriteResult,
 };
 
+use crate::large_txns::{resolve_span, write_intents};
 use crate::world::txns::{exec, lock_timestamp, meta, now, resolve, txn, write};
 use crate::world::{USER, World, put, user};
 
@@ -143,6 +144,38 @@ fn an_intent_from_before_the_segment_holds_back_the_resolved_timestamp() {
     let messages = [feed.poll(), feed.poll(), feed.poll()].concat();
     assert_eq!(messages.last(), Some(&FeedMessage::Resolved(at.prev())));
     exec(&mut feed.world, resolve(&open, Outcome::Committed { at }, "w/a", &[]));
+    assert_changes(&feed.catch_up(), &["w/a"]);
+}
+
+#[test]
+fn many_intents_hold_back_the_resolved_timestamp_until_the_last_one_is_resolved() {
+    for is_watched_first in [false, true] {
+        let mut feed = if is_watched_first { Feed::started() } else { Feed::new() };
+        let (large, names) = (meta(&feed.world, 1, "w/000"), (0..200).map(|n| format!("w/{n:03}")).collect::<Vec<_>>());
+        let at = write_intents(&mut feed.world, &large, names.iter().map(|name| user(name)));
+        if !is_watched_first {
+            feed.update(add_segment());
+        }
+        // One intent in the middle stays.
+        for (start, end) in [("w/150", "w0"), ("w/", "w/149")] {
+            exec(&mut feed.world, resolve_span(&large, at, KeySpan { start: user(start), end: user(end) }));
+        }
+        feed.update(FeedUpdate::Resolve(now(&feed.world)));
+        let messages = [feed.poll(), feed.poll(), feed.poll()].concat();
+        assert_changes(&messages, &[&names[150..], &names[..149]].concat());
+        assert!(!messages.iter().any(|message| resolves(message, at)), "{at} is resolved");
+        exec(&mut feed.world, resolve_span(&large, at, KeySpan::prefix(user("w/"))));
+        assert_changes(&feed.catch_up(), &["w/149"]);
+    }
+}
+
+#[test]
+fn many_intents_on_both_sides_of_a_span_do_not_hold_it_back() {
+    let mut feed = Feed::started();
+    let large = meta(&feed.world, 1, "v/000");
+    let keys = ["v", "x"].into_iter().flat_map(|table| (0..200).map(move |n| user(&format!("{table}/{n:03}"))));
+    write_intents(&mut feed.world, &large, keys);
+    feed.world.write(2, put("w/a", "")).unwrap();
     assert_changes(&feed.catch_up(), &["w/a"]);
 }
 

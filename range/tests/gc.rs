@@ -279,6 +279,22 @@ fn full_disk_is_collected_soon_after_the_ttl_is_lowered() {
 }
 
 #[test]
+fn the_ttl_of_a_span_replaces_that_of_the_cluster() {
+    let ttl = flotilla_types::GcTtl::new(Duration::from_secs(240)).unwrap();
+    for cluster_ttl in [TTL, HOUR] {
+        let mut world = World::with_gc(GcConfig { ttl: cluster_ttl, ..SHORT });
+        let ttls = flotilla_types::GcTtls::new([(flotilla_types::keys::USER, Some(ttl))]);
+        world.nodes.values_mut().for_each(|node| node.push(Event::GcTtls(ttls.clone())));
+        world.write(1, put("k", "1")).unwrap();
+        world.write(2, Write::Delete { key: user("k") }).unwrap();
+        world.run_for(ttl.get() - TTL);
+        assert!(stores().all(|store| threshold(&world, store) == Timestamp::ZERO), "{cluster_ttl:?}");
+        world.run_for(4 * TTL);
+        assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "{cluster_ttl:?}");
+    }
+}
+
+#[test]
 fn leader_raises_threshold_for_follower_with_full_disk() {
     let mut world = asleep_on_garbage(SHORT);
     let follower = world.follower();

@@ -80,6 +80,21 @@ fn duplicates_around_a_release_change_nothing() {
 }
 
 #[test]
+fn delayed_release_keeps_a_lock_that_was_acquired_again_after_its_rollback_was_forgotten() {
+    let mut world = World::new();
+    world.write(1, put("other", "1")).unwrap();
+    let (owner, at) = (read_committed(&world, 2), now(&world));
+    exec(&mut world, txn(&owner, at, 1, lock()));
+    let again = Box::new(TxnHeader { reacquire_below: Seq(3), ..header(&owner, at, 3) });
+    let granted_at = lock_timestamp(&exec(&mut world, Command::Txn { header: again, op: lock() }));
+
+    let ignored = vec![SeqRange { from: Seq(1), to: Seq(1) }];
+    let delayed = Box::new(TxnHeader { ignored, ..header(&owner, at, 2) });
+    exec(&mut world, Command::Txn { header: delayed, op: on_locks(LockOp::Release) });
+    exec(&mut world, validate(&owner, granted_at, granted_at));
+}
+
+#[test]
 fn lost_lock_fails_the_refresh_and_is_replaced_above_the_holders_in_between() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();

@@ -9,8 +9,8 @@ use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
     Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Origin, Outcome, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, StoreId, Strength, Timestamp, TxnHeader,
-    TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
+    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, ScanMany, StoreId, Strength, Timestamp,
+    TxnHeader, TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
@@ -100,6 +100,25 @@ fn scans_and_refreshes_delay_no_other_request_and_miss_no_earlier_write() {
 }
 
 #[test]
+fn later_scans_jump_over_deleted_keys_but_not_over_one_that_was_written_during_the_first() {
+    let (mut world, leader) = stalled(ReadClass::Scan);
+    let ops = (0..ROWS).map(|n| BatchOp::Delete { key: user(&format!("r{n:03}")) }).collect();
+    world.write(2, Write::Batch { ops }).unwrap();
+    let first = enter_pool(&mut world, leader, scan(ReadAt::Leaseholder));
+    world.write(3, put("r100", "new")).unwrap();
+    world.resume_pool(leader);
+    let summary = |reply: Reply| {
+        let Reply::Scan(found) = reply else { panic!("{reply:?}") };
+        (found.rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), found.skipped)
+    };
+    assert_eq!(summary(response(&mut world, first).unwrap().reply), (Vec::new(), ROWS as u64));
+    assert_eq!(summary(exec(&mut world, scan(ReadAt::Leaseholder))), (vec![user("r100")], 0));
+    world.write(4, put("r200", "new")).unwrap();
+    world.run_until("the range sleeps", World::all_asleep);
+    assert_eq!(summary(exec(&mut world, scan(ReadAt::Leaseholder))), (vec![user("r100"), user("r200")], 0));
+}
+
+#[test]
 fn only_scans_wait_for_the_bulk_class_even_if_all_requests_are_in_the_background() {
     let (mut world, leader) = stalled(ReadClass::Bulk);
     world.pool(leader).stalled.push(ReadClass::Background);
@@ -124,6 +143,22 @@ fn only_scans_wait_for_the_bulk_class_even_if_all_requests_are_in_the_background
     assert!(callers[..2].iter().all(|caller| !world.responses.contains_key(caller)));
     world.resume_pool(leader);
     assert!(callers[..2].iter().all(|caller| scanned(&mut world, *caller).1 == 0));
+}
+
+#[test]
+fn the_raftstore_does_not_try_the_later_chunks_of_a_large_scan() {
+    let (mut world, leader) = stalled(ReadClass::Scan);
+    let (reader, at) = (meta(&world, 1, "r"), now(&world));
+    let chunk = |is_continued| {
+        let (spans, bytes_max, processing) = (vec![KeySpan::point(user("r000"))], 1 << 20, None);
+        let scan =
+            ScanMany { spans, reverse: false, rows_max: 0, span_rows_max: 0, bytes_max, is_continued, processing };
+        txn(&reader, at, 1, TxnOp::ScanMany(Box::new(scan)))
+    };
+    let expected = world.request(leader, chunk(false)).unwrap().reply;
+    let caller = enter_pool(&mut world, leader, chunk(true));
+    world.resume_pool(leader);
+    assert_eq!(response(&mut world, caller).unwrap().reply, expected);
 }
 
 #[test]

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Command, Compare, ConditionalOp, ConditionalTxn, EndKind, Increment, Isolation, KeySpan, Outcome, RangeError,
-    RecordOp, Reply, Seq, SeqRange, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, Write, WriteResult,
+    Command, Compare, ConditionalOp, ConditionalTxn, EndKind, Increment, Isolation, KeySpan, LockOptions, Outcome,
+    Priority, PushKind, PushResult, PushTxn, RangeError, RecordOp, Reply, Seq, SeqRange, Strength, TxnHeader, TxnMeta,
+    TxnOp, TxnOpResult, TxnRejection, Wait, Write, WriteResult,
 };
 
 use crate::world::txns::{
-    end, exec, header, lock_timestamp, meta, new_request_id, now, record, recover, resolve, stage, try_exec, txn, write,
+    end, exec, header, lock_timestamp, meta, new_request_id, now, query_intent, record, recover, resolve, stage,
+    try_exec, txn, write,
 };
 use crate::world::{self, USER, World, put, user};
 
@@ -170,4 +172,58 @@ fn delayed_duplicate_of_rejected_write_does_not_commit() {
         Some("1"),
         "the write was reported as failed and must not commit"
     );
+}
+
+#[test]
+fn delayed_rolled_back_write_keeps_the_earlier_value_of_its_intent() {
+    let mut world = World::new();
+    world.write(1, put("k", "old")).unwrap();
+    let (mine, at) = (meta(&world, 2, "k"), now(&world));
+    let commit = lock_timestamp(&exec(&mut world, txn(&mine, at, 1, write("k", "mine"))));
+    let later = commit.plus(Duration::from_millis(50));
+    let late = Box::new(TxnHeader { write: later, ..header(&mine, at, 2) });
+    assert_eq!(lock_timestamp(&exec(&mut world, Command::Txn { header: late, op: write("k", "late") })), later);
+    // A parallel commit at the lower timestamp must not count the second write.
+    let found = exec(&mut world, txn(&mine, commit, 0, query_intent("k", 2, commit)));
+    assert_eq!(found, Reply::Txn { result: TxnOpResult::IntentFound(false), locked: None });
+    exec(&mut world, resolve(&mine, Outcome::Committed { at: commit }, "k", &[SeqRange { from: Seq(2), to: Seq(2) }]));
+    assert_eq!(world::text(world.get("k")).as_deref(), Some("mine"));
+}
+
+#[test]
+fn requests_over_large_intents_stop_when_their_command_is_full() {
+    let mut world = World::new();
+    world.write(1, put("k", "old")).unwrap();
+    let (mine, at, names) = (meta(&world, 2, "a"), now(&world), ["a", "b", "c"]);
+    for name in names {
+        exec(&mut world, txn(&mine, at, 1, write(name, &"x".repeat(4 << 20))));
+    }
+    let locking = LockOptions { omit_values: true, ..LockOptions::default() };
+    let upgrade = TxnOp::GetMany { keys: names.map(user).into(), lock: Some(Strength::Removal), bytes_max: 1 << 20 };
+    let header = Box::new(TxnHeader { locking, ..header(&mine, at, 2) });
+    let Reply::Txn { result: TxnOpResult::Rows(found), .. } = exec(&mut world, Command::Txn { header, op: upgrade })
+    else {
+        panic!("the locking read has returned no rows")
+    };
+    assert_eq!(found.resume, Some(user("c")));
+    let deleted =
+        exec(&mut world, txn(&mine, at, 3, TxnOp::Batch { writes: names.map(|name| (user(name), None)).into() }));
+    assert!(matches!(&deleted, Reply::Txn { result: TxnOpResult::WrittenUpTo(key), .. } if *key == user("c")));
+}
+
+#[test]
+fn announced_commit_yields_only_to_a_push_that_breaks_a_deadlock() {
+    let mut world = World::new();
+    world.write(1, put("k", "old")).unwrap();
+    let (mine, other, at) = (meta(&world, 2, "k"), meta(&world, 3, "o"), now(&world));
+    exec(&mut world, txn(&mine, at, 1, write("k", "mine")));
+    let announced = try_exec(&mut world, end(&mine, EndKind::ANNOUNCE, &[]));
+    assert!(matches!(announced, Err(RangeError::Txn(TxnRejection::Pushed { .. }))), "{announced:?}");
+    world.run_for(Duration::from_secs(1));
+    for pusher in [None, Some(other)] {
+        let (above, passes) = (now(&world), pusher.is_some());
+        let (kind, priority) = (PushKind::Timestamp { above, limit: above }, Priority::Normal);
+        let push = PushTxn { pushee: mine.clone(), kind, pusher, priority, lock_acquired_at: at, force: true };
+        assert_eq!(exec(&mut world, record(RecordOp::Push(push))) == Reply::Pushed(PushResult::Passed), passes);
+    }
 }

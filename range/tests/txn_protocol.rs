@@ -378,8 +378,9 @@ fn large_intents_are_resolved_in_batches() {
     }
     let commit = now(&world);
     let span = ResolveTarget::Span(KeySpan::new(user("l"), user("m")).unwrap());
-    // An entry must fit into a message, and the first three values already exceed the limit for one resolution.
-    for (target, resume) in [(span, Some(user("l4"))), (ResolveTarget::Keys(names.map(user).into()), None)] {
+    // An entry must fit into a message. One value exceeds the limit for a span, and three exceed that for keys.
+    let keys = ResolveTarget::Keys(names.map(user).into());
+    for (target, resume) in [(span, Some(user("l2"))), (keys.clone(), Some(user("l5"))), (keys, None)] {
         let outcome = Outcome::Committed { at: commit };
         let resolve = Resolve { meta: meta.clone(), outcome, ignored: Vec::new(), target };
         assert_eq!(exec(&mut world, Command::Resolve(Box::new(resolve))), Reply::Resolved { resume });
@@ -390,7 +391,7 @@ fn large_intents_are_resolved_in_batches() {
 }
 
 #[test]
-fn range_delete_is_batched_when_savepoint_keeps_large_values() {
+fn range_delete_does_not_carry_the_large_values_that_a_savepoint_keeps() {
     let mut world = world();
     let meta = meta(&world, 10, "a");
     let (at, large) = (now(&world), "x".repeat(3 << 20));
@@ -406,8 +407,7 @@ fn range_delete_is_batched_when_savepoint_keeps_large_values() {
     let Reply::Txn { result: response, .. } = exec(&mut world, Command::Txn { header, op: delete }) else {
         panic!("deleted")
     };
-    let keys = names[..2].iter().map(|name| user(name)).collect();
-    assert_eq!(response, TxnOpResult::Deleted { keys, resume: Some(user("l3")) });
+    assert_eq!(response, TxnOpResult::Deleted { keys: names.map(user).into(), resume: None });
 }
 
 #[test]
@@ -510,4 +510,35 @@ fn commit_resolves_local_locks_even_after_a_recovery_and_keeps_the_record_for_th
     assert!(metas.iter().all(|meta| has_record(&mut world, meta)));
     assert_eq!(exec(&mut world, record(RecordOp::Collect { metas: metas.clone() })), Reply::Collected);
     assert!(!metas.iter().any(|meta| has_record(&mut world, meta)));
+}
+
+#[test]
+fn earlier_values_leave_their_lock_and_are_deleted_with_it() {
+    let mut world = world();
+    let (meta, at) = (meta(&world, 10, "a"), now(&world));
+    let external = |world: &World| {
+        let (engine, _) = world.disk(world.leader(USER).unwrap());
+        let is_stored = |seq: &u32| {
+            let physical = flotilla_storage::keys::external_value(&user("l"), meta.id, Seq(*seq));
+            flotilla_storage::engine::Reader::get(engine, &physical).unwrap().is_some()
+        };
+        (1..=7).filter(is_stored).collect::<Vec<u32>>()
+    };
+    let (mut commit, ignored) = (at, vec![SeqRange { from: Seq(3), to: Seq(7) }]);
+    for seq in 1..=7 {
+        let header = Box::new(TxnHeader { keep_from: Seq(1), ..header(&meta, at, seq) });
+        commit = lock_timestamp(&exec(&mut world, Command::Txn { header, op: write("l", &format!("value {seq}")) }));
+    }
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(external(&world), [1, 2, 3, 4, 5, 6]);
+
+    let header = Box::new(TxnHeader { ignored: ignored.clone(), ..header(&meta, at, 8) });
+    let op = TxnOp::Locks { keys: vec![user("l")], op: flotilla_types::LockOp::Release };
+    exec(&mut world, Command::Txn { header, op });
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(external(&world), [1, 2]);
+
+    exec(&mut world, resolve(&meta, Outcome::Committed { at: commit }, "l", &ignored));
+    world.run_for(Duration::from_millis(100));
+    assert_eq!((external(&world), world.get("l")), (Vec::new(), Some(Bytes::from_static(b"value 2"))));
 }

@@ -8,12 +8,12 @@ mod set;
 
 use std::fmt;
 
-use flotilla_types::Locality;
+use flotilla_types::{GcTtl, Locality};
 use serde::{Deserialize, Serialize};
 
 pub use self::set::{PolicySet, SpanPolicy};
 
-/// Where the replicas and the leader of a range belong.
+/// Where the replicas and the leader of a range belong, and how long it keeps old versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
@@ -34,6 +34,27 @@ pub struct Policy {
     pub survive: Option<FailureDomain>,
     /// Where the leader belongs.
     pub leaders: LeaderPolicy,
+    /// Replaces the cluster setting `gc.ttl`. The default policy has none. In JSON it is a string such as `"10m"`.
+    #[serde(with = "gc_ttl_text")]
+    pub gc_ttl: Option<GcTtl>,
+}
+
+mod gc_ttl_text {
+    use flotilla_types::GcTtl;
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(ttl: &Option<GcTtl>, serializer: S) -> Result<S::Ok, S::Error> {
+        ttl.map(|ttl| ttl.to_string()).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<GcTtl>, D::Error> {
+        let parse = |text: String| match humantime::parse_duration(&text) {
+            Ok(ttl) => GcTtl::new(ttl),
+            Err(_) => Err(format!("'{text}' is not a GC TTL: expected a duration such as 10m or 4h")),
+        };
+        Option::<String>::deserialize(deserializer)?.map(parse).transpose().map_err(D::Error::custom)
+    }
 }
 
 impl Default for Policy {
@@ -47,6 +68,7 @@ impl Default for Policy {
             non_voters_in: Vec::new(),
             survive: None,
             leaders: LeaderPolicy::Spread,
+            gc_ttl: None,
         }
     }
 }

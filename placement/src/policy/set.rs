@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::{GcTtls, Key, KeySpan, keys};
 use serde::{Deserialize, Serialize};
 
 use super::{Policy, PolicyError};
@@ -32,6 +32,42 @@ impl PolicySet {
     #[must_use]
     pub fn spans(&self) -> &[SpanPolicy] {
         &self.spans
+    }
+
+    /// Returns the start and end keys of the spans in ascending order. Each has the position in [`Self::spans`] of the
+    /// policy that applies from there on, or `None` for the default. Of several equal keys, the last counts.
+    pub(crate) fn boundaries(&self) -> Vec<(Key, Option<usize>)> {
+        let mut boundaries = Vec::new();
+        // The spans that contain the current key, outermost first.
+        let mut open: Vec<(&Key, usize)> = Vec::new();
+        for next in self.spans.iter().enumerate().map(Some).chain([None]) {
+            let key = next.map_or(Key::MAX, |(_, entry)| entry.span.start.clone());
+            while let Some((end, _)) = open.pop_if(|(end, _)| **end <= key) {
+                boundaries.push((end.clone(), open.last().map(|(_, outer)| *outer)));
+            }
+            if let Some((position, entry)) = next {
+                open.push((&entry.span.end, position));
+                boundaries.push((key, Some(position)));
+            }
+        }
+        boundaries
+    }
+
+    /// Returns the GC TTLs that the policies set.
+    #[must_use]
+    pub fn gc_ttls(&self) -> GcTtls {
+        let ttl = |position: usize| self.spans[position].policy.gc_ttl;
+        GcTtls::new(self.boundaries().into_iter().map(|(key, position)| (key, position.and_then(ttl))))
+    }
+
+    /// Sets the number of replicas of the default policy, and of the policies that only add a GC TTL to it.
+    pub fn set_default_replicas(&mut self, replicas: u8) {
+        for SpanPolicy { policy, .. } in &mut self.spans {
+            if *policy == (Policy { gc_ttl: policy.gc_ttl, ..self.default.clone() }) {
+                policy.replicas = replicas;
+            }
+        }
+        self.default.replicas = replicas;
     }
 
     /// Sets the policy of `span`, replacing the policy of exactly this span if there is one.

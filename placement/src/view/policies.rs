@@ -22,19 +22,8 @@ pub(crate) struct Policies {
 impl Policies {
     pub(super) fn new(set: PolicySet, stores: &[&Location]) -> Self {
         let mut boundaries = vec![(Key::MIN, PolicyId::SYSTEM), (keys::SQL, PolicyId::DEFAULT)];
-        // The spans that contain the current position, outermost first.
-        let mut open: Vec<(&Key, PolicyId)> = Vec::new();
-        let starts = set.spans().iter().zip(PolicyId::DEFAULT.0 + 1..).map(Some);
-        for next in starts.chain([None]) {
-            let position = next.map_or(Key::MAX, |(entry, _)| entry.span.start.clone());
-            while let Some((end, _)) = open.pop_if(|(end, _)| **end <= position) {
-                boundaries.push((end.clone(), open.last().map_or(PolicyId::DEFAULT, |(_, outer)| *outer)));
-            }
-            if let Some((entry, id)) = next {
-                open.push((&entry.span.end, PolicyId(id)));
-                boundaries.push((position, PolicyId(id)));
-            }
-        }
+        let id = |position: usize| PolicyId(PolicyId::DEFAULT.0 + 1 + position as u32);
+        boundaries.extend(set.boundaries().into_iter().map(|(key, at)| (key, at.map_or(PolicyId::DEFAULT, id))));
         let mut policies = Self { set, boundaries, rules: Vec::new(), unsatisfiable: Vec::new() };
         policies.resolve(stores);
         policies

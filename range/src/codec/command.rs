@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use flotilla_storage::state::{decode_restore_state, decode_successors, encode_restore_state, encode_successors};
 use flotilla_types::{
-    CheckId, Key, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId, RestoreState,
-    StoreId, Timestamp,
+    CheckId, Key, KeySpan, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId,
+    RestoreState, StoreId, Timestamp,
 };
 
 use crate::codec::edit::Edit;
@@ -26,8 +26,11 @@ const GC: u8 = 9;
 const CLOSE: u8 = 10;
 const SET_SUCCESSORS: u8 = 11;
 const SET_RESTORE_STATE: u8 = 12;
+const CLEAR_VERSIONS: u8 = 13;
 /// Encoded size of a `Write` without its changes, in bytes.
 const WRITE_HEADER_BYTES: usize = 18;
+/// Encoded size of an `Edit` without its edits, in bytes.
+const EDIT_HEADER_BYTES: usize = 5;
 /// Encoded size of a `Close`, in bytes. Many entries carry one, so its buffer is sized exactly.
 const CLOSE_BYTES: usize = 13;
 
@@ -111,6 +114,11 @@ pub enum Command {
         /// The new start of the range's history. It is above all reads and resolved timestamps so far.
         at: Timestamp,
     },
+    /// Removes all versions of a span that nothing reads above the GC threshold.
+    ClearVersions {
+        /// The keys to remove.
+        span: KeySpan,
+    },
 }
 
 /// MVCC versions that one request writes atomically.
@@ -130,11 +138,16 @@ impl Command {
     pub fn encode(&self) -> Bytes {
         let record = match self {
             Self::Write(Versions { changes, dedup_record, .. }) => {
-                let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-                let size: usize = changes.iter().map(|(key, new)| 9 + key.as_bytes().len() + value(new)).sum();
+                let field = RecordWriter::compact_size;
+                let size: usize =
+                    changes.iter().map(|(key, new)| field(Some(key.as_bytes())) + field(new.as_deref())).sum();
                 let dedup =
                     dedup_record.as_ref().map_or(0, |(anchor, dedup)| 8 + anchor.as_bytes().len() + dedup.len());
                 RecordWriter::with_capacity(VERSION, WRITE_HEADER_BYTES + size + dedup)
+            }
+            Self::Edit(edits) => {
+                let size: usize = edits.iter().map(Edit::encoded_bytes).sum();
+                RecordWriter::with_capacity(VERSION, EDIT_HEADER_BYTES + size)
             }
             Self::Close { .. } => RecordWriter::with_capacity(VERSION, CLOSE_BYTES),
             _ => RecordWriter::new(VERSION),
@@ -147,8 +160,7 @@ impl Command {
                 let record = record.u8(WRITE).timestamp(versions.timestamp);
                 let mut record = record.u32(versions.changes.len() as u32);
                 for (key, value) in &versions.changes {
-                    record = record.bytes(key.as_bytes()).u8(u8::from(value.is_some()));
-                    record = record.bytes(value.as_deref().unwrap_or_default());
+                    record = record.compact(Some(key.as_bytes())).compact(value.as_deref());
                 }
                 record = record.u8(u8::from(versions.dedup_record.is_some()));
                 if let Some((anchor, dedup)) = &versions.dedup_record {
@@ -182,6 +194,9 @@ impl Command {
             Self::SetRestoreState { state, at } => {
                 record.u8(SET_RESTORE_STATE).bytes(&encode_restore_state(*state)).timestamp(*at).finish().into()
             }
+            Self::ClearVersions { span } => {
+                record.u8(CLEAR_VERSIONS).bytes(span.start.as_bytes()).bytes(span.end.as_bytes()).finish().into()
+            }
             Self::SetSuccessors { stores } => {
                 record.u8(SET_SUCCESSORS).bytes(&encode_successors(stores)).finish().into()
             }
@@ -203,7 +218,7 @@ impl Command {
             WRITE => Self::Write(decode_versions(bytes, &mut record)?),
             EDIT => {
                 let count = record.u32()?;
-                Self::Edit((0..count).map(|_| Edit::read(&mut record)).collect::<Result<_, _>>()?)
+                Self::Edit((0..count).map(|_| Edit::read(bytes, &mut record)).collect::<Result<_, _>>()?)
             }
             CHANGE_REPLICAS => Self::ChangeReplicas { descriptor: RangeDescriptor::decode(record.bytes()?)? },
             SPLIT => Self::Split {
@@ -219,6 +234,11 @@ impl Command {
             SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },
             SET_RESTORE_STATE => {
                 Self::SetRestoreState { state: decode_restore_state(record.bytes()?)?, at: record.timestamp()? }
+            }
+            CLEAR_VERSIONS => {
+                let (start, end) = (Key::new(record.bytes()?.to_vec()), Key::new(record.bytes()?.to_vec()));
+                let Ok(span) = KeySpan::new(start, end) else { return record.reject("the span to clear is empty") };
+                Self::ClearVersions { span }
             }
             _ => return record.reject("unknown command type"),
         };
@@ -243,10 +263,8 @@ fn decode_versions(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Versi
     let timestamp = record.timestamp()?;
     let mut changes = Vec::new();
     for _ in 0..record.u32()? {
-        let key = Key::new(bytes.slice_ref(record.bytes()?));
-        let present = record.flag()?;
-        let value = bytes.slice_ref(record.bytes()?);
-        changes.push((key, present.then_some(value)));
+        let Some(key) = record.compact()? else { return record.reject("a version has no key") };
+        changes.push((Key::new(bytes.slice_ref(key)), record.compact()?.map(|value| bytes.slice_ref(value))));
     }
     let dedup_record = match record.flag()? {
         true => Some((Key::new(bytes.slice_ref(record.bytes()?)), bytes.slice_ref(record.bytes()?))),
@@ -264,6 +282,9 @@ mod tests {
     fn commands_round_trip_and_truncated_ones_are_rejected() {
         for command in samples::commands() {
             let bytes = command.encode();
+            if let Command::Edit(edits) = &command {
+                assert_eq!(bytes.len(), 1 + EDIT_HEADER_BYTES + edits.iter().map(Edit::encoded_bytes).sum::<usize>());
+            }
             assert_eq!(Command::decode(&bytes), Ok(command));
             assert!((0..bytes.len()).all(|cut| Command::decode(&bytes.slice(..cut)).is_err()));
         }

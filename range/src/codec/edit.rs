@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::{keys, mvcc};
-use flotilla_types::{Key, LockRecord, RecordError, RecordReader, RecordWriter, RequestId, Strength, Timestamp, TxnId};
+use flotilla_types::{
+    Key, LockRecord, RecordError, RecordReader, RecordWriter, RequestId, Seq, Strength, Timestamp, TxnId,
+};
 
 const PUT_LOCK: u8 = 1;
 const RELEASE: u8 = 2;
@@ -12,6 +14,7 @@ const PUT_VERSION: u8 = 3;
 const RECORD: u8 = 4;
 const DROP_RECORD: u8 = 5;
 const FINISH: u8 = 6;
+const EXTERNAL_VALUE: u8 = 7;
 
 /// One change to a lock, a version or a transaction record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +38,17 @@ pub enum Edit {
         txn: TxnId,
         /// Whether the lock is shared.
         shared: bool,
+    },
+    /// Writes or removes an earlier value of an intent that is stored outside the lock.
+    ExternalValue {
+        /// The locked key.
+        key: Key,
+        /// The transaction that holds the lock.
+        txn: TxnId,
+        /// The sequence number of the write.
+        seq: Seq,
+        /// The value, or `None` to remove it.
+        value: Option<Bytes>,
     },
     /// Writes an MVCC version.
     Version {
@@ -98,6 +112,7 @@ impl Edit {
     pub const fn key(&self) -> &Key {
         match self {
             Self::PutLock { key, .. } | Self::Release { key, .. } | Self::Version { key, .. } => key,
+            Self::ExternalValue { key, .. } => key,
             Self::Record { anchor, .. } | Self::DropRecord { anchor, .. } | Self::Finish { anchor, .. } => anchor,
         }
     }
@@ -107,6 +122,10 @@ impl Edit {
         match self {
             Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, strength(shared), txn), lock),
             Self::Release { key, txn, shared } => batch.delete(keys::lock(&key, strength(shared), txn)),
+            Self::ExternalValue { key, txn, seq, value } => match value {
+                Some(value) => batch.put(keys::external_value(&key, txn, seq), value),
+                None => batch.delete(keys::external_value(&key, txn, seq)),
+            },
             Self::Version { key, timestamp, value, request } => {
                 mvcc::write(batch, &key, timestamp, value.as_deref(), Some(request));
             }
@@ -116,6 +135,20 @@ impl Edit {
         }
     }
 
+    /// Returns the number of bytes that `write` appends.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        // Every edit has a tag, a key and an id. The last two have a length.
+        let rest = match self {
+            Self::PutLock { lock, .. } => 5 + lock.len(),
+            Self::Release { .. } => 1,
+            Self::ExternalValue { value, .. } => 4 + RecordWriter::compact_size(value.as_deref()),
+            Self::Version { value, .. } => 17 + value.as_ref().map_or(0, Bytes::len),
+            Self::Record { record, .. } | Self::Finish { record, .. } => 4 + record.len(),
+            Self::DropRecord { .. } => 0,
+        };
+        25 + self.key().as_bytes().len() + rest
+    }
+
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {
         match self {
             Self::PutLock { key, txn, shared, lock } => {
@@ -123,6 +156,9 @@ impl Edit {
             }
             Self::Release { key, txn, shared } => {
                 record.u8(RELEASE).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared))
+            }
+            Self::ExternalValue { key, txn, seq, value } => {
+                record.u8(EXTERNAL_VALUE).bytes(key.as_bytes()).bytes(&txn.0).u32(seq.0).compact(value.as_deref())
             }
             Self::Version { key, timestamp, value, request } => {
                 let record = record.u8(PUT_VERSION).bytes(key.as_bytes()).timestamp(*timestamp);
@@ -139,18 +175,23 @@ impl Edit {
         }
     }
 
-    pub(crate) fn read(record: &mut RecordReader<'_>) -> Result<Self, RecordError> {
+    /// Reads an edit from `record`, which reads `bytes`. Keys, locks and values are slices of `bytes`, not copies.
+    pub(crate) fn read(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Self, RecordError> {
         let kind = record.u8()?;
-        let key = Key::new(record.bytes()?.to_vec());
+        let key = Key::new(bytes.slice_ref(record.bytes()?));
         Ok(match kind {
             PUT_LOCK => {
                 let (txn, shared) = (TxnId(id(record)?), record.flag()?);
-                Self::PutLock { key, txn, shared, lock: Bytes::copy_from_slice(record.bytes()?) }
+                Self::PutLock { key, txn, shared, lock: bytes.slice_ref(record.bytes()?) }
             }
             RELEASE => Self::Release { key, txn: TxnId(id(record)?), shared: record.flag()? },
+            EXTERNAL_VALUE => {
+                let (txn, seq) = (TxnId(id(record)?), Seq(record.u32()?));
+                Self::ExternalValue { key, txn, seq, value: record.compact()?.map(|value| bytes.slice_ref(value)) }
+            }
             PUT_VERSION => {
                 let (timestamp, present) = (record.timestamp()?, record.flag()?);
-                let value = Bytes::copy_from_slice(record.bytes()?);
+                let value = bytes.slice_ref(record.bytes()?);
                 Self::Version { key, timestamp, value: present.then_some(value), request: RequestId(id(record)?) }
             }
             RECORD => {

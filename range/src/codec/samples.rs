@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use flotilla_types::{
     CheckId, Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, RequestId,
-    RestorePhase, RestoreState, StoreId, Timestamp, TxnId, keys,
+    RestorePhase, RestoreState, Seq, StoreId, Timestamp, TxnId, keys,
 };
 
 use super::command::{Command, Versions};
@@ -16,6 +16,8 @@ fn edits() -> Vec<Edit> {
     vec![
         Edit::PutLock { key: key.clone(), txn, shared: true, lock: bytes.clone() },
         Edit::Release { key: key.clone(), txn, shared: false },
+        Edit::ExternalValue { key: key.clone(), txn, seq: Seq(2), value: Some(bytes.clone()) },
+        Edit::ExternalValue { key: key.clone(), txn, seq: Seq(2), value: None },
         version(Some(bytes.clone())),
         version(None),
         Edit::Record { anchor: key.clone(), txn, record: bytes.clone() },
@@ -52,6 +54,7 @@ pub(crate) fn commands() -> Vec<Command> {
             state: RestoreState { job: 7, phase: RestorePhase::Clearing },
             at: Timestamp::from_wall(9),
         },
+        Command::ClearVersions { span: KeySpan::prefix(keys::user(b"a")) },
         Command::Close { at: timestamp },
     ]
 }

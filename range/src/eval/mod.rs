@@ -7,6 +7,7 @@
 //! A write takes effect at most once. A retry finds the result of the earlier attempt by its request id and returns the
 //! same response (docs/design/durability.md, "Requests take effect once").
 
+pub(crate) mod bulk;
 mod counter;
 mod dedup;
 mod outcome;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::keys as physical;
-use flotilla_storage::mvcc::{self, MvccError, ReadWindow, ScanBounds};
+use flotilla_storage::mvcc::{self, MvccError, ReadWindow, ScanBounds, Scanner};
 use flotilla_types::{
     BatchOp, Increment, Key, KeySpan, RangeDescriptor, RangeError, RangeReply, Read, RecordError, RecordReader,
     RecordWriter, Reply, RequestId, ScanResult, Timestamp, TxnDedupRecord, Write, WriteResult,
@@ -42,12 +43,17 @@ use crate::eval::txn::ops::DELETE_CHUNK_BYTES;
 const DEDUP_RECORD_VERSION: u8 = 1;
 
 /// Evaluates a non-transactional read. The caller checks for conflicting locks.
-pub(crate) fn read(reader: &dyn Reader, read: &Read, window: ReadWindow) -> Result<RangeReply, EvalError> {
+pub(crate) fn read(
+    reader: &dyn Reader,
+    scanner: &Scanner,
+    read: &Read,
+    window: ReadWindow,
+) -> Result<RangeReply, EvalError> {
     let result = match read {
         Read::Get { key } => mvcc::get(reader, key, window).map(Reply::Get),
         Read::Scan { span, reverse, rows_max, bytes_max } => {
             let bounds = ScanBounds { reverse: *reverse, rows_max: *rows_max, bytes_max: *bytes_max };
-            mvcc::scan(reader, span, window, bounds).map(Reply::Scan)
+            scanner.scan(reader, span, window, bounds).map(Reply::Scan)
         }
         // The protection acknowledgement is kept in the leader's memory, by the replica's GC state.
         Read::Protect { .. } => Ok(Reply::Protected),

@@ -5,8 +5,8 @@ use std::cell::Cell;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::engine::nonblocking::NonBlocking;
-use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Change, FeedReply, Key, LockRecord, RangeReply, Read, Reply, Row, TxnOpResult};
+use flotilla_storage::mvcc::{ReadWindow, Scanner};
+use flotilla_types::{Change, FeedReply, Key, LockRecord, RangeReply, Read, Reply, Row, TxnOp, TxnOpResult};
 
 use super::outcome::{EvalError, Evaluated};
 use super::txn::conflicts::{self, PushedTxns};
@@ -16,22 +16,38 @@ use super::txn::lock_view::LockView;
 /// with two versions each. Handing such a scan to the pool would cost more than finishing it, because the pool starts
 /// again from the first row.
 const SHORT_READ_OPERATIONS: u32 = 256;
+/// The size from which a chunk of a scan usually takes more operations than that, in bytes.
+const LONG_CHUNK_BYTES: u64 = 64 << 10;
 
 /// Returns a reader that fails with `WouldBlock` once a read has turned out not to be short.
 pub(crate) fn if_short(reader: &dyn Reader) -> impl Reader {
+    limited(reader, SHORT_READ_OPERATIONS)
+}
+
+/// Like [`if_short`], but fails at once if `op` is unlikely to be short. The raftstore would otherwise read the start
+/// of every chunk of a large scan in vain.
+pub(crate) fn if_short_op<'a>(reader: &'a dyn Reader, op: &TxnOp) -> impl Reader + use<'a> {
+    let is_long = matches!(op, TxnOp::ScanMany(scan) if scan.rows_max == 0
+        && scan.bytes_max >= LONG_CHUNK_BYTES
+        && (scan.is_continued || scan.spans.len() > SHORT_READ_OPERATIONS as usize));
+    limited(reader, if is_long { 0 } else { SHORT_READ_OPERATIONS })
+}
+
+fn limited(reader: &dyn Reader, operations_max: u32) -> impl Reader {
     let operations = Cell::new(0);
-    NonBlocking::new(reader, move |_: &[u8]| operations.replace(operations.get() + 1) < SHORT_READ_OPERATIONS)
+    NonBlocking::new(reader, move |_: &[u8]| operations.replace(operations.get() + 1) < operations_max)
 }
 
 /// Evaluates a non-transactional read on the reader of `locks`, unless intents block it. For a scan, only the part that
 /// the reply covers is checked, and the reply is shortened if that part has too many locks.
 pub(crate) fn unless_blocked(
     locks: LockView<'_>,
+    scanner: &Scanner,
     read: &Read,
     window: ReadWindow,
     pushed_txns: &PushedTxns,
 ) -> Result<Evaluated, EvalError> {
-    let mut result = super::read(locks.reader, read, window);
+    let mut result = super::read(locks.reader, scanner, read, window);
     // Only intents block a non-locking read, and they are always replicated.
     if !locks.replicated || matches!(result, Err(EvalError::WouldBlock)) {
         return result.map(Evaluated::Respond);
@@ -55,6 +71,7 @@ pub(crate) fn reply_bytes(reply: &RangeReply) -> usize {
         return page.changes.iter().map(Change::memory_bytes).sum();
     }
     let rows = match &reply.reply {
+        Reply::Txn { result: TxnOpResult::Scanned(scanned), .. } => return scanned.output.size_bytes(),
         Reply::Get(row) | Reply::Txn { result: TxnOpResult::Row(row), .. } => row.as_slice(),
         Reply::Scan(scanned) | Reply::Txn { result: TxnOpResult::Rows(scanned), .. } => &scanned.rows,
         _ => &[],

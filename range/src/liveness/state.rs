@@ -80,6 +80,8 @@ pub struct Heartbeat {
     pub request_sent_at: Duration,
     /// If the sender's disk is nearly full, the bytes that are left above the floor.
     pub disk_headroom: Option<u64>,
+    /// Whether the sender serves many foreground requests, so that bulk loads into its replicas should slow down.
+    pub has_many_requests: bool,
 }
 
 /// The response to a [`Heartbeat`]: the support that the responder gives.
@@ -230,6 +232,9 @@ pub struct Liveness {
     /// The headroom of this store's disk if that is nearly full. `full_peers` holds what the peers last reported.
     disk_headroom: Option<u64>,
     full_peers: BTreeMap<StoreId, u64>,
+    /// Whether this store serves many foreground requests, and the peers that last reported the same.
+    has_many_requests: bool,
+    peers_with_many_requests: BTreeSet<StoreId>,
 }
 
 impl Liveness {
@@ -283,6 +288,8 @@ impl Liveness {
             hints: BTreeMap::new(),
             disk_headroom: None,
             full_peers: BTreeMap::new(),
+            has_many_requests: false,
+            peers_with_many_requests: BTreeSet::new(),
         })
     }
 
@@ -326,6 +333,7 @@ impl Liveness {
             hints: self.hints.clone(),
             hint_age_max: self.config.support_duration,
             full: self.full_peers.clone(),
+            with_many_requests: self.peers_with_many_requests.clone(),
         })
     }
 
@@ -338,6 +346,11 @@ impl Liveness {
     /// Sets the value of the last `Event::DiskHeadroom`. The next heartbeats report it to the peers.
     pub fn set_disk_headroom(&mut self, headroom: Option<u64>) {
         self.disk_headroom = headroom;
+    }
+
+    /// Sets the last result of `RaftStore::has_many_requests`. The next heartbeats report it to the peers.
+    pub const fn set_has_many_requests(&mut self, has_many_requests: bool) {
+        self.has_many_requests = has_many_requests;
     }
 
     /// Processes one event and returns the effects to carry out, in order.
@@ -485,6 +498,7 @@ impl Liveness {
             support_hints: given.collect(),
             request_sent_at: Duration::ZERO,
             disk_headroom: self.disk_headroom,
+            has_many_requests: self.has_many_requests,
         };
         Some(LivenessEffect::Send(peer, LivenessMessage::Heartbeat(heartbeat)))
     }
@@ -502,6 +516,11 @@ impl Liveness {
         }
         let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.support_hints);
         self.hints.insert(from, (now.hlc, heartbeat.support_hints));
+        if heartbeat.has_many_requests {
+            self.peers_with_many_requests.insert(from);
+        } else {
+            self.peers_with_many_requests.remove(&from);
+        }
         let old_headroom = match heartbeat.disk_headroom {
             Some(headroom) => self.full_peers.insert(from, headroom),
             None => self.full_peers.remove(&from),

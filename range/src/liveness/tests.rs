@@ -221,6 +221,21 @@ fn connected_stores_support_each_other() {
 }
 
 #[test]
+fn a_store_knows_which_of_its_live_peers_have_many_requests() {
+    fn report(world: &mut World, has_many_requests: bool) -> [bool; 2] {
+        world.stores.get_mut(&id(1)).unwrap().liveness.set_has_many_requests(has_many_requests);
+        world.run(2 * SUPPORT);
+        [1, 3].map(|peer| world.stores[&id(2)].liveness.view(Timestamp::ZERO).has_many_requests(id(peer)))
+    }
+    let mut world = World::new(3);
+    assert_eq!(report(&mut world, true), [true, false]);
+    assert_eq!(report(&mut world, false), [false, false]);
+    assert_eq!(report(&mut world, true), [true, false]);
+    world.partitioned.insert((id(1), id(2)));
+    assert_eq!(report(&mut world, true), [false, false]);
+}
+
+#[test]
 fn one_way_partition_ends_support_in_both_directions() {
     for (from, to) in [(1, 2), (2, 1)] {
         let mut world = World::new(3);

@@ -1,6 +1,6 @@
 //! The immutable view of store liveness that the raftstore reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
@@ -26,6 +26,8 @@ pub struct SupportView {
     pub(super) hint_age_max: Duration,
     /// Peers whose disks are nearly full, with their headroom in bytes.
     pub(super) full: BTreeMap<StoreId, u64>,
+    /// Peers that serve many foreground requests.
+    pub(super) with_many_requests: BTreeSet<StoreId>,
 }
 
 impl SupportView {
@@ -75,5 +77,9 @@ impl Support for SupportView {
 
     fn full_disks(&self) -> &BTreeMap<StoreId, u64> {
         &self.full
+    }
+
+    fn has_many_requests(&self, peer: StoreId) -> bool {
+        self.with_many_requests.contains(&peer) && self.supports(peer)
     }
 }

@@ -554,6 +554,16 @@ impl Group {
         (Arc::clone(&self.config.store_lock_bytes), self.config.store_lock_bytes_max)
     }
 
+    /// Returns `GroupConfig::deleted_keys_min`.
+    pub(crate) fn deleted_keys_min(&self) -> u64 {
+        self.config.deleted_keys_min
+    }
+
+    /// Returns `GroupConfig::intent_spans_max`.
+    pub(crate) fn intent_spans_max(&self) -> usize {
+        self.config.intent_spans_max
+    }
+
     /// Returns whether a split or a transfer replicates the unreplicated locks.
     pub(crate) fn hands_over_locks(&self) -> bool {
         self.config.hands_over_locks

@@ -40,6 +40,10 @@ pub trait Support {
     fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
     /// Returns the peers that last reported a nearly full disk, with its headroom in bytes.
     fn full_disks(&self) -> &BTreeMap<StoreId, u64>;
+    /// Returns whether `peer` last reported that it serves many foreground requests.
+    fn has_many_requests(&self, _peer: StoreId) -> bool {
+        false
+    }
 }
 
 /// The time and the store's condition during one call into a group.
@@ -56,4 +60,6 @@ pub struct Ctx<'a> {
     pub may_campaign: bool,
     /// Whether the store is short of CPU, so that batching is worth a few milliseconds of latency.
     pub busy: bool,
+    /// Whether the store has recently received many foreground requests, to which loads and streamed writes yield.
+    pub has_many_requests: bool,
 }

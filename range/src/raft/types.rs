@@ -52,6 +52,11 @@ pub struct GroupConfig {
     pub store_lock_bytes_max: usize,
     /// The bytes that those locks occupy. Clones of this configuration share the counter.
     pub store_lock_bytes: Arc<AtomicUsize>,
+    /// The number of adjacent deleted keys from which a leader remembers their span. A scan jumps over it with a new
+    /// iterator, which costs about as much as stepping over the default number of keys.
+    pub deleted_keys_min: u64,
+    /// Maximum number of spans in which the leader of a watched range tracks one transaction's intents. At least two.
+    pub intent_spans_max: usize,
     /// Size in bytes of the largest message that is accepted. Must exceed any append that a leader sends.
     pub message_bytes_max: usize,
     /// Maximum bytes of entries in one append, unless it has a single entry.
@@ -80,6 +85,8 @@ impl Default for GroupConfig {
             hands_over_locks: true,
             store_lock_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
+            deleted_keys_min: 16,
+            intent_spans_max: 32,
             // Fits the largest command (a 16 MiB request) in one entry, with a margin for its batch and envelope.
             message_bytes_max: 48 << 20,
             append_bytes_max: 512 << 10,

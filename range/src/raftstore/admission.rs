@@ -52,7 +52,7 @@ pub(super) fn check_backpressure(
 fn backlog_max(command: &Command) -> u8 {
     let priority = match command {
         Command::Txn { header, .. } => header.meta.priority,
-        Command::Restore { .. } => Priority::Low,
+        Command::Restore { .. } | Command::Bulk(_) => Priority::Low,
         _ => Priority::Normal,
     };
     match priority {

@@ -1,7 +1,9 @@
 //! Estimates what a command adds to the disk, without evaluating it.
 
 use bytes::Bytes;
-use flotilla_types::{BatchOp, Command, ConditionalOp, Increment, Key, RestoreOp, SequenceOp, TxnOp, Write, keys};
+use flotilla_types::{
+    BatchOp, BulkOp, Command, ConditionalOp, Increment, Key, RestoreOp, SequenceOp, TxnOp, Write, keys,
+};
 
 /// Approximate size of a version or a lock in addition to its key and value.
 const OVERHEAD_BYTES: usize = 64;
@@ -26,12 +28,15 @@ impl Footprint {
         match command {
             Command::Write { write, .. } => footprint.add_write(write),
             Command::Txn { op, .. } if op.locks() => footprint.add_txn_op(op),
-            Command::Restore { op: RestoreOp::Load(rows), .. } => {
-                rows.iter().for_each(|(key, value)| footprint.add(key, Some(value.len()), 1));
-            }
+            Command::Restore { op: RestoreOp::Load(rows), .. } => footprint.add_rows(rows),
+            Command::Bulk(BulkOp::Load { rows, .. }) => footprint.add_rows(rows),
             _ => {}
         }
         footprint
+    }
+
+    fn add_rows(&mut self, rows: &[(Key, Bytes)]) {
+        rows.iter().for_each(|(key, value)| self.add(key, Some(value.len()), 1));
     }
 
     fn add_write(&mut self, write: &Write) {
@@ -68,7 +73,12 @@ impl Footprint {
             TxnOp::DeleteRange { span, keys_max } => self.add(&span.start, None, DELETED_KEYS_MAX.min(*keys_max)),
             TxnOp::Get { key, .. } => self.add(key, None, 1),
             TxnOp::GetMany { keys, .. } => keys.iter().for_each(|key| self.add(key, None, 1)),
-            TxnOp::Scan { .. } | TxnOp::Refresh { .. } | TxnOp::QueryIntent { .. } | TxnOp::Locks { .. } => {}
+            TxnOp::Scan { .. }
+            | TxnOp::ScanMany(_)
+            | TxnOp::Refresh { .. }
+            | TxnOp::QueryIntent { .. }
+            | TxnOp::Locks { .. }
+            | TxnOp::FindRolledBack { .. } => {}
         }
     }
 

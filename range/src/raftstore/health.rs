@@ -4,6 +4,11 @@ use std::time::Duration;
 
 /// A store that stays suspended for this long transfers its leaderships, so that its peers can serve the ranges.
 const TRANSFER_AFTER_SUSPENSION: Duration = Duration::from_secs(5);
+/// Loads and streamed writes yield for `YIELD_TIME` after the store has received this many foreground requests within
+/// `REQUEST_PERIOD`. That is far more than the polls and heartbeats of an idle cluster.
+const MANY_REQUESTS: u32 = 100;
+const REQUEST_PERIOD: Duration = Duration::from_millis(250);
+const YIELD_TIME: Duration = Duration::from_secs(1);
 
 /// The latest reported condition of the store.
 #[derive(Debug, Default)]
@@ -16,6 +21,15 @@ pub(super) struct StoreHealth {
     backlog: u8,
     /// Whether the node is CPU-bound.
     busy: bool,
+    requests: RequestCount,
+}
+
+/// Counts foreground requests in periods. Times are monotonic.
+#[derive(Debug, Default)]
+struct RequestCount {
+    count: u32,
+    period_end: Duration,
+    is_high_until: Duration,
 }
 
 #[derive(Debug)]
@@ -66,6 +80,21 @@ impl StoreHealth {
 
     pub(super) const fn is_busy(&self) -> bool {
         self.busy
+    }
+
+    pub(super) fn count_foreground_request(&mut self, mono: Duration) {
+        let requests = &mut self.requests;
+        if mono >= requests.period_end {
+            (requests.count, requests.period_end) = (0, mono + REQUEST_PERIOD);
+        }
+        requests.count += 1;
+        if requests.count == MANY_REQUESTS {
+            requests.is_high_until = mono + YIELD_TIME;
+        }
+    }
+
+    pub(super) fn has_many_requests(&self, mono: Duration) -> bool {
+        mono < self.requests.is_high_until
     }
 
     pub(super) const fn may_campaign(&self) -> bool {

@@ -139,7 +139,8 @@ impl RaftStore {
     /// liveness.
     pub fn step(&mut self, events: Vec<Event>, now: Now, engine: Readers<'_>, support: &dyn Support) -> Vec<Effect> {
         let (may_campaign, busy) = (self.health.may_campaign(), self.health.is_busy());
-        let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy };
+        let has_many_requests = self.health.has_many_requests(now.mono);
+        let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy, has_many_requests };
         let metered = MeteredReader::new(engine.cached);
         let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
         let engine = Readers { cached: &limited, blocking: engine.blocking };
@@ -155,6 +156,7 @@ impl RaftStore {
             self.process_range(ctx, range, engine, &mut out);
             self.feeds.after_processing(range, &mut self.replicas, &mut out.effects);
         }
+        self.scheduler.start_after(out.last_bulk_range);
         self.feeds.finish_iteration(ctx, &mut self.replicas, &mut out);
         self.evict_entry_caches(&mut out);
         if let Err((range, error)) = self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out)
@@ -172,6 +174,12 @@ impl RaftStore {
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.scheduler.has_ready()
+    }
+
+    /// Returns whether the store has received many foreground requests shortly before the monotonic time `mono`.
+    #[must_use]
+    pub fn has_many_requests(&self, mono: Duration) -> bool {
+        self.health.has_many_requests(mono)
     }
 
     /// Returns whether the caller should step as soon as another log append is durable. Otherwise the
@@ -271,6 +279,7 @@ impl RaftStore {
                 self.scheduler.enqueue_all(self.replicas.ranges());
             }
             Event::Protections(protections) => self.gc.set_protections(protections),
+            Event::GcTtls(ttls) => self.gc.set_span_ttls(ttls),
             Event::Settings(settings) => {
                 self.gc.set_ttl(settings.gc_ttl);
                 self.reporter.set_limits(SplitLimits::of(&settings), &mut self.replicas, ctx.mono);
@@ -448,7 +457,7 @@ impl RaftStore {
         let periodic = !self.scheduler.has_timer(range);
         self.sleep.tick(ctx, replica, self.snapshots.is_sending(range));
         replica.poll_requests(ctx, &mut out.effects);
-        replica.evaluate(ctx, self.gc.config(), engine, out);
+        replica.evaluate(ctx, &self.gc.config_of(replica), engine, out);
         if periodic {
             self.gc.run_maintenance(ctx, replica, out);
         }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use flotilla_storage::engine::EngineError;
-use flotilla_types::{Protections, RangeDescriptor, RangeId, Timestamp};
+use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeId, Timestamp};
 
 use super::snapshots::Snapshots;
 use super::table::ReplicaTable;
@@ -35,6 +35,8 @@ pub(super) struct MvccGc {
     interval: Duration,
     /// The protected timestamps as this store last read them.
     protections: Protections,
+    /// The TTLs that replace that of `config`.
+    span_ttls: GcTtls,
     /// Whether `config` has the cluster's TTL.
     ttl_is_known: bool,
     tombstones: TombstoneGc,
@@ -54,6 +56,7 @@ impl MvccGc {
             config,
             interval: config.interval,
             protections: Protections::default(),
+            span_ttls: GcTtls::default(),
             ttl_is_known: false,
             tombstones: TombstoneGc::default(),
             low_on_space: false,
@@ -71,8 +74,17 @@ impl MvccGc {
         (self.config.ttl, self.ttl_is_known) = (ttl, true);
     }
 
-    pub(super) const fn config(&self) -> &GcConfig {
-        &self.config
+    pub(super) fn set_span_ttls(&mut self, ttls: GcTtls) {
+        self.span_ttls = ttls;
+    }
+
+    pub(super) const fn cluster_ttl(&self) -> Duration {
+        self.config.ttl
+    }
+
+    /// Returns the configuration with the TTL of a replica's range.
+    pub(super) fn config_of(&self, replica: &Replica) -> GcConfig {
+        GcConfig { ttl: self.span_ttls.of(&replica.descriptor().span, self.config.ttl), ..self.config }
     }
 
     /// Runs a leader's periodic work, which includes proposing a higher GC threshold.
@@ -80,7 +92,7 @@ impl MvccGc {
         // Without the cluster's TTL, proceed as if the protections had never been read, which raises no threshold.
         let unread = Protections::default();
         let protections = if self.ttl_is_known { &self.protections } else { &unread };
-        replica.run_maintenance(ctx, &self.config, protections, &mut out.effects);
+        replica.run_maintenance(ctx, &self.config_of(replica), protections, &mut out.effects);
     }
 
     /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.
@@ -142,8 +154,9 @@ impl MvccGc {
     fn is_due(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
         let protected = self.protections.min_timestamp(&replica.descriptor().span);
         // Only idle ranges are checked, and they have no locks.
-        let threshold = max_threshold(ctx.now.min(self.protections.as_of), self.config.ttl, protected, None);
-        self.ttl_is_known && replica.is_gc_due(&self.config, threshold)
+        let config = self.config_of(replica);
+        let threshold = max_threshold(ctx.now.min(self.protections.as_of), config.ttl, protected, None);
+        self.ttl_is_known && replica.is_gc_due(&config, threshold)
     }
 
     /// Lets one leader read one page to estimate its garbage, even if it is asleep. Returns the range if it must be
@@ -181,7 +194,7 @@ impl MvccGc {
             return None;
         };
         let replica = replicas.get_mut(range).filter(|replica| replica.has_full_disk(ctx, disk_full))?;
-        if replica.scan_for_garbage(ctx, &self.config, &mut out.effects) {
+        if replica.scan_for_garbage(ctx, &self.config_of(replica), &mut out.effects) {
             self.estimate_queue.push_back(range);
         }
         (replica.has_enough_garbage(&self.config) || !replica.group().usable()).then_some(range)
@@ -197,7 +210,7 @@ impl MvccGc {
         self.next_estimate_at = ctx.mono + IDLE_PAGE_INTERVAL;
         let range = self.estimate_queue.pop_front()?;
         let replica = replicas.get_mut(range)?;
-        if replica.scan_for_garbage(ctx, &self.config, &mut out.effects) {
+        if replica.scan_for_garbage(ctx, &self.config_of(replica), &mut out.effects) {
             self.estimate_queue.push_front(range);
         }
         replica.group().quarantine_reason().map(|_| range)

@@ -164,10 +164,10 @@ impl Reporter {
         }
         let Some(replica) = replica else { return };
         let limits = self.limits(replica);
-        if let Some(bytes) =
+        if let Some((bytes, locks)) =
             replica.stats_mut().and_then(|(stats, _)| stats.finish_measurement(number, result, limits, mono))
         {
-            replica.size_mut().on_measured(bytes);
+            replica.size_mut().on_measured(bytes, locks);
         }
     }
 

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_types::{Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId};
+use flotilla_types::{Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass};
 
 use super::{RaftStore, admission};
 use crate::event::{CallerId, Effect, FinishedRead, PooledReads, Waiter};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
-use crate::replica::{FollowerRead, FollowerResult};
+use crate::replica::{FollowerRead, FollowerResult, is_bulk_work};
 
 /// The follower reads that the read pool is evaluating.
 pub(super) type FollowerReads = PooledReads<Dispatched, FollowerResult>;
@@ -42,7 +42,7 @@ impl RaftStore {
         if let Err(error) = admission::check(&self.health, &self.replicas, &request) {
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }
-        let (headroom, gc_ttl) = (self.health.disk_headroom(), self.gc.config().ttl);
+        let (headroom, gc_ttl) = (self.health.disk_headroom(), self.gc.cluster_ttl());
         if let Err(error) = self.disk_quotas.admit(ctx, headroom, gc_ttl, &self.replicas, &request) {
             if matches!(error, RangeError::DiskFull { over_quota: true, .. }) {
                 out.effects.push(Effect::Count("flotilla_disk_quota_rejections_total", 1));
@@ -61,6 +61,10 @@ impl RaftStore {
                 }
                 FeedRequest::Changes(_) => {}
             }
+        }
+        // Bulk work must not yield to its own requests.
+        if request.origin.class == WorkClass::Foreground && !is_bulk_work(&request.command) {
+            self.health.count_foreground_request(ctx.mono);
         }
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });

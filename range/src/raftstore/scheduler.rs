@@ -13,6 +13,8 @@ use crate::util::hash::RangeMap;
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
     ready: BTreeSet<RangeId>,
+    /// The range after which the next iteration starts, if not with the lowest id.
+    start_after: Option<RangeId>,
     /// The timers, ordered by time and indexed by range. Both hold the same pairs.
     timers: BTreeSet<(Duration, RangeId)>,
     timer_of: RangeMap<Duration>,
@@ -31,7 +33,12 @@ impl Scheduler {
         !self.ready.is_empty()
     }
 
-    /// Fires the timers that are due and drains the ready queue, in id order.
+    /// Makes the next iteration start after `range`, so that the ranges take turns at a budget that they share.
+    pub(super) const fn start_after(&mut self, range: Option<RangeId>) {
+        self.start_after = range;
+    }
+
+    /// Fires the timers that are due and drains the ready queue, in cyclic id order.
     pub(super) fn take_ready(&mut self, mono: Duration) -> impl Iterator<Item = RangeId> + use<> {
         while let Some((at, range)) = self.timers.first().copied()
             && at <= mono
@@ -39,7 +46,8 @@ impl Scheduler {
             self.cancel_timer(range);
             self.ready.insert(range);
         }
-        std::mem::take(&mut self.ready).into_iter()
+        let first = self.start_after.map(|range| self.ready.split_off(&range.next())).unwrap_or_default();
+        first.into_iter().chain(std::mem::take(&mut self.ready))
     }
 
     pub(super) fn has_timer(&self, range: RangeId) -> bool {
@@ -82,6 +90,16 @@ mod tests {
 
     fn take_ready(scheduler: &mut Scheduler, secs: u64) -> Vec<u64> {
         scheduler.take_ready(Duration::from_secs(secs)).map(|range| range.0).collect()
+    }
+
+    #[test]
+    fn ranges_take_turns_at_being_first() {
+        let mut scheduler = Scheduler::default();
+        for (after, order) in [(Some(RangeId(2)), [3, 1, 2]), (None, [1, 2, 3])] {
+            scheduler.enqueue_all((1..=3).map(RangeId));
+            scheduler.start_after(after);
+            assert_eq!(take_ready(&mut scheduler, 0), order);
+        }
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl OpenTxns {
             true
         })?;
         scan(engine, keys::dedup_record_span(span), |key, value| {
-            if keys::decode_dedup_record(key).is_err() {
+            if keys::decode_dedup_record(key).is_err() && keys::external_values_prefix(key).is_none() {
                 self.add_record(TxnRecord::decode(value)?);
             }
             Ok(())
@@ -81,7 +81,7 @@ impl OpenTxns {
             Edit::Release { key, txn, shared: false } => drop(self.intents.remove(&(txn, key))),
             Edit::Record { record, .. } => self.add_record(TxnRecord::decode(&record)?),
             Edit::DropRecord { txn, .. } => drop(self.records.remove(&txn)),
-            Edit::Release { .. } | Edit::Version { .. } | Edit::Finish { .. } => {}
+            Edit::Release { .. } | Edit::ExternalValue { .. } | Edit::Version { .. } | Edit::Finish { .. } => {}
         }
         Ok(())
     }

@@ -11,17 +11,19 @@ use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{Applied, LeaseState, Replacements, Thresholds, encode_replica_id, encode_successors};
 use flotilla_types::{
-    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term, Timestamp,
-    TxnId, TxnRecord,
+    CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term,
+    Timestamp, TxnId, TxnRecord,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 use xxhash_rust::xxh64::xxh64;
 
+use super::core::NO_REQUEST_ID;
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::codec::entry::Payload;
 use crate::flush::RaisedThreshold;
+use crate::stats::size::LockSize;
 
 /// The log position at which every range starts, whether it was bootstrapped or split off.
 pub(crate) const INITIAL: LogPos =
@@ -68,10 +70,14 @@ pub(crate) struct AppliedEntry {
     pub(crate) version_bytes: u64,
     /// The highest timestamp of those versions, or zero if there are none.
     pub(crate) newest_version: Timestamp,
+    /// The locks that were written.
+    pub(crate) locks: LockSize,
     /// The commands that took effect, with their request ids. `None` unless the caller requested them.
     pub(crate) commands: Option<Vec<(RequestId, Command)>>,
     /// The new GC threshold, if the entry raised it.
     pub(crate) gc: Option<RaisedThreshold>,
+    /// The spans whose versions were removed.
+    pub(crate) cleared: Vec<KeySpan>,
 }
 
 /// What an applied entry changed in locks and transaction records.
@@ -94,7 +100,7 @@ impl TxnChanges {
             Edit::Record { txn, record, .. } if TxnRecord::is_committed(record) => self.finished.push(*txn),
             Edit::Record { .. } => self.wrote_record = true,
             Edit::DropRecord { txn, .. } => self.finished.push(*txn),
-            Edit::Version { .. } => {}
+            Edit::ExternalValue { .. } | Edit::Version { .. } => {}
         }
     }
 }
@@ -277,6 +283,7 @@ impl RangeState {
             // This command takes no latches, so a split may have been applied since it was proposed. It would then
             // delete records of the right-hand side but raise the dedup floor only on the left.
             Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
+            Command::ClearVersions { span: cleared } => span.covers(cleared),
             Command::SetRestoreState { state, .. } => state.may_follow(self.restore_state()),
             Command::Check { .. }
             | Command::EndLease { .. }
@@ -307,9 +314,10 @@ impl RangeState {
                     LeaseState { term: pos.term, replica, store, start, ended: false, read_floor, seq: seq + 1 };
             }
             Command::Write(versions) => {
-                let before = batch.bytes;
+                // Loads have no request id, which would double the size of a short index entry.
+                let (before, writer) = (batch.bytes, (request != NO_REQUEST_ID).then_some(request));
                 for (key, value) in &versions.changes {
-                    mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
+                    mvcc::write(batch, key, versions.timestamp, value.as_deref(), writer);
                 }
                 outcome.version_bytes += (batch.bytes - before) as u64;
                 outcome.newest_version = outcome.newest_version.max(versions.timestamp);
@@ -317,16 +325,22 @@ impl RangeState {
                     batch.put(keys::dedup_record(&anchor, request), record);
                 }
             }
-            Command::Edit(edits) => {
-                for edit in edits {
-                    outcome.txns.record(&edit);
+            Command::Edit(mut edits) => {
+                // Versions and locks are far apart in the engine, and a memtable inserts consecutive keys much faster.
+                let before = batch.bytes;
+                for edit in edits.extract_if(.., |edit| matches!(edit, Edit::Version { .. })) {
                     if let Edit::Version { timestamp, .. } = edit {
                         outcome.newest_version = outcome.newest_version.max(timestamp);
                     }
-                    let (before, is_version) = (batch.bytes, matches!(edit, Edit::Version { .. }));
                     edit.apply(batch);
-                    if is_version {
-                        outcome.version_bytes += (batch.bytes - before) as u64;
+                }
+                outcome.version_bytes += (batch.bytes - before) as u64;
+                for edit in edits {
+                    outcome.txns.record(&edit);
+                    let (before, is_lock) = (batch.bytes, matches!(edit, Edit::PutLock { .. }));
+                    edit.apply(batch);
+                    if is_lock {
+                        outcome.locks.add(LockSize { count: 1, bytes: (batch.bytes - before) as u64 });
                     }
                 }
             }
@@ -387,6 +401,11 @@ impl RangeState {
                 replacements.history_start = replacements.history_start.max(at);
                 batch.put(keys::range_record(self.descriptor.range, RangeRecord::Replacements), replacements.encode());
                 outcome.history_reset = true;
+            }
+            Command::ClearVersions { span } => {
+                let (start, end) = keys::version_span(&span);
+                batch.delete_range(start, end);
+                outcome.cleared.push(span);
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }

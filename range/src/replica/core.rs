@@ -24,7 +24,7 @@ use crate::codec::entry::{EntryCommand, Payload};
 use crate::eval::EvalError;
 use crate::event::{CallerId, Effect};
 use crate::raft::{Ctx, Group, QuarantineReason, Role};
-use crate::stats::size::SizeEstimate;
+use crate::stats::size::{LockSize, SizeEstimate};
 use crate::util::lazy_box::LazyBox;
 
 /// The request id of commands that no client will retry, and that therefore need no deduplication.
@@ -227,11 +227,12 @@ impl ReplicaCore {
     pub(super) fn may_have_locks(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<bool, EngineError> {
         if !self.locks.known_empty && ctx.mono >= self.locks.next_probe {
             self.locks.next_probe = ctx.mono + LOCK_PROBE_INTERVAL;
-            self.locks.known_empty = match locks::any(engine, self.span()) {
+            match locks::any(engine, self.span()) {
+                Ok(false) => self.mark_no_replicated_locks(),
                 // Assume that there are locks, until the leader's scan for abandoned locks finds none.
-                Err(EngineError::WouldBlock) => false,
-                found => !found?,
-            };
+                Ok(true) | Err(EngineError::WouldBlock) => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(!self.locks.known_empty)
     }
@@ -242,8 +243,11 @@ impl ReplicaCore {
     }
 
     /// Records that a scan of the whole range found no replicated lock.
-    pub(super) const fn mark_no_replicated_locks(&mut self) {
+    pub(super) fn mark_no_replicated_locks(&mut self) {
         self.locks.known_empty = true;
+        if self.size.has_locks() {
+            self.size.on_locks_changed(LockSize::default(), u64::MAX);
+        }
     }
 
     /// Sends a successful reply once the clock has reached its timestamp (docs/design/leases.md, 6.4). If it were sent
@@ -329,8 +333,14 @@ impl ReplicaCore {
         if applied.version_bytes > 0 {
             self.size.on_written(applied.version_bytes);
         }
+        if applied.txns.wrote_lock || self.size.has_locks() {
+            self.size.on_locks_changed(applied.locks, applied.txns.released.len() as u64);
+        }
         if let Some(raised) = applied.gc {
             self.size.on_collected(raised.garbage);
+        }
+        if !applied.cleared.is_empty() {
+            self.size.on_cleared();
         }
         if let Some(child) = &applied.split {
             self.size.on_split();

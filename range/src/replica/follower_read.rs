@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
-use flotilla_storage::mvcc::{ReadWindow, SCAN_BUDGET_BYTES};
+use flotilla_storage::mvcc::{ReadWindow, SCAN_BUDGET_BYTES, Scanner};
 use flotilla_types::{Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Timestamp};
 
 use super::core::ReplicaCore;
@@ -99,8 +99,11 @@ impl ClosedRead {
         if resolved < self.oldest {
             return Ok(None);
         }
+        let scanner = &Scanner::default();
         match command {
-            RangeCommand::Read { read, .. } => eval::read(reader, read, ReadWindow::exactly(self.oldest)).map(Some),
+            RangeCommand::Read { read, .. } => {
+                eval::read(reader, scanner, read, ReadWindow::exactly(self.oldest)).map(Some)
+            }
             RangeCommand::Txn { header, op } => {
                 let read = if header.can_forward { resolved.minus(self.lag).max(self.oldest) } else { self.oldest };
                 assert!(read <= self.closed, "a follower reads at {read}, above its closed timestamp {}", self.closed);
@@ -109,7 +112,7 @@ impl ClosedRead {
                 let locks = LockView { reader, replicated: false, unreplicated: &unreplicated, aborted: &aborted };
                 let (now, floor, pushed_txns) = (self.now, Timestamp::ZERO, &pushed_txns);
                 let requests = &RequestIndex::default();
-                let evaluation = Evaluation { reader, header, read, now, floor, pushed_txns, locks, requests };
+                let evaluation = Evaluation { reader, header, read, now, floor, pushed_txns, locks, requests, scanner };
                 Ok(if let Evaluated::Respond(reply) = evaluation.run(op)? { Some(reply) } else { None })
             }
             _ => Ok(None),

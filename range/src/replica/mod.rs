@@ -34,6 +34,7 @@ pub(crate) mod truncation;
 pub(crate) use follower_read::{FollowerRead, FollowerResult};
 pub use leader::LockStats;
 pub(crate) use leader::{ChangeTracker, MeteredReader};
+pub(crate) use request::is_bulk_work;
 pub(crate) use sleep::Supporter;
 
 use std::time::Duration;
@@ -513,6 +514,7 @@ impl Replica {
             if let Some(raised) = gc {
                 out.post_flush.push(PostFlushAction::PublishGc { range: self.descriptor().range, raised });
             }
+            out.replies.extend(applied.cleared.iter().map(|span| Effect::Reclaim { span: span.clone() }));
             if let Some(check) = check {
                 // The hash must see the engine exactly as of this entry.
                 self.core.state.write_applied(&mut batch);

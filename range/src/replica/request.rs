@@ -1,13 +1,15 @@
 //! A request between its arrival at a replica and its reply or proposal.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, WorkClass, Write,
+    BulkOp, Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, WorkClass, Write,
 };
 
 use crate::eval::txn::conflicts::PushedTxns;
+use crate::eval::txn::resolve::FoundLocks;
 use crate::event::{CallerId, Effect, ReadClass};
 
 /// Maximum number of requests per range that hold latches or wait for latches, the clock, a ReadIndex round, the
@@ -35,16 +37,27 @@ pub(super) fn read_class(request: &RangeRequest) -> ReadClass {
     let reads_span = match command {
         Command::Feed(_) if command.as_changes().is_some_and(|changes| changes.span.is_point()) => false,
         Command::Read { read: Read::Scan { .. }, .. }
-        | Command::Txn { op: TxnOp::Scan { .. }, .. }
+        | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::ScanMany(_), .. }
         | Command::Feed(_) => return if is_background { ReadClass::Bulk } else { ReadClass::Scan },
         Command::Restore { .. } => return ReadClass::Bulk,
-        Command::Write { write: Write::DeleteRange { .. }, .. }
-        | Command::Txn { op: TxnOp::DeleteRange { .. }, .. } => true,
+        Command::Bulk(_)
+        | Command::Write { write: Write::DeleteRange { .. }, .. }
+        | Command::Txn { op: TxnOp::DeleteRange { .. } | TxnOp::FindRolledBack { .. }, .. } => true,
         Command::Txn { op: TxnOp::Refresh { spans, .. }, .. } => spans.iter().any(|read| !read.span.is_point()),
         Command::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Span(_)),
         _ => false,
     };
     if reads_span { ReadClass::Scan } else { ReadClass::Point }
+}
+
+/// Returns whether `command` is part of a load, of a statement that streams its writes, or of their resolution.
+pub(crate) fn is_bulk_work(command: &Command) -> bool {
+    match command {
+        Command::Bulk(_) => true,
+        Command::Txn { header, .. } => header.read_seq.is_some(),
+        Command::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Span(_)),
+        _ => false,
+    }
 }
 
 /// A request that has not been replied to or proposed yet, with what it has learned while waiting.
@@ -81,6 +94,20 @@ impl PendingRequest {
         Self { window: None, proof: None, lock_wait: LockWaitState::default(), pool: PoolState::default(), ..self }
     }
 
+    /// Returns the number of keys that the request locks, writes or resolves, if it is bulk work or they are many.
+    /// Returns 0 otherwise.
+    pub(super) fn bulk_keys(&self) -> usize {
+        const MANY_KEYS: usize = 256;
+        let command = &self.request.command;
+        let keys = match command {
+            Command::Txn { op: TxnOp::Batch { writes }, .. } => writes.len(),
+            Command::Txn { op: TxnOp::GetMany { keys, lock: Some(_), .. }, .. } => keys.len(),
+            Command::Bulk(BulkOp::Load { rows, .. }) => rows.len(),
+            _ => self.pool.found.as_ref().map_or(0, |found| found.locks.len()),
+        };
+        if keys >= MANY_KEYS || is_bulk_work(command) { keys } else { 0 }
+    }
+
     /// Consumes the request and returns its error reply.
     pub(super) fn reject(self, error: RangeError) -> Effect {
         Effect::Reply { caller: self.caller, result: Err(error) }
@@ -102,6 +129,12 @@ pub(super) struct PoolState {
     pub(super) uncertain: Option<Timestamp>,
     /// If an earlier evaluation chose this write as a sample for the garbage estimate, the writes that it represents.
     pub(super) sample: Option<u64>,
+    /// For the resolution of a span, the locks that the pool has found there.
+    pub(super) found: Option<Arc<FoundLocks>>,
+    /// For a scan that is in the pool, the result of `DeletedSpanCache::start_pooled_scan`.
+    pub(super) writes_before: Option<u64>,
+    /// Whether the request has waited for a prefetch, after which its reads may block the raftstore.
+    pub(super) was_prefetched: bool,
 }
 
 /// What a request remembers about waiting for locks, from one evaluation to the next.

@@ -12,7 +12,7 @@ use flotilla_types::{Command, KeySpan, RangeLoad, RangeSettings, SplitAdvice, St
 use super::load::LoadMeter;
 use super::measure::Measurement;
 use super::sampler::LoadSplitter;
-use super::size::SizeEstimate;
+use super::size::{LockSize, SizeEstimate};
 
 /// Writes are throttled at this many times the size limit, but not below `THROTTLE_BYTES_MIN`. A smaller range does no
 /// harm, and with a tiny limit a bulk load would spend nearly all of its time waiting for the driver's next poll.
@@ -53,8 +53,10 @@ impl SplitLimits {
 #[derive(Debug)]
 struct Measuring {
     number: u64,
-    /// The bytes written since its engine snapshot was taken.
+    /// The bytes of the versions written since its engine snapshot was taken, and the locks written and released.
     written: u64,
+    locks: LockSize,
+    released: u64,
 }
 
 /// A leader's statistics. A split replaces them, because they describe the former span.
@@ -115,11 +117,13 @@ impl LeaderStats {
 
     // Size.
 
-    /// Records the bytes of versions that were applied.
-    pub(crate) const fn on_written(&mut self, bytes: u64) {
-        self.grown += bytes;
+    /// Records an entry that has written versions of `bytes` and `locks`, and has `released` a number of locks.
+    pub(crate) const fn on_written(&mut self, bytes: u64, locks: LockSize, released: u64) {
+        self.grown += bytes + locks.bytes;
         if let Some(measuring) = &mut self.measuring {
             measuring.written += bytes;
+            measuring.locks.add(locks);
+            measuring.released += released;
         }
     }
 
@@ -143,25 +147,27 @@ impl LeaderStats {
     }
 
     pub(crate) const fn start_measurement(&mut self, number: u64) {
-        self.measuring = Some(Measuring { number, written: 0 });
+        self.measuring = Some(Measuring { number, written: 0, locks: LockSize { count: 0, bytes: 0 }, released: 0 });
     }
 
-    /// Takes the result of a measurement, and returns the current size. Returns `None` if the measurement failed or is
-    /// obsolete.
+    /// Takes the result of a measurement, and returns the current size and the locks in it. Returns `None` if the
+    /// measurement failed or is obsolete.
     pub(crate) fn finish_measurement(
         &mut self,
         number: u64,
         result: Option<Measurement>,
         limits: SplitLimits,
         mono: Duration,
-    ) -> Option<u64> {
+    ) -> Option<(u64, LockSize)> {
         let measuring = self.measuring.take_if(|measuring| measuring.number == number)?;
-        let Some(Measurement { bytes, advice, .. }) = result else {
+        let Some(Measurement { bytes, mut locks, advice, .. }) = result else {
             self.measure_not_before = mono + MEASURE_RETRY_AFTER;
             return None;
         };
         (self.measured_oversize, self.size_advice) = ((bytes > limits.bytes).then_some(bytes), advice);
-        Some(bytes + measuring.written)
+        locks.add(measuring.locks);
+        let freed = locks.release(measuring.released);
+        Some((bytes + measuring.written + measuring.locks.bytes - freed, locks))
     }
 
     // Consequences.

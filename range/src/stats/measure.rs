@@ -1,16 +1,18 @@
 //! Measures a range on an engine snapshot, and finds the keys that divide it evenly if it exceeds the size limit.
 //!
-//! The I/O layer runs [`measure`] off the raftstore thread. The scan reads versions in key order and stops early in two
-//! cases, in which the size of the remainder is extrapolated from the engine's approximate size on disk:
+//! The I/O layer runs [`measure`] off the raftstore thread. The scan reads versions and locks together, in key order.
+//! It stops early in two cases, in which the size of the remaining versions is extrapolated from the engine's
+//! approximate size on disk:
 //!
-//! - After 1 MiB, if the job allows an approximate result, most of the range is flushed, and the range is within the
-//!   limit. A store that restarts or takes over a failed store's ranges therefore does not read all of its data.
+//! - After 1 MiB, if the job allows an approximate result, most of the range is flushed, it has few locks, and it is
+//!   within the limit. A store that restarts or takes over a failed store's ranges thus does not read all of its data.
 //! - After eight times the limit, but at least 256 MiB. The split keys then divide only the scanned part.
 
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader};
-use flotilla_storage::{keys, mvcc};
+use flotilla_storage::{keys, locks, mvcc};
 use flotilla_types::{Key, KeySpan, RangeId, ReplicaId, SplitAdvice, Timestamp};
 
+use super::size::LockSize;
 use super::split_key::split_key;
 
 /// The bytes that are read to learn how well a range compresses.
@@ -49,6 +51,8 @@ pub struct MeasureJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Measurement {
     pub(crate) bytes: u64,
+    /// The part of `bytes` that is locks.
+    pub(crate) locks: LockSize,
     /// The bytes that were read to obtain the result.
     pub(crate) bytes_read: u64,
     pub(crate) advice: Option<SplitAdvice>,
@@ -107,31 +111,74 @@ fn run(
     let (start, end) = keys::version_span(&job.span);
     let mut cursor = snapshot.cursor(&start, &end);
     let has_more = cursor.seek(&start)?;
-    let mut scan = Scan { job, cursor, has_more, bytes_read: 0, bytes_paced: 0, histogram: Histogram::new(job.limit) };
-    if let Some(unflushed) = job.unflushed {
+    let locks = LockScan::new(snapshot, &job.span)?;
+    let histogram = Histogram::new(job.limit);
+    let mut scan = Scan { job, cursor, has_more, locks, bytes_read: 0, bytes_paced: 0, histogram };
+
+    // The size of the locks on disk says nothing, because it includes those that were released.
+    if let Some(unflushed) = job.unflushed
+        && locks::walk(snapshot, &job.span, false, SAMPLE_BYTES as usize, |_, _| true)?.is_none()
+    {
         scan.read_until(SAMPLE_BYTES, pace)?;
         // Garbage is not spread evenly. In a queue, for example, all of it is at the start.
         let is_representative = scan.histogram.bytes >= scan.bytes_read - scan.bytes_read / 8;
         let is_good_enough = |bytes: &u64| is_representative && *bytes <= job.limit && unflushed <= bytes / 4;
         if let Some(bytes) = scan.extrapolate(engine).filter(is_good_enough) {
-            return Ok(Measurement { bytes, bytes_read: scan.bytes_read, advice: None });
+            return Ok(Measurement { bytes, locks: scan.locks.read, bytes_read: scan.bytes_read, advice: None });
         }
     }
     scan.read_until(job.limit.saturating_mul(SCAN_LIMITS_MAX).max(SCAN_BYTES_MIN), pace)?;
     let bytes = scan.extrapolate(engine).unwrap_or(scan.histogram.bytes);
-    if scan.has_more {
-        scan.histogram.add_candidate(scan.cursor.key())?;
+    if let Some(next) = scan.next_key().map(<[u8]>::to_vec) {
+        scan.histogram.add_candidate(&next)?;
     }
     let advice = if bytes > job.limit { scan.histogram.advise(job, bytes)? } else { None };
-    Ok(Measurement { bytes, bytes_read: scan.bytes_read, advice })
+    Ok(Measurement { bytes, locks: scan.locks.read, bytes_read: scan.bytes_read, advice })
 }
 
-/// A scan over the versions of a range that can be paused between two keys.
+/// A cursor over the locks of a range.
+struct LockScan<'a> {
+    cursor: Box<dyn Cursor + 'a>,
+    /// A version key of the key whose lock the cursor is on, or `None` at the end.
+    position: Option<Vec<u8>>,
+    /// The locks before the cursor.
+    read: LockSize,
+}
+
+impl<'a> LockScan<'a> {
+    fn new(snapshot: &'a dyn Reader, span: &KeySpan) -> Result<Self, EngineError> {
+        let (start, end) = keys::lock_span(span);
+        let mut scan = Self { cursor: snapshot.cursor(&start, &end), position: None, read: LockSize::default() };
+        let is_valid = scan.cursor.seek(&start)?;
+        scan.update_position(is_valid)?;
+        Ok(scan)
+    }
+
+    fn update_position(&mut self, is_valid: bool) -> Result<(), EngineError> {
+        let lock = is_valid.then(|| keys::decode_lock(self.cursor.key())).transpose().map_err(corrupt)?;
+        self.position = lock.map(|(key, _)| keys::version(&key, Timestamp::MAX));
+        Ok(())
+    }
+
+    /// Reads the locks on the key whose versions start with `prefix`, and returns their size.
+    fn read(&mut self, prefix: &[u8]) -> Result<u64, EngineError> {
+        let before = self.read.bytes;
+        while self.position.as_deref().is_some_and(|position| keys::filter_prefix(position) == prefix) {
+            self.read.add(LockSize { count: 1, bytes: (self.cursor.key().len() + self.cursor.value().len()) as u64 });
+            let is_valid = self.cursor.next()?;
+            self.update_position(is_valid)?;
+        }
+        Ok(self.read.bytes - before)
+    }
+}
+
+/// A scan over the versions and locks of a range that can be paused between two keys.
 struct Scan<'a> {
     job: &'a MeasureJob,
     /// Positioned at the newest version of the next key, if `has_more`.
     cursor: Box<dyn Cursor + 'a>,
     has_more: bool,
+    locks: LockScan<'a>,
     bytes_read: u64,
     /// The value of `bytes_read` at the last call of the pacing function.
     bytes_paced: u64,
@@ -139,14 +186,34 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
+    /// Returns a version key of the next key that has a version or a lock.
+    fn next_key(&self) -> Option<&[u8]> {
+        self.has_more.then(|| self.cursor.key()).into_iter().chain(self.locks.position.as_deref()).min()
+    }
+
     /// Reads whole keys until the range ends or `bytes_max` have been read in total.
     fn read_until(&mut self, bytes_max: u64, pace: &mut dyn FnMut(usize) -> bool) -> Result<(), Interrupted> {
         let mut newest = Vec::new();
-        while self.has_more && self.bytes_read < bytes_max {
-            newest.clear();
-            newest.extend_from_slice(self.cursor.key());
-            let bytes = self.read_versions(keys::filter_prefix(&newest), pace)?;
-            self.histogram.add(&newest, bytes)?;
+        while self.bytes_read < bytes_max
+            && let Some(next) = self.next_key()
+        {
+            next.clone_into(&mut newest);
+            let prefix = keys::filter_prefix(&newest);
+            let lock_bytes = self.locks.read(prefix)?;
+            self.count_read(lock_bytes, pace)?;
+            let bytes = self.read_versions(prefix, pace)?;
+            self.histogram.add(&newest, lock_bytes + bytes)?;
+        }
+        Ok(())
+    }
+
+    fn count_read(&mut self, bytes: u64, pace: &mut dyn FnMut(usize) -> bool) -> Result<(), Interrupted> {
+        self.bytes_read += bytes;
+        if self.bytes_read - self.bytes_paced >= PACE_BYTES {
+            let unpaced = self.bytes_read - std::mem::replace(&mut self.bytes_paced, self.bytes_read);
+            if !pace(unpaced as usize) {
+                return Err(Interrupted::Abandoned);
+            }
         }
         Ok(())
     }
@@ -162,13 +229,7 @@ impl Scan<'_> {
             let is_garbage = is_old && (passed_threshold || mvcc::is_deletion(value)?);
             passed_threshold |= is_old;
             readable += if is_garbage { 0 } else { bytes };
-            self.bytes_read += bytes;
-            if self.bytes_read - self.bytes_paced >= PACE_BYTES {
-                let unpaced = self.bytes_read - std::mem::replace(&mut self.bytes_paced, self.bytes_read);
-                if !pace(unpaced as usize) {
-                    return Err(Interrupted::Abandoned);
-                }
-            }
+            self.count_read(bytes, pace)?;
             self.has_more = self.cursor.next()?;
         }
         Ok(readable)
@@ -181,7 +242,8 @@ impl Scan<'_> {
         let (start, end) = keys::version_span(&self.job.span);
         let on_disk = engine.approximate_bytes(&[(start, position.clone()), (position, end)]);
         let &[read, unread] = on_disk.as_slice() else { return None };
-        let remainder = (u128::from(self.histogram.bytes) * u128::from(unread)).checked_div(u128::from(read))?;
+        let version_bytes = self.histogram.bytes - self.locks.read.bytes;
+        let remainder = (u128::from(version_bytes) * u128::from(unread)).checked_div(u128::from(read))?;
         u64::try_from(remainder).ok()?.checked_add(self.histogram.bytes)
     }
 }
@@ -239,8 +301,11 @@ impl Histogram {
 }
 
 fn logical_key(version: &[u8]) -> Result<Key, EngineError> {
-    let decoded = keys::decode_version(version).map(|(key, _)| key);
-    decoded.map_err(|error| EngineError::Corrupt { action: "measure a range", cause: error.to_string() })
+    keys::decode_version(version).map(|(key, _)| key).map_err(corrupt)
+}
+
+fn corrupt(error: keys::KeyError) -> EngineError {
+    EngineError::Corrupt { action: "measure a range", cause: error.to_string() }
 }
 
 #[cfg(test)]
@@ -249,6 +314,7 @@ mod tests {
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::rocks::{RocksEngine, RocksOptions};
     use flotilla_types::keys::{user, user_span};
+    use flotilla_types::{Strength, TxnId};
 
     use super::*;
 
@@ -284,11 +350,30 @@ mod tests {
         measure(job, engine.snapshot().as_ref(), engine, &mut |_| true).unwrap()
     }
 
+    fn complete(bytes: u64) -> Measurement {
+        Measurement { bytes, locks: LockSize::default(), bytes_read: bytes, advice: None }
+    }
+
+    #[test]
+    fn locks_count_at_their_keys() {
+        let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
+        let versions = write(&engine, (0..1000).map(|number| (number, 1, 100)));
+        for number in 500..3500 {
+            batch.put(keys::lock(&key(number), Strength::Exclusive, TxnId([1; 16])), vec![b'l'; 96]);
+        }
+        engine.write(&batch).unwrap();
+        let locks = LockSize { count: 3000, bytes: batch.bytes as u64 };
+        let found = measured(&engine, &job(versions + locks.bytes - 1));
+        assert_eq!((found.bytes, found.locks), (versions + locks.bytes, locks));
+        let Some(SplitAdvice::Size(keys)) = found.advice else { panic!("no keys") };
+        assert!(matches!(&keys[..], [found] if (key(1400)..key(1600)).contains(found)), "{keys:?}");
+    }
+
     #[test]
     fn keys_divide_an_oversized_range_evenly() {
         let engine = MemoryEngine::new();
         let bytes = write(&engine, (0..6000).map(|number| (number, 1, 100)));
-        assert_eq!(measured(&engine, &job(bytes)), Measurement { bytes, bytes_read: bytes, advice: None });
+        assert_eq!(measured(&engine, &job(bytes)), complete(bytes));
         for (limit, parts) in [(bytes - 1, 2), (bytes / 3, 6), (bytes / 1000, 17)] {
             let Some(SplitAdvice::Size(keys)) = measured(&engine, &job(limit)).advice else { panic!("no keys") };
             assert_eq!(keys.len() as u64, parts - 1);
@@ -324,7 +409,7 @@ mod tests {
         let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
         let bytes = write(&engine, (0..8000).map(|number| (number, 1, 1000)));
         let first = |limit, unflushed| measured(&engine, &MeasureJob { unflushed: Some(unflushed), ..job(limit) });
-        assert_eq!(first(u64::MAX, bytes), Measurement { bytes, bytes_read: bytes, advice: None });
+        assert_eq!(first(u64::MAX, bytes), complete(bytes));
         engine.flush().unwrap();
         // The compaction compresses the values to a fraction of their size.
         engine.collect(&keys::version_span(&user_span()));

@@ -3,6 +3,10 @@
 //!
 //! The size is that of the keys and values of all MVCC versions that the GC threshold leaves readable, before
 //! compression. Followers update the estimate too, so leadership can return to a replica without another measurement.
+//!
+//! Locks count as well, so that a range splits while a large transaction fills it. Applying an entry reads nothing, so
+//! a released lock is assumed to have the average size, and a lock that is rewritten counts twice. A measurement
+//! corrects both errors, and so does finding that the range has no locks.
 
 use crate::util::lazy_box::ConstDefault;
 
@@ -10,11 +14,34 @@ use crate::util::lazy_box::ConstDefault;
 /// amount of garbage is the leader's guess.
 const REMEASURE_AFTER_COLLECTING_ONE_IN: u64 = 8;
 
+/// A number of replicated locks, and the size of their keys and values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct LockSize {
+    pub(crate) count: u64,
+    pub(crate) bytes: u64,
+}
+
+impl LockSize {
+    pub(crate) const fn add(&mut self, other: Self) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+    }
+
+    /// Removes up to `count` locks of average size, and returns their size in bytes.
+    pub(crate) fn release(&mut self, count: u64) -> u64 {
+        let bytes = if count < self.count { self.bytes / self.count * count } else { self.bytes };
+        *self = Self { count: self.count.saturating_sub(count), bytes: self.bytes - bytes };
+        bytes
+    }
+}
+
 /// One replica's estimate of its size. All fields are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SizeEstimate {
     /// `None` after a restart, a split or a snapshot, until the replica leads and measures the range.
     bytes: Option<u64>,
+    /// The part of `bytes` that is locks.
+    locks: LockSize,
     /// The garbage that has been subtracted since the last measurement.
     collected: u64,
     /// The written bytes that may still be in memtables.
@@ -23,7 +50,13 @@ pub(crate) struct SizeEstimate {
 }
 
 impl ConstDefault for SizeEstimate {
-    const NEW: Self = Self { bytes: None, collected: 0, unflushed: 0, written_since_flush: 0 };
+    const NEW: Self = Self {
+        bytes: None,
+        locks: LockSize { count: 0, bytes: 0 },
+        collected: 0,
+        unflushed: 0,
+        written_since_flush: 0,
+    };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
@@ -47,6 +80,17 @@ impl SizeEstimate {
         self.written_since_flush += written;
     }
 
+    pub(crate) const fn has_locks(&self) -> bool {
+        self.locks.count > 0
+    }
+
+    /// Records that locks were `written`, and then that a number of locks were `released`.
+    pub(crate) fn on_locks_changed(&mut self, written: LockSize, released: u64) {
+        self.locks.add(written);
+        let freed = self.locks.release(released);
+        self.bytes = self.bytes.map(|bytes| (bytes + written.bytes).saturating_sub(freed));
+    }
+
     pub(crate) fn on_collected(&mut self, garbage: u64) {
         self.bytes = self.bytes.map(|bytes| bytes.saturating_sub(garbage));
         self.collected = self.collected.saturating_add(garbage);
@@ -59,12 +103,17 @@ impl SizeEstimate {
         self.unflushed = if includes_all { 0 } else { recent };
     }
 
+    /// Discards the estimate, because the size of a span that was cleared is unknown.
+    pub(crate) const fn on_cleared(&mut self) {
+        self.bytes = None;
+    }
+
     /// Discards the estimate, because it is unknown how a split divided the bytes.
     pub(crate) const fn on_split(&mut self) {
         self.bytes = None;
     }
 
-    pub(crate) const fn on_measured(&mut self, bytes: u64) {
-        (self.bytes, self.collected) = (Some(bytes), 0);
+    pub(crate) const fn on_measured(&mut self, bytes: u64, locks: LockSize) {
+        (self.bytes, self.locks, self.collected) = (Some(bytes), locks, 0);
     }
 }

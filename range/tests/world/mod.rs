@@ -153,6 +153,8 @@ pub struct World {
     /// How far each store's wall clock is ahead of true time.
     pub ahead: BTreeMap<StoreId, Duration>,
     gc: GcConfig,
+    /// See `GroupConfig::deleted_keys_min`. Applies from a store's next start.
+    pub deleted_keys_min: u64,
     /// The settings that a store receives when it starts, if any.
     pub settings: Option<RangeSettings>,
     /// The heartbeat interval and support duration, for both store liveness and Raft.
@@ -256,6 +258,7 @@ impl World {
             latency: BTreeMap::new(),
             ahead: BTreeMap::new(),
             gc,
+            deleted_keys_min: GroupConfig::default().deleted_keys_min,
             settings: Some(RangeSettings { gc_ttl: gc.ttl, ..RangeSettings::DEFAULT }),
             times,
             protections: Vec::new(),
@@ -305,7 +308,9 @@ impl World {
         self.reopen_engine(store);
         let (engine, log) = (&*self.engine(store), &self.disks[&store].1);
         let LivenessConfig { support_duration, heartbeat_interval } = self.times;
-        let group = GroupConfig { seed: store.0, heartbeat_interval, support_duration, ..GroupConfig::default() };
+        let (seed, deleted_keys_min) = (store.0, self.deleted_keys_min);
+        let group =
+            GroupConfig { seed, heartbeat_interval, support_duration, deleted_keys_min, ..GroupConfig::default() };
         let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
         let reader = Arc::new(SharedLog(Arc::clone(log)));
         let (raftstore, effects) = RaftStore::boot(config, engine, reader, &log.heads(), self.time).unwrap();

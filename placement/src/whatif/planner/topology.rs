@@ -235,7 +235,10 @@ fn layouts(layouts: Vec<Layout>) -> Result<Vec<(String, Policy)>, PlanError> {
             )));
         }
         let (voters_in, non_voters_in) = (minimums(voters_in).collect(), minimums(non_voters_in).collect());
-        Ok((name, Policy { replicas, non_voters, allow, deny, voters_in, non_voters_in, survive, leaders }))
+        Ok((
+            name,
+            Policy { replicas, non_voters, allow, deny, voters_in, non_voters_in, survive, leaders, gc_ttl: None },
+        ))
     };
     layouts.into_iter().map(named_policy).collect()
 }

@@ -4,28 +4,36 @@
 //! one key has a version that is too new, the request acquires no lock and is evaluated again as a whole.
 
 use flotilla_types::{
-    Key, RangeError, RangeReply, Reply, Row, ScanResult, Strength, Timestamp, TxnOpResult, TxnRejection,
+    Key, RangeError, RangeReply, Reply, Row, ScanResult, Strength, Timestamp, TxnHeader, TxnOpResult, TxnRejection,
 };
 
 use super::conflicts::BLOCKERS_MAX;
 use super::ops::Evaluation;
+use super::resolve;
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
 
 impl Evaluation<'_> {
-    /// Reads `keys` in order, up to and including the row that brings the total size to `bytes_max`.
+    /// Reads `keys` in order, up to and including the row that brings the total size to `bytes_max`. Also stops once
+    /// the locks fill a command: the upgrade of an intent replicates its values again.
     pub(super) fn get_many(
         &self,
         keys: &[Key],
         lock: Option<Strength>,
         bytes_max: u64,
     ) -> Result<Evaluated, EvalError> {
+        if lock.is_some() && !self.header.durable && self.locks.unreplicated.is_reserved_from(keys.len()) {
+            let header = &TxnHeader { durable: true, ..self.header.clone() };
+            return Evaluation { header, ..*self }.get_many(keys, lock, bytes_max);
+        }
         let (mut found, mut bytes, mut highest) = (ScanResult::default(), 0, None);
         let (mut blockers, mut unreplicated, mut edits, mut conflicts) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut edit_bytes = 0;
         for key in keys {
-            if (bytes >= bytes_max && !found.rows.is_empty()) || blockers.len() >= BLOCKERS_MAX {
+            let is_full = (bytes >= bytes_max && !found.rows.is_empty()) || edit_bytes >= resolve::BATCH_BYTES;
+            if is_full || blockers.len() >= BLOCKERS_MAX {
                 found.resume = Some(key.clone());
                 break;
             }
@@ -36,6 +44,7 @@ impl Evaluation<'_> {
                     reply
                 }
                 Ok(Evaluated::Propose(Command::Edit(more), reply)) => {
+                    edit_bytes += resolve::estimated_bytes(&more);
                     edits.extend(more);
                     reply
                 }

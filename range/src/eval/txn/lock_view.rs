@@ -16,6 +16,8 @@ use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, Txn
 const UNREPLICATED_MAX: usize = 16 << 10;
 /// Maximum size of their keys and anchors, in bytes.
 const UNREPLICATED_KEY_BYTES_MAX: usize = 4 << 20;
+/// A request for at most this many locks may use those limits in full.
+const SMALL_REQUEST_LOCKS: usize = 64;
 /// Approximate memory of one unreplicated lock without those keys, in bytes: its record and its entries in both maps.
 const LOCK_OVERHEAD_BYTES: usize = size_of::<LockRecord>() + 256;
 /// Maximum number of aborted transactions that a leader remembers per range.
@@ -77,6 +79,17 @@ impl UnreplicatedLocks {
     pub(crate) fn is_full(&self) -> bool {
         let is_store_full = self.store.as_ref().is_some_and(|(bytes, max)| bytes.load(Ordering::Relaxed) >= *max);
         is_store_full || self.by_txn.len() >= UNREPLICATED_MAX || self.key_bytes >= UNREPLICATED_KEY_BYTES_MAX
+    }
+
+    /// Returns whether a request for `count` locks is large, and would leave less than a quarter of a limit free. It
+    /// must then replicate its locks, so that a large transaction does not make the small ones replicate theirs.
+    pub(crate) fn is_reserved_from(&self, count: usize) -> bool {
+        let exceeds = |used: usize, max: usize| used > max / 4 * 3;
+        let store = self.store.as_ref().map(|(bytes, max)| (bytes.load(Ordering::Relaxed), *max));
+        count > SMALL_REQUEST_LOCKS
+            && (store.is_some_and(|(bytes, max)| exceeds(bytes + count * LOCK_OVERHEAD_BYTES, max))
+                || exceeds(self.by_txn.len() + count, UNREPLICATED_MAX)
+                || exceeds(self.key_bytes, UNREPLICATED_KEY_BYTES_MAX))
     }
 
     /// Adds a lock, replacing the transaction's previous lock on `key`.

@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 use flotilla_storage::mvcc::{self, Version};
-use flotilla_types::{Key, LockIf, LockOptions, LockRecord, Row, Seq, Strength, Timestamp, TxnOpResult, TxnRejection};
+use flotilla_types::{
+    Key, LockIf, LockOptions, LockRecord, Row, Seq, Strength, Timestamp, TxnOpResult, TxnRejection, is_ignored,
+};
 
 use super::conflicts;
 use super::ops::{Evaluation, from_mvcc, reject, replace_lock, visible, writer};
@@ -19,13 +21,16 @@ impl Evaluation<'_> {
         let LockOptions { condition, newest: reads_newest, omit_values } = self.header.locking;
         let (found, newest) = (self.locks.on_key(key)?, mvcc::newest(self.reader, key)?);
         let (own, written_at) = (self.own(&found), newest.as_ref().map_or(Timestamp::ZERO, |newest| newest.timestamp));
+        if condition == LockIf::Present && own.as_ref().is_some_and(|own| self.has_hidden_write(own)) {
+            return Ok(Evaluated::Respond(self.reply(TxnOpResult::Row(None), None)));
+        }
         let is_outdated = written_at > self.read && !reads_newest;
         let stored = if is_outdated && (condition == LockIf::Present || strength == Strength::KeyShared) {
             mvcc::get(self.reader, key, self.window()).map_err(|error| from_mvcc(error, self.read))?
         } else {
             visible(key, newest.clone())
         };
-        let row = self.own_row(key, own.as_ref()).unwrap_or(stored);
+        let row = self.own_row(key, own.as_ref())?.unwrap_or(stored);
         let is_wanted = match condition {
             LockIf::Always => true,
             LockIf::Present => row.is_some(),
@@ -56,6 +61,12 @@ impl Evaluation<'_> {
             None => self.read,
         };
         self.grant(key, own, strength, written_at, commit_min, result)
+    }
+
+    /// Returns whether the current statement has written the key of the transaction's lock `own`.
+    fn has_hidden_write(&self, own: &LockRecord) -> bool {
+        let is_hidden = |seq: Seq| self.header.read_seq.is_some_and(|read_seq| seq > read_seq);
+        own.writes.iter().any(|(seq, _)| is_hidden(*seq) && !is_ignored(&self.header.ignored, *seq))
     }
 
     /// Fails with `WriteTooOld` if `key` was deleted after the read timestamp. Returns a timestamp from which on the
@@ -96,7 +107,8 @@ impl Evaluation<'_> {
         if let Some(own) = &own {
             // An unreplicated lock does not satisfy a request for a replicated one. It may come from a delayed
             // duplicate, after the original was lost and another transaction has held the key.
-            if own.strength_without(&header.ignored) >= Some(strength) && (was_replicated || !header.durable) {
+            let is_held = own.strength_without(&header.ignored) >= Some(strength);
+            if is_held && own.seq >= header.reacquire_below && (was_replicated || !header.durable) {
                 return Ok(Evaluated::Respond(self.reply(result, locked(own, was_replicated))));
             }
             // A request that replaces lost locks has the sequence number zero.
@@ -107,7 +119,7 @@ impl Evaluation<'_> {
         let was_shared = own.as_ref().is_some_and(|own| own.strength().is_shared());
         let mut lock = own.unwrap_or_else(|| LockRecord::new(header.meta.clone(), at, header.seq, strength));
         lock.grants.insert(strength, header.seq, &header.ignored);
-        (lock.acquired_at, lock.seq) = (self.now, lock.seq.max(header.seq));
+        (lock.acquired_at, lock.seq) = (self.now, lock.seq.max(header.seq).max(header.reacquire_below));
         // If a delayed request raised an intent above the commit timestamp, resolution would discard its write.
         if !lock.is_intent() {
             lock.ts = lock.ts.max(at);

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops, locking_read, get_many
-//!   end, heartbeat, push, query ──► transaction record          record, deadlock
+//!   earlier values of an intent ──► keys of their own           external
+//!   end, heartbeat, push, query ──► transaction record          record, expiry, deadlock
 //!   last write in the anchor's range ──► intents and record     staging
 //!   known outcome ──► versions replace intents                  resolve
 //!   one-shot within one range ──► versions                      conditional
@@ -14,6 +15,8 @@
 pub(crate) mod conditional;
 pub(crate) mod conflicts;
 pub(crate) mod deadlock;
+pub(crate) mod expiry;
+pub(crate) mod external;
 mod get_many;
 pub(crate) mod lock_view;
 mod locking_read;
@@ -21,4 +24,5 @@ pub(crate) mod one_phase;
 pub(crate) mod ops;
 pub(crate) mod record;
 pub(crate) mod resolve;
+mod scan_many;
 pub(crate) mod staging;

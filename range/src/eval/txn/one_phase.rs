@@ -117,7 +117,7 @@ fn check_unchanged(locks: LockView<'_>, header: &TxnHeader, span: &KeySpan, to: 
         Changed::First(key, version) => {
             return Err(RangeError::Txn(TxnRejection::RefreshFailed { key, other: writer(&version) }).into());
         }
-        Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
+        Changed::Nothing { resume } => ScanResult { resume, ..ScanResult::default() },
     };
     let (window, own, pushed_txns) = (ReadWindow::exactly(to), Some(header.meta.id), PushedTxns::default());
     let conflict = |key: &Key, lock: &LockRecord| conflicts::blocking_read(locks, key, lock, window, own, &pushed_txns);

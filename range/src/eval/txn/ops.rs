@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_storage::engine::Reader;
-use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds, Version};
+use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, SCAN_BUDGET_BYTES, ScanBounds, Scanner, Version};
 use flotilla_types::{
-    HISTORY_MAX, Increment, Key, KeySpan, LockRecord, OwnValue, RangeError, RangeReply, RefreshSpan, Reply, Row,
-    ScanResult, Seq, Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Wait, is_ignored,
+    HISTORY_MAX, Increment, Key, KeySpan, LockIf, LockRecord, OwnValue, RangeError, RangeReply, RefreshSpan, Reply,
+    Row, ScanResult, Seq, Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Wait, is_ignored,
 };
 
 use super::conflicts::{self, PushedTxns};
 use super::lock_view::LockView;
-use super::resolve;
+use super::{external, resolve};
 use crate::codec::edit::Edit;
 use crate::eval::counter::{checked_add, decode_counter};
 use crate::eval::dedup::earlier_attempt;
@@ -31,8 +31,8 @@ const DELETE_CHUNK_KEYS: u64 = 256;
 /// Maximum bytes of rows that one chunk of a `DeleteRange` scans. The scan runs on the raftstore thread.
 pub(crate) const DELETE_CHUNK_BYTES: u64 = 4 << 20;
 
-/// Maximum bytes of earlier values in one lock. A lock is always replicated in full, including its history.
-const HISTORY_BYTES: usize = 16 << 20;
+/// Maximum [`history_bytes`] of one lock. Only a key of about 500 bytes or more reaches it before `HISTORY_MAX`.
+const HISTORY_BYTES: usize = 8 << 20;
 
 /// The inputs for evaluating one operation of a transaction.
 pub(crate) struct Evaluation<'a> {
@@ -49,6 +49,7 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) locks: LockView<'a>,
     /// Speeds up the search for an earlier attempt of a one-shot. Only writes use it.
     pub(crate) requests: &'a RequestIndex,
+    pub(crate) scanner: &'a Scanner,
 }
 
 /// The locks that an operation finds on a key that it wants to lock.
@@ -74,6 +75,7 @@ impl Evaluation<'_> {
             TxnOp::Get { key, lock: None } => self.get(key),
             TxnOp::Get { key, lock: Some(strength) } => self.get_and_lock(key, *strength),
             TxnOp::GetMany { keys, lock, bytes_max } => self.get_many(keys, *lock, *bytes_max),
+            TxnOp::ScanMany(scan) => self.scan_many(scan),
             TxnOp::Scan { span, reverse, rows_max, bytes_max } => {
                 let bounds = ScanBounds { reverse: *reverse, rows_max: *rows_max, bytes_max: *bytes_max };
                 self.scan(span, bounds)
@@ -85,6 +87,7 @@ impl Evaluation<'_> {
             TxnOp::Increment(increment) => self.increment(increment),
             TxnOp::DeleteRange { span, keys_max } => self.delete_range(span, *keys_max),
             TxnOp::Refresh { spans, to } => self.refresh(spans, *to),
+            TxnOp::FindRolledBack { span } => self.find_rolled_back(span),
             TxnOp::Locks { .. } => unreachable!("an operation on locks is evaluated together with the leader's state"),
             TxnOp::Commit(_) => unreachable!("a one-phase commit is evaluated together with the transaction's record"),
         }
@@ -95,8 +98,9 @@ impl Evaluation<'_> {
     }
 
     /// Returns the highest sequence number of the transaction's own writes that this operation can see.
-    const fn visible_seq(&self) -> Seq {
-        Seq(self.header.seq.0.saturating_sub(1))
+    fn visible_seq(&self) -> Seq {
+        let earlier = Seq(self.header.seq.0.saturating_sub(1));
+        self.header.read_seq.map_or(earlier, |read_seq| read_seq.min(earlier))
     }
 
     /// Builds the response. `locked` is the highest timestamp of the locks that the operation holds, if any.
@@ -109,14 +113,17 @@ impl Evaluation<'_> {
         found.iter().find(|lock| lock.txn.id == self.header.meta.id).cloned()
     }
 
+    /// Returns the write in the transaction's own `lock` that this operation sees.
+    pub(super) fn own_value(&self, lock: &LockRecord) -> OwnValue {
+        lock.own_value(self.visible_seq(), &self.header.ignored)
+    }
+
     /// Returns the row as seen through the transaction's own lock, or `Some(None)` if it deleted the key. `None` means
     /// that the lock has no visible value, so the MVCC versions apply.
-    pub(super) fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Option<Option<Row>> {
-        let lock = own?;
-        match lock.own_value(self.visible_seq(), &self.header.ignored) {
-            OwnValue::NotWritten => None,
-            OwnValue::Value(value) => Some(value.map(|value| Row { key: key.clone(), value, timestamp: lock.ts })),
-        }
+    pub(super) fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Option<Row>>, EvalError> {
+        let Some(lock) = own else { return Ok(None) };
+        let written = external::load(self.reader, key, lock.txn.id, self.own_value(lock))?;
+        Ok(written.map(|value| value.map(|value| Row { key: key.clone(), value, timestamp: lock.ts })))
     }
 
     pub(super) fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
@@ -125,7 +132,7 @@ impl Evaluation<'_> {
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
-        let row = match self.own_row(key, self.own(&found).as_ref()) {
+        let row = match self.own_row(key, self.own(&found).as_ref())? {
             Some(row) => row,
             None => mvcc::get(self.reader, key, self.window()).map_err(|error| from_mvcc(error, self.read))?,
         };
@@ -147,40 +154,49 @@ impl Evaluation<'_> {
 
     /// Scans one chunk of `span`. Returns the blockers, the rows including the transaction's own writes, and its own
     /// locks.
-    fn scan_chunk(
+    pub(super) fn scan_chunk(
         &self,
         span: &KeySpan,
         bounds: ScanBounds,
         conflict: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
     ) -> Result<(Vec<Blocker>, ScanResult, OwnLocks), EvalError> {
         let mut found =
-            mvcc::scan(self.reader, span, self.window(), bounds).map_err(|error| from_mvcc(error, self.read))?;
+            self.scanner.scan(self.reader, span, self.window(), bounds).map_err(|error| from_mvcc(error, self.read))?;
         let (mut blockers, mut own, mut written) = (Vec::new(), OwnLocks::new(), 0);
+        let mut external_bytes = 0;
         self.locks.each(span, bounds.reverse, &mut found, |key, lock| {
             if blockers.is_empty() {
                 blockers.extend(conflict(&key, &lock));
             }
             if lock.txn.id == self.header.meta.id {
-                written += u64::from(matches!(self.own_row(&key, Some(&lock)), Some(Some(_))));
+                let value = self.own_value(&lock);
+                written += u64::from(matches!(value, OwnValue::Value(Some(_)) | OwnValue::External { .. }));
+                if let OwnValue::External { size, .. } = value {
+                    external_bytes += size as usize;
+                }
                 own.entry(key).or_insert(lock);
             }
-            // Stop once the transaction's own rows alone fill the row limit.
-            blockers.is_empty() && (bounds.rows_max == 0 || written < bounds.rows_max)
+            // Stop once the transaction's own rows alone reach a limit.
+            let is_full = (bounds.rows_max > 0 && written >= bounds.rows_max) || external_bytes >= SCAN_BUDGET_BYTES;
+            blockers.is_empty() && !is_full
         })?;
-        self.overlay(&mut found, &own, bounds);
+        self.overlay(&mut found, &own, bounds)?;
         Ok((blockers, found, own))
     }
 
     /// Merges the transaction's own writes into a scan result, and applies the bounds again.
-    fn overlay(&self, result: &mut ScanResult, own: &OwnLocks, bounds: ScanBounds) {
+    fn overlay(&self, result: &mut ScanResult, own: &OwnLocks, bounds: ScanBounds) -> Result<(), EvalError> {
         if own.is_empty() {
-            return;
+            return Ok(());
         }
         // There may be many own writes, so look up each row among them instead of the reverse.
-        result.rows.retain(|row| self.own_row(&row.key, own.get(&row.key)).is_none());
-        result.rows.extend(own.iter().filter_map(|(key, lock)| self.own_row(key, Some(lock))).flatten());
+        result.rows.retain(|row| own.get(&row.key).is_none_or(|lock| self.own_value(lock) == OwnValue::NotWritten));
+        for (key, lock) in own {
+            result.rows.extend(self.own_row(key, Some(lock))?.flatten());
+        }
         result.rows.sort_by(|a, b| if bounds.reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) });
         result.truncate(bounds.reverse, bounds.rows_max, bounds.bytes_max);
+        Ok(())
     }
 
     /// Finds the own lock and the blockers on a key that is to be locked with `strength`.
@@ -204,26 +220,36 @@ impl Evaluation<'_> {
     }
 
     /// Drops the values that no rollback can reach: rolled-back writes, and all but the newest write before the oldest
-    /// savepoint. Fails if too many remain.
-    fn trim_history(&self, key: &Key, history: &mut Vec<(Seq, Option<Bytes>)>) -> Result<(), EvalError> {
+    /// savepoint, between two recent ones and after the last. Returns the edits of the external values. Fails if too
+    /// many values remain.
+    fn trim_history(&self, key: &Key, lock: &mut LockRecord) -> Result<Vec<Edit>, EvalError> {
+        let history = &mut lock.writes;
         history.retain(|(seq, _)| !is_ignored(&self.header.ignored, *seq));
         let old = history.iter().rposition(|(seq, _)| *seq < self.header.keep_from);
         if let Some(newest_old) = old {
             history.drain(..newest_old);
         }
-        let bytes: usize = history.iter().filter_map(|(_, value)| value.as_ref()).map(Bytes::len).sum();
-        if history.len() > HISTORY_MAX || bytes > HISTORY_BYTES {
-            let message = format!(
-                "savepoints retain too many earlier values of {key} ({} values, {bytes} bytes): release savepoints",
-                history.len()
-            );
+        let view_of = |seq: Seq| self.header.recent_views.partition_point(|view| *view < seq);
+        history.dedup_by(|newer, older| {
+            let is_superseded = view_of(older.0) > 0 && view_of(older.0) == view_of(newer.0);
+            if is_superseded {
+                std::mem::swap(newer, older);
+            }
+            is_superseded
+        });
+        let mut edits = Vec::new();
+        external::delete_unused(key, lock, &mut edits);
+        external::move_out(key, lock, &mut edits);
+        let (count, bytes) = (lock.writes.len(), history_bytes(key, lock));
+        if count > HISTORY_MAX || bytes > HISTORY_BYTES {
+            let message = format!("savepoints retain too many earlier values of {key} ({count}): release savepoints");
             return Err(EvalError::Rejected(RangeError::Invalid { message }));
         }
-        Ok(())
+        Ok(edits)
     }
 
-    /// Returns the lock's timestamp if the write with this sequence number was already applied, or fails with
-    /// `StaleWrite` if a later write overtook it.
+    /// Returns the timestamp of the lock's last write if the write with this sequence number was already applied, or
+    /// fails with `StaleWrite` if a later write overtook it.
     ///
     /// The first attempt may have advanced the read timestamp above a newer version. The caller must therefore call
     /// `newest_within` on a retry too, so that the read timestamp advances equally far.
@@ -231,7 +257,7 @@ impl Evaluation<'_> {
         let Some(own) = own else { return Ok(None) };
         let seq = self.header.seq;
         if own.writes.iter().any(|(at, _)| *at == seq) {
-            return Ok(Some(own.ts));
+            return Ok(Some(own.written_at));
         }
         if own.seq > seq { reject(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
     }
@@ -249,11 +275,19 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Evaluates puts and deletes. `were_read` is set if the transaction has read the keys before.
+    /// Evaluates puts and deletes. `were_read` is set if the transaction has read the keys before. Stops once the
+    /// locks fill a command: even a deletion replicates the earlier values of its intent.
     fn write(&self, writes: &[(Key, Option<Bytes>)], were_read: bool) -> Result<Evaluated, EvalError> {
         let (mut existing, mut blockers) = (Vec::with_capacity(writes.len()), Vec::new());
+        let (mut bytes, mut result) = (0, TxnOpResult::Written);
         for (key, value) in writes {
+            if bytes >= resolve::BATCH_BYTES {
+                result = TxnOpResult::WrittenUpTo(key.clone());
+                break;
+            }
             let found = self.locks_on(key, Strength::of_write(value.as_ref()))?;
+            let earlier = found.own.as_ref().map_or(0, |own| history_bytes(key, own));
+            bytes += key.as_bytes().len() + earlier + value.as_ref().map_or(0, Bytes::len);
             blockers.extend(found.blockers);
             existing.push(found.own);
         }
@@ -261,9 +295,11 @@ impl Evaluation<'_> {
             return Ok(Evaluated::Blocked(blockers));
         }
         let (mut edits, mut highest) = (Vec::new(), Timestamp::ZERO);
+        let must_be_absent = self.header.locking.condition == LockIf::Absent;
+        // A blind write goes above any newer version. The refresh before the commit validates the reads.
+        let is_checked = were_read || self.header.locking.condition != LockIf::Always;
+        let is_blind = (self.header.is_serializable() && !is_checked) || self.header.locking.newest;
         for ((key, value), own) in writes.iter().zip(existing) {
-            // A blind write goes above any newer version. The refresh before the commit validates the reads.
-            let is_blind = (self.header.is_serializable() && !were_read) || self.header.locking.newest;
             if let Some(ts) = self.written_before(key, own.as_ref())? {
                 if !is_blind {
                     self.newest_within(key)?;
@@ -273,11 +309,37 @@ impl Evaluation<'_> {
             }
             self.check_not_committed(key)?;
             let newest = if is_blind { mvcc::newest(self.reader, key)? } else { self.newest_within(key)? };
+            if must_be_absent
+                && self.own_row(key, own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone())).is_some()
+            {
+                return Ok(Evaluated::Respond(
+                    self.reply(TxnOpResult::Compared { swapped: false, actual: None }, None),
+                ));
+            }
             let (acquired, ts) = self.write_intent(key, own, newest.as_ref(), value.clone())?;
             edits.extend(acquired);
             highest = highest.max(ts);
         }
-        Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Written, Some(highest))))
+        Ok(Evaluated::edit(edits, self.reply(result, Some(highest))))
+    }
+
+    /// Lists the keys in the first part of `span` whose locks a `LockOp::Release` would change.
+    fn find_rolled_back(&self, span: &KeySpan) -> Result<Evaluated, EvalError> {
+        let (mut found, mut keys, ignored) = (ScanResult::default(), Vec::new(), &self.header.ignored);
+        self.locks.each(span, false, &mut found, |key, lock| {
+            let mut grants = lock.grants;
+            grants.remove_ignored(ignored);
+            let is_changed = grants != lock.grants || lock.writes.iter().any(|(seq, _)| is_ignored(ignored, *seq));
+            if is_changed && lock.txn.id == self.header.meta.id {
+                keys.push(key);
+            }
+            true
+        })?;
+        // The unreplicated locks are visited last.
+        keys.sort();
+        keys.dedup();
+        found.rows = keys.into_iter().map(|key| Row { key, value: Bytes::new(), timestamp: self.read }).collect();
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Rows(found), None)))
     }
 
     /// Evaluates `QueryIntent`: reports whether write `seq` has an intent at or below `at`. If not, the caller ensures
@@ -301,15 +363,17 @@ impl Evaluation<'_> {
         let (header, was_shared) = (self.header, own.as_ref().is_some_and(|own| own.strength().is_shared()));
         let strength = Strength::of_write(value.as_ref());
         let mut lock = own.unwrap_or_else(|| LockRecord::new(header.meta.clone(), at, header.seq, strength));
-        let ts = if lock.is_intent() { at.max(lock.ts) } else { at };
+        let (first, ts) = if lock.is_intent() { (lock.ts, at.max(lock.written_at)) } else { (at, at) };
         // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
         let floor = self.floor;
         assert!(ts >= floor, "an intent on {key} at {ts} is below the minimum {floor}");
-        self.trim_history(key, &mut lock.writes)?;
+        let history = self.trim_history(key, &mut lock)?;
         lock.writes.push((header.seq, value));
         lock.grants.insert(strength, header.seq, &header.ignored);
-        (lock.ts, lock.acquired_at, lock.seq) = (ts, self.now, header.seq);
-        Ok((replace_lock(key, was_shared, &lock), ts))
+        (lock.ts, lock.written_at, lock.acquired_at, lock.seq) = (first, ts, self.now, header.seq);
+        let mut edits = replace_lock(key, was_shared, &lock);
+        edits.extend(history);
+        Ok((edits, ts))
     }
 
     /// Writes `new` if the value that the transaction sees equals `expected`. A retry of an applied write succeeds
@@ -326,7 +390,7 @@ impl Evaluation<'_> {
         }
         self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let actual = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
+        let actual = self.own_row(key, existing.own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone()));
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
             let result = TxnOpResult::Compared { swapped: false, actual };
@@ -344,14 +408,15 @@ impl Evaluation<'_> {
         if let Some(ts) = self.written_before(key, existing.own.as_ref())? {
             self.newest_within(key)?;
             let written = existing.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
-            let value = if let Some(OwnValue::Value(value)) = written { value } else { None };
+            let written = written.unwrap_or(OwnValue::NotWritten);
+            let value = external::load(self.reader, key, self.header.meta.id, written)?.flatten();
             return Ok(Evaluated::Respond(
                 self.reply(TxnOpResult::Number(decode_counter(key, value.as_ref())?), Some(ts)),
             ));
         }
         self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
+        let row = self.own_row(key, existing.own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone()));
         let sum = match decode_counter(key, row.map(|row| row.value).as_ref())
             .and_then(|value| checked_add(key, value, *by))
         {
@@ -381,7 +446,7 @@ impl Evaluation<'_> {
         }
         let (mut edits, mut highest, mut keys, mut bytes) = (Vec::new(), Timestamp::ZERO, Vec::new(), 0);
         for row in rows.rows {
-            // Bound the size of the command: a small value's lock may keep large earlier values for savepoints.
+            // Bound the size of the command: it carries the values that savepoints keep.
             if bytes >= resolve::BATCH_BYTES {
                 rows.resume = Some(row.key);
                 break;
@@ -415,13 +480,13 @@ impl Evaluation<'_> {
                 // The leader knows that the span has no later version.
                 Changed::Nothing { resume: None }
             } else {
-                mvcc::changed_in(self.reader, &read.span, read.from, to)?
+                self.scanner.changed_in(self.reader, &read.span, read.from, to)?
             };
             let mut checked = match changed {
                 Changed::First(key, version) => {
                     return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
                 }
-                Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
+                Changed::Nothing { resume } => ScanResult { resume, ..ScanResult::default() },
             };
             blockers.extend(conflicts::in_span(self.locks, &read.span, false, &mut checked, conflict)?);
             if checked.resume.is_some() || blockers.len() >= conflicts::BLOCKERS_MAX {
@@ -437,9 +502,16 @@ impl Evaluation<'_> {
     }
 }
 
+/// Returns the most that the values of `lock` add to a command that rewrites it, in bytes: those that are in the lock,
+/// and a copy of `key` for the deletion of each external one.
+fn history_bytes(key: &Key, lock: &LockRecord) -> usize {
+    let inline = lock.writes.iter().filter_map(|(_, value)| value.as_ref()).map(Bytes::len);
+    inline.sum::<usize>() + lock.external.len() * key.as_bytes().len()
+}
+
 /// Returns whether `lock` is the intent of write `seq`, at or below timestamp `at`.
 fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
-    lock.writes.last().is_some_and(|(written, _)| *written == seq) && lock.ts <= at
+    lock.writes.last().is_some_and(|(written, _)| *written == seq) && lock.written_at <= at
 }
 
 /// Returns the edits that store `lock` in place of its transaction's earlier lock on `key`, if there was one. Shared
@@ -497,6 +569,7 @@ mod tests {
         unreplicated: UnreplicatedLocks,
         aborted: AbortedTxns,
         requests: RequestIndex,
+        scanner: Scanner,
     }
 
     impl Case {
@@ -509,15 +582,15 @@ mod tests {
             engine.write(&batch).unwrap();
             let at = Timestamp::from_wall(9);
             let header = TxnHeader::new(txn(1), at, Seq(2));
-            let (pushed_txns, unreplicated, aborted, requests) = Default::default();
-            Self { engine, header, pushed_txns, unreplicated, aborted, requests }
+            let (pushed_txns, unreplicated, aborted, requests, scanner) = Default::default();
+            Self { engine, header, pushed_txns, unreplicated, aborted, requests, scanner }
         }
 
         fn evaluation(&self) -> Evaluation<'_> {
-            let Self { engine, header, pushed_txns, unreplicated, aborted, requests } = self;
+            let Self { engine, header, pushed_txns, unreplicated, aborted, requests, scanner } = self;
             let locks = LockView { reader: engine, replicated: true, unreplicated, aborted };
             let (read, now, floor) = (header.read, header.read, Timestamp::ZERO);
-            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks, requests }
+            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks, requests, scanner }
         }
 
         /// Scans the whole range. Returns the rows, the number of chunks, and the key whose lock blocked the scan, if

@@ -20,13 +20,14 @@ use flotilla_types::{
     TxnRecord, TxnRejection, TxnState, TxnStatus,
 };
 
+use super::expiry::{self, BLOCKING_MAX, EXPIRY, LONG_EXPIRY};
 use super::resolve;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
 
-/// A transaction counts as abandoned after this long without a heartbeat. A wrong guess is safe: a live coordinator
-/// learns of the abort from the record.
-pub(crate) const EXPIRY: Duration = Duration::from_secs(5);
+/// After this many rejected commits, even historical reads and watches wait for the next one. The attempt before has
+/// refreshed up to the current time, so the refresh takes longer than `TxnMeta::force_push_age`.
+const REJECTED_COMMITS_MAX: u8 = 3;
 
 /// The records stored for a transaction at its anchor.
 #[derive(Debug)]
@@ -49,8 +50,11 @@ pub(crate) struct RecordContext {
     pub(crate) floor_ms: u64,
     /// The transaction must commit strictly above this timestamp.
     pub(crate) min_commit_ts: Timestamp,
-    /// Whether a commit was rejected as too low, so that the coordinator is now refreshing for its next attempt.
-    pub(crate) is_retrying_commit: bool,
+    /// The number of commits that were rejected as too low. After one, the coordinator refreshes for its next attempt.
+    pub(crate) rejected_commits: u8,
+    pub(crate) lease_start: Timestamp,
+    /// For how long the transaction has blocked requests since its last heartbeat, if it is long.
+    pub(crate) blocking_time: Duration,
 }
 
 /// The result of an operation on a transaction record.
@@ -62,8 +66,9 @@ pub(crate) enum Decision {
     /// The pushing reader may proceed, and the transaction must commit above `min_commit_ts` from now on. The response
     /// counts as a read up to `up_to`, so the lease must cover that timestamp.
     Pass { min_commit_ts: Timestamp, up_to: Timestamp },
-    /// The pusher must keep waiting. `is_staged` is set if the transaction's record is STAGING.
-    Wait { is_staged: bool },
+    /// The pusher must keep waiting. `is_staged` is set if the transaction's record is STAGING, and `is_timed` if
+    /// the wait counts towards [`RecordContext::blocking_time`].
+    Wait { is_staged: bool, is_timed: bool },
 }
 
 /// The state of a transaction that may be committing in one phase.
@@ -356,8 +361,10 @@ impl RecordContext {
         let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
         let last_active = last_active.max(pushee.anchored_at).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.force;
-        // A stream of readers would overtake every attempt to commit, so they wait for the second one.
-        let yields = !self.is_retrying_commit || push.force;
+        // A stream of readers would overtake every attempt to commit, so they wait for the second one. Only a forced
+        // push that names its pusher breaks a deadlock.
+        let is_forced = push.force && (push.pusher.is_some() || self.rejected_commits < REJECTED_COMMITS_MAX);
+        let yields = self.rejected_commits == 0 || is_forced;
         let expired = self.now.since(last_active) > EXPIRY;
         if let Some(staged) = staged {
             // A staged transaction may already be implicitly committed, at the staged timestamp or above.
@@ -370,9 +377,13 @@ impl RecordContext {
                 }
                 // Recovery may abort the transaction, so a reader starts it only if it cannot pass.
                 _ if expired || wins => self.respond(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
-                _ => Ok(Decision::Wait { is_staged: true }),
+                _ => Ok(Decision::Wait { is_staged: true, is_timed: false }),
             };
         }
+        let is_long = records.open.as_ref().is_some_and(expiry::is_long);
+        let is_overdue = self.now.since(last_active.max(self.lease_start)) > LONG_EXPIRY;
+        let is_timed = is_long && push.lock_acquired_at != Timestamp::ZERO;
+        let expired = expired && (!is_long || is_overdue || self.blocking_time >= BLOCKING_MAX);
         match push.kind {
             _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, records),
             PushKind::End if push.force => self.abort_for(push, AbortCause::Deadlock, records),
@@ -383,7 +394,7 @@ impl RecordContext {
             }
             // The pushee has not ended, so it was not acknowledged before the reader began.
             PushKind::Uncertainty { limit } => Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit }),
-            PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait { is_staged: false }),
+            PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait { is_staged: false, is_timed }),
         }
     }
 
@@ -465,7 +476,7 @@ struct Pushes {
     /// The highest uncertainty limit of the readers. A commit at or below it would make them refresh when they read the
     /// same keys again, and fail. It counts only once the clock has passed it, so that no commit has to wait for it.
     limit: Timestamp,
-    is_retrying_commit: bool,
+    rejected_commits: u8,
 }
 
 impl Pushes {
@@ -492,19 +503,21 @@ impl MinCommitTs {
         }
         let pushes = self.entry(txn, now);
         pushes.above = pushes.bound(now).max(to);
-        if !pushes.is_retrying_commit {
+        if pushes.rejected_commits == 0 {
             pushes.limit = pushes.limit.max(limit);
         }
     }
 
     /// Records that a commit of `txn` was rejected as too low. From now on, only forced pushes raise its bound.
-    pub(crate) fn on_commit_rejected(&mut self, txn: TxnId, now: Timestamp) {
+    pub(crate) fn on_commit_rejected(&mut self, txn: TxnId, kind: &EndKind, now: Timestamp) {
         let pushes = self.entry(txn, now);
-        *pushes = Pushes { above: pushes.bound(now), limit: Timestamp::ZERO, is_retrying_commit: true };
+        let rejected_commits =
+            if *kind == EndKind::ANNOUNCE { REJECTED_COMMITS_MAX } else { pushes.rejected_commits.saturating_add(1) };
+        *pushes = Pushes { above: pushes.bound(now), limit: Timestamp::ZERO, rejected_commits };
     }
 
-    pub(crate) fn is_retrying_commit(&self, txn: TxnId) -> bool {
-        self.by_txn.get(&txn).is_some_and(|pushes| pushes.is_retrying_commit)
+    pub(crate) fn rejected_commits(&self, txn: TxnId) -> u8 {
+        self.by_txn.get(&txn).map_or(0, |pushes| pushes.rejected_commits)
     }
 
     fn entry(&mut self, txn: TxnId, now: Timestamp) -> &mut Pushes {

@@ -1,33 +1,56 @@
 //! Lock resolution: turns the intents of an ended transaction into versions, or removes its locks
 //! (docs/design/transactions.md, "Clean-up"). The caller has read the outcome from the transaction record. Resolution
 //! is idempotent.
+//!
+//! A span is resolved in two steps. The read pool [`find`]s the next locks of the transaction, and the request then
+//! latches and resolves only their keys. It thus delays no request for another key, and the raftstore never searches.
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
+use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{
-    Key, KeySpan, LockRecord, Outcome, OwnValue, RangeReply, Reply, Resolve, ResolveTarget, SeqRange, Timestamp, TxnId,
+    Key, KeySpan, LockRecord, Outcome, RangeReply, Reply, Resolve, ResolveTarget, SeqRange, Strength, Timestamp, TxnId,
 };
 
+use super::external;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
 
-/// Maximum number of locks that one command resolves.
-pub(crate) const BATCH: usize = 512;
+/// Maximum number of locks in a span that one command resolves. Other requests of the store wait while it is applied.
+pub(crate) const BATCH: usize = 1024;
 /// Size in bytes at which a command stops taking more locks. A command must fit into one message to the followers.
 pub(crate) const BATCH_BYTES: usize = 8 << 20;
-/// Maximum number of locks, of any transaction, that one command scans.
-const SCANNED_MAX: usize = 8 * BATCH;
+/// The size of the keys and values at which the resolution of a span takes no more locks.
+const SPAN_BATCH_BYTES: usize = 1 << 20;
+
+/// The first locks of one transaction in a span.
+#[derive(Debug, Default)]
+pub(crate) struct FoundLocks {
+    /// In key order.
+    pub(crate) locks: Vec<(Key, Strength)>,
+    /// The first key that was not searched, or `None` at the end of the span.
+    resume: Option<Key>,
+}
 
 /// Appends the edits that resolve one lock. No version is written if the lock is above the commit timestamp, which
 /// means that it came from a duplicated request, or if all of its writes were rolled back.
-pub(crate) fn lock(key: &Key, lock: &LockRecord, outcome: Outcome, ignored: &[SeqRange], edits: &mut Vec<Edit>) {
+fn lock(
+    reader: &dyn Reader,
+    key: &Key,
+    lock: &LockRecord,
+    outcome: Outcome,
+    ignored: &[SeqRange],
+    edits: &mut Vec<Edit>,
+) -> Result<(), EvalError> {
     if let Outcome::Committed { at } = outcome
         && lock.ts <= at
-        && let OwnValue::Value(value) = lock.final_value(ignored)
+        && let Some(value) = external::load(reader, key, lock.txn.id, lock.final_value(ignored))?
     {
         edits.push(Edit::Version { key: key.clone(), timestamp: at, value, request: lock.txn.commit_id });
     }
+    edits.extend(lock.external.keys().map(|seq| external::deletion(key, lock.txn.id, *seq)));
     edits.push(Edit::release(key, lock));
+    Ok(())
 }
 
 /// Returns the edits that resolve the locks of `txn` on `keys`. There is no size limit, so the values must be few or
@@ -53,7 +76,7 @@ fn of_key(
     edits: &mut Vec<Edit>,
 ) -> Result<(), EvalError> {
     for found in locks::of_key(reader, key)?.iter().filter(|found| found.txn.id == txn) {
-        lock(key, found, outcome, ignored, edits);
+        lock(reader, key, found, outcome, ignored, edits)?;
     }
     Ok(())
 }
@@ -62,13 +85,20 @@ fn of_key(
 pub(crate) fn estimated_bytes(edits: &[Edit]) -> usize {
     let content = |edit: &Edit| match edit {
         Edit::PutLock { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
+        Edit::ExternalValue { value: Some(bytes), .. } => bytes.len(),
         _ => 0,
     };
     edits.iter().map(|edit| edit.key().as_bytes().len() + content(edit)).sum()
 }
 
-/// Evaluates a resolve request. The response has a resume key if a limit was reached.
-pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -> Result<Evaluated, EvalError> {
+/// Evaluates a resolve request. Of a span, it resolves the locks that were `found`, if they still exist. The response
+/// has a resume key if a limit was reached.
+pub(crate) fn evaluate(
+    reader: &dyn Reader,
+    resolve: &Resolve,
+    found: Option<&FoundLocks>,
+    now: Timestamp,
+) -> Result<Evaluated, EvalError> {
     let reply = |resume| RangeReply { timestamp: now, reply: Reply::Resolved { resume } };
     let (edits, resume) = match &resolve.target {
         ResolveTarget::Keys(keys) => {
@@ -84,30 +114,39 @@ pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -
             }
             (edits, resume)
         }
-        ResolveTarget::Span(span) => in_span(reader, resolve, span)?,
+        ResolveTarget::Span(_) => {
+            let mut edits = Vec::new();
+            for (key, strength) in found.into_iter().flat_map(|found| &found.locks) {
+                if let Some(record) = locks::get(reader, key, resolve.meta.id, *strength)? {
+                    lock(reader, key, &record, resolve.outcome, &resolve.ignored, &mut edits)?;
+                }
+            }
+            (edits, found.and_then(|found| found.resume.clone()))
+        }
     };
     Ok(Evaluated::edit(edits, reply(resume)))
 }
 
-fn in_span(reader: &dyn Reader, resolve: &Resolve, span: &KeySpan) -> Result<(Vec<Edit>, Option<Key>), EvalError> {
-    let (mut edits, mut resolved, mut scanned, mut bytes) = (Vec::new(), 0, 0, 0);
-    let resume = locks::each(reader, span, |key, record| {
-        scanned += 1;
-        if record.txn.id == resolve.meta.id {
-            let before = edits.len();
-            lock(&key, &record, resolve.outcome, &resolve.ignored, &mut edits);
-            (resolved, bytes) = (resolved + 1, bytes + estimated_bytes(&edits[before..]));
+/// Searches `span` for as many locks of `txn` as one command resolves. One call does a bounded amount of work.
+pub(crate) fn find(reader: &dyn Reader, txn: TxnId, span: &KeySpan) -> Result<FoundLocks, EvalError> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    let resume = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, record| {
+        if record.txn.id == txn {
+            let values = record.writes.iter().filter_map(|(_, value)| value.as_ref());
+            bytes += key.as_bytes().len() + values.map(|value| value.len()).sum::<usize>();
+            bytes += record.external.values().map(|size| *size as usize).sum::<usize>();
+            found.push((key, record.strength()));
         }
-        resolved < BATCH && scanned < SCANNED_MAX && bytes < BATCH_BYTES
+        found.len() < BATCH && bytes < SPAN_BATCH_BYTES
     })?;
-    Ok((edits, resume))
+    Ok(FoundLocks { locks: found, resume })
 }
 
 #[cfg(test)]
 mod tests {
     use flotilla_storage::engine::{Engine, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::{Isolation, Priority, RequestId, Seq, Strength, TxnMeta};
+    use flotilla_types::{Isolation, Priority, RequestId, Seq, TxnMeta};
 
     use super::*;
 
@@ -122,6 +161,7 @@ mod tests {
 
     #[test]
     fn resolution_advances_past_a_key_with_many_shared_locks() {
+        const SCANNED_MAX: usize = SCAN_BUDGET_BYTES / flotilla_storage::mvcc::STEP_COST_BYTES;
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
         let (hot, behind) = (Key::new(b"a".to_vec()), Key::new(b"z".to_vec()));
         let ours = shared(&behind, SCANNED_MAX + 10);
@@ -130,15 +170,9 @@ mod tests {
         }
         Edit::put_lock(&behind, &ours).apply(&mut batch);
         engine.write(&batch).unwrap();
-        let resolve = Resolve {
-            meta: ours.txn.clone(),
-            outcome: Outcome::Aborted,
-            ignored: Vec::new(),
-            target: ResolveTarget::Span(KeySpan::ALL),
-        };
-        let (edits, resume) = in_span(&engine, &resolve, &KeySpan::ALL).unwrap();
-        assert_eq!((edits, &resume), (Vec::new(), &Some(behind.clone())));
-        let rest = KeySpan { start: behind.clone(), end: Key::MAX };
-        assert_eq!(in_span(&engine, &resolve, &rest).unwrap(), (vec![Edit::release(&behind, &ours)], None));
+        let found = find(&engine, ours.txn.id, &KeySpan::ALL).unwrap();
+        assert_eq!((found.locks, found.resume), (Vec::new(), Some(behind.clone())));
+        let found = find(&engine, ours.txn.id, &KeySpan { start: behind.clone(), end: Key::MAX }).unwrap();
+        assert_eq!((found.locks, found.resume), (vec![(behind, Strength::Shared)], None));
     }
 }

@@ -251,6 +251,7 @@ impl Net {
             support: &view,
             may_campaign: true,
             busy: false,
+            has_many_requests: false,
         };
         f(&mut node.group, &ctx)
     }

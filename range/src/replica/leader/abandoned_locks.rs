@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
+use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{Key, KeySpan, Priority, PushKind, PushTxn, RangeId, Timestamp, TxnId, TxnMeta};
 
 use super::txn_state::TxnState;
@@ -17,7 +18,9 @@ use crate::raft::Ctx;
 use crate::replica::apply::TxnChanges;
 use crate::replica::core::ReplicaCore;
 
-const PAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The pauses before the first page of a pass, and before each further one.
+const PASS_INTERVAL: Duration = Duration::from_secs(5);
+const PAGE_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_LOCKS: usize = 256;
 /// Locks and transaction heartbeats older than this are suspected of being abandoned.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(10);
@@ -64,9 +67,10 @@ pub(super) struct AbandonedLocks {
 }
 
 impl AbandonedLocks {
-    /// Returns the locks found by the last complete pass.
+    /// Returns the locks found by the last complete pass, or by the current one if it has found more. A pass over the
+    /// locks of a large transaction takes longer than the transaction.
     pub(super) const fn stats(&self) -> LockStats {
-        self.last_pass
+        if self.current_pass.count > self.last_pass.count { self.current_pass } else { self.last_pass }
     }
 
     /// Returns when `run` is due, or `None` if the range has no locks.
@@ -81,7 +85,7 @@ impl AbandonedLocks {
     /// Pushes the owners of the old locks in a page that has been scanned, and starts the next page if it is due.
     pub(super) fn run(&mut self, core: &mut ReplicaCore, txns: &TxnState, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         match ReadHandle::take_from(&mut self.page) {
-            Some(Ok(Ok(page))) => self.finish_page(core, page, effects),
+            Some(Ok(Ok(page))) => self.finish_page(core, page, ctx.mono, effects),
             Some(Ok(Err(error))) => return core.quarantine_unreadable(ctx, &error),
             // A page that the pool has rejected is repeated after the interval.
             Some(Err(_)) | None => {}
@@ -89,7 +93,7 @@ impl AbandonedLocks {
         if self.next_wake(core, txns).is_none_or(|at| ctx.mono < at) {
             return;
         }
-        self.run_at = ctx.mono + PAGE_INTERVAL;
+        self.run_at = ctx.mono + PASS_INTERVAL;
         for (txn, keys) in txns.unreplicated.acquired_before(ctx.now.minus(ABANDONED_AFTER), PAGE_LOCKS).into_values() {
             push_abandoned(core.range(), txn, keys, effects);
         }
@@ -104,11 +108,13 @@ impl AbandonedLocks {
         }
     }
 
-    fn finish_page(&mut self, core: &mut ReplicaCore, page: Page, effects: &mut Vec<Effect>) {
+    fn finish_page(&mut self, core: &mut ReplicaCore, page: Page, mono: Duration, effects: &mut Vec<Effect>) {
         let is_first_page = std::mem::replace(&mut self.resume_key, page.resume_key).is_none();
         self.current_pass = if is_first_page { page.stats } else { self.current_pass.merge(page.stats) };
         if self.resume_key.is_none() {
             self.last_pass = self.current_pass;
+        } else {
+            self.run_at = self.run_at.min(mono + PAGE_INTERVAL);
         }
         // If a lock was written after the engine snapshot, marking the range would make requests miss that lock.
         if is_first_page && page.stats.count == 0 && !self.lock_written {
@@ -123,7 +129,7 @@ impl AbandonedLocks {
 /// Reads the first page of the locks in `span`.
 fn scan_page(reader: &dyn Reader, span: &KeySpan, now: Timestamp) -> Result<Page, EngineError> {
     let mut page = Page::default();
-    page.resume_key = locks::each(reader, span, |key, lock| {
+    page.resume_key = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, lock| {
         page.stats = page.stats.merge(LockStats { count: 1, oldest: Some(lock.acquired_at) });
         if now.since(lock.acquired_at) > ABANDONED_AFTER {
             page.old.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);

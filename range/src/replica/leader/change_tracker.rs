@@ -6,16 +6,20 @@
 //! - Commands that have been proposed but not applied.
 //! - Intents. They are read from the lock table once, and then followed through the applied commands.
 //!
+//! The tracker keeps a few spans for each transaction. They are the keys of a small one, whose releases remove them. A
+//! release cannot be subtracted from a wider span, so the read pool then *checks* where the remaining intents begin.
+//!
 //! An intent counts until its release is applied, whatever a push reports about its transaction's outcome. A push also
 //! reports "aborted" for a committed transaction whose record has been garbage-collected.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use flotilla_storage::engine::Reader;
+use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
+use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Change, Key, KeySpan, LockRecord, LogIndex, Priority, PushKind, PushTxn, RequestId,
-    Timestamp, TxnId, TxnMeta,
+    CLOSED_TIMESTAMP_LAG, Change, CondensedSpans, Key, KeySpan, LockRecord, LogIndex, Priority, PushKind, PushTxn,
+    RangeId, RequestId, Timestamp, TxnId, TxnMeta,
 };
 
 use crate::codec::command::Command;
@@ -23,21 +27,29 @@ use crate::codec::edit::Edit;
 use crate::event::{Effect, ReadClass, ReadHandle, ReadTask};
 use crate::replica::core::ReplicaCore;
 
-/// Maximum memory for the intents of one range. Beyond it, the range cannot be watched until some are resolved.
+/// Maximum memory for the intents of one range, which takes thousands of open transactions. Beyond it, the range cannot
+/// be watched until some have ended.
 const INTENT_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of keys in one push. If the transaction has ended, its record leads to the other locks.
-const PUSH_KEYS_MAX: usize = 64;
 
 /// The intents of one transaction in this range.
 struct TxnIntents {
     meta: TxnMeta,
-    keys: BTreeSet<Key>,
+    /// Covers the keys of all intents.
+    keys: CondensedSpans,
+    /// Whether each span of `keys` is the key of one intent.
+    is_exact: bool,
+    /// Whether `keys` may begin before the first intent, although no check is running that would show it.
+    needs_check: bool,
+    /// Whether an intent was written since the last check began.
+    was_written: bool,
     /// The timestamp of the oldest intent.
     oldest: Timestamp,
     /// When the first known intent was written.
     acquired_at: Timestamp,
     /// The highest timestamp above which a push has forced the commit.
     pushed: Timestamp,
+    /// The memory that `Intents` has counted for the transaction, in bytes.
+    bytes: usize,
 }
 
 impl TxnIntents {
@@ -45,84 +57,149 @@ impl TxnIntents {
         self.oldest.prev().max(self.pushed)
     }
 
-    fn keys_in<'a>(&'a self, span: &KeySpan) -> impl Iterator<Item = &'a Key> + use<'a> {
-        self.keys.range::<Key, _>(&span.start..&span.end)
+    fn spans_in(&self, span: &KeySpan) -> &[KeySpan] {
+        self.keys.overlapping(span.start.as_bytes(), span.end.as_bytes())
     }
+}
+
+/// What a check has found out about the intents of one transaction.
+enum Remaining {
+    None,
+    /// The first intent is on this key.
+    From(Key),
+    /// There is no intent below this key, at which the check has reached its limit.
+    NotBelow(Key),
 }
 
 /// The intents of a range, without their values.
-#[derive(Default)]
 struct Intents {
+    /// Maximum number of spans for one transaction.
+    spans_max: usize,
     by_txn: BTreeMap<TxnId, TxnIntents>,
     bytes: usize,
+    /// Whether any transaction needs a check.
+    needs_check: bool,
 }
 
 impl Intents {
-    fn insert(&mut self, key: Key, lock: LockRecord) {
+    const fn new(spans_max: usize) -> Self {
+        Self { spans_max, by_txn: BTreeMap::new(), bytes: 0, needs_check: false }
+    }
+
+    /// Changes a transaction if it is known, and removes it once it has no intents.
+    fn update(&mut self, id: TxnId, change: impl FnOnce(&mut TxnIntents)) {
+        let Some(txn) = self.by_txn.get_mut(&id) else { return };
+        change(txn);
+        txn.is_exact &= txn.keys.is_exact();
+        self.needs_check |= txn.needs_check;
+        self.bytes -= txn.bytes;
+        if txn.keys.spans().is_empty() {
+            self.by_txn.remove(&id);
+        } else {
+            let keys = txn.keys.spans().iter().flat_map(|span| [&span.start, &span.end]).chain([&txn.meta.anchor]);
+            txn.bytes = size_of::<TxnIntents>() + keys.map(|key| 48 + key.as_bytes().len()).sum::<usize>();
+            self.bytes += txn.bytes;
+        }
+    }
+
+    fn insert(&mut self, key: &Key, lock: LockRecord) {
         if !lock.is_intent() {
             return;
         }
-        let txn = self.by_txn.entry(lock.txn.id).or_insert_with(|| TxnIntents {
+        let (id, ts, spans_max) = (lock.txn.id, lock.ts, self.spans_max);
+        self.by_txn.entry(id).or_insert_with(|| TxnIntents {
             meta: lock.txn,
-            keys: BTreeSet::new(),
-            oldest: lock.ts,
+            keys: CondensedSpans::new(spans_max),
+            is_exact: true,
+            needs_check: false,
+            was_written: false,
+            oldest: ts,
             acquired_at: lock.acquired_at,
             pushed: Timestamp::ZERO,
+            bytes: 0,
         });
-        txn.oldest = txn.oldest.min(lock.ts);
-        let bytes = key_bytes(&key);
-        if txn.keys.insert(key) {
-            self.bytes += bytes;
-        }
+        self.update(id, |txn| {
+            (txn.oldest, txn.was_written) = (txn.oldest.min(ts), true);
+            txn.keys.insert_key(key.as_bytes());
+        });
     }
 
     fn remove(&mut self, key: &Key, id: TxnId) {
-        let Some(txn) = self.by_txn.get_mut(&id) else { return };
-        if txn.keys.remove(key) {
-            self.bytes -= key_bytes(key);
-        }
-        if txn.keys.is_empty() {
-            self.by_txn.remove(&id);
+        self.update(id, |txn| {
+            if txn.is_exact {
+                txn.keys.remove_containing(key.as_bytes());
+            } else {
+                txn.needs_check = true;
+            }
+        });
+    }
+
+    /// Adds the intents that were `scanned` before these were written. With `any_released`, some may be gone.
+    fn add_scanned(&mut self, scanned: Self, any_released: bool) {
+        for (id, earlier) in scanned.by_txn {
+            let (is_exact, oldest, spans) = (earlier.is_exact, earlier.oldest, earlier.keys.spans().to_vec());
+            self.by_txn.entry(id).or_insert(TxnIntents { bytes: 0, ..earlier });
+            self.update(id, |txn| {
+                spans.into_iter().for_each(|span| txn.keys.insert(span));
+                txn.oldest = txn.oldest.min(oldest);
+                txn.is_exact &= is_exact && !any_released;
+                txn.needs_check |= any_released;
+            });
         }
     }
 
-    fn apply(&mut self, edit: LockEdit) {
-        match edit {
-            LockEdit::Put(key, lock) => self.insert(key, *lock),
-            LockEdit::Release(key, txn) => self.remove(&key, txn),
-        }
+    /// Removes the keys on which a check has found no intents.
+    fn on_checked(&mut self, id: TxnId, remaining: Remaining) {
+        self.update(id, |txn| match remaining {
+            // The check has missed an intent, whose release will cause another check.
+            _ if txn.was_written => {}
+            Remaining::None => txn.keys.remove_below(&Key::MAX),
+            Remaining::From(key) => txn.keys.remove_below(&key),
+            Remaining::NotBelow(key) => {
+                txn.keys.remove_below(&key);
+                txn.needs_check = true;
+            }
+        });
     }
 
     /// Reads the intents in `span`. Returns `None` if they cannot be read or exceed `INTENT_BYTES_MAX`.
-    fn scan(reader: &dyn Reader, span: &KeySpan) -> Option<Self> {
-        let mut intents = Self::default();
+    fn scan(reader: &dyn Reader, span: &KeySpan, spans_max: usize) -> Option<Self> {
+        let mut intents = Self::new(spans_max);
         let unread = locks::each(reader, span, |key, lock| {
-            intents.insert(key, lock);
+            intents.insert(&key, lock);
             intents.bytes <= INTENT_BYTES_MAX
         });
         matches!(unread, Ok(None)).then_some(intents)
     }
 }
 
-fn key_bytes(key: &Key) -> usize {
-    96 + key.as_bytes().len()
+/// Searches `spans` for the first intent of `txn`.
+fn check(reader: &dyn Reader, txn: TxnId, spans: &[KeySpan]) -> Result<Remaining, EngineError> {
+    for span in spans {
+        let mut first = None;
+        let resume = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, lock| {
+            if lock.txn.id == txn && lock.is_intent() {
+                first = Some(key);
+            }
+            first.is_none()
+        })?;
+        if let Some(remaining) = first.map(Remaining::From).or(resume.map(Remaining::NotBelow)) {
+            return Ok(remaining);
+        }
+    }
+    Ok(Remaining::None)
 }
 
-/// An applied change to an exclusive lock or an intent.
-enum LockEdit {
-    Put(Key, Box<LockRecord>),
-    Release(Key, TxnId),
-}
+/// The results of the checks that the read pool runs together.
+type Checked = Result<Vec<(TxnId, Remaining)>, EngineError>;
 
 /// How much the tracker knows about the range's intents.
 enum IntentState {
-    /// The read pool is scanning the lock table. `edits` were applied after it took its engine snapshot.
-    Scanning {
-        scan: ReadHandle<Option<Intents>>,
-        edits: Vec<LockEdit>,
-        bytes: usize,
-    },
-    Known(Intents),
+    /// The read pool is scanning the lock table. The tracker knows only the intents that were written after it took
+    /// its engine snapshot, and whether any lock was released since.
+    Scanning { scan: ReadHandle<Option<Intents>>, any_released: bool },
+    /// The read pool may be running a check.
+    Known(Option<ReadHandle<Checked>>),
     /// The intents could not be read, or are too many.
     Failed,
 }
@@ -142,26 +219,53 @@ pub(crate) struct ChangeTracker {
     /// The writes of the Raft entry that is being built.
     evaluated: Vec<ProposedWrite>,
     proposed: BTreeMap<LogIndex, Vec<ProposedWrite>>,
-    intents: IntentState,
+    intents: Intents,
+    state: IntentState,
 }
 
 impl ChangeTracker {
     /// Starts tracking. The current iteration must not have applied entries of the range yet, because the engine
     /// snapshot for the scan of the lock table would not contain them.
     pub(super) fn start(core: &ReplicaCore, effects: &mut Vec<Effect>) -> Self {
-        let intents = if core.has_no_replicated_locks() {
-            IntentState::Known(Intents::default())
+        let spans_max = core.group.intent_spans_max();
+        let state = if core.has_no_replicated_locks() {
+            IntentState::Known(None)
         } else {
             let span = core.span().clone();
             let size = |intents: &Option<Intents>| intents.as_ref().map_or(0, |intents| intents.bytes);
-            let (task, scan) =
-                ReadTask::new(core.range(), ReadClass::Scan, move |snapshot| Intents::scan(snapshot, &span), size);
+            let run = move |snapshot: &dyn Reader| Intents::scan(snapshot, &span, spans_max);
+            let (task, scan) = ReadTask::new(core.range(), ReadClass::Scan, run, size);
             effects.push(Effect::Read(task));
-            IntentState::Scanning { scan, edits: Vec::new(), bytes: 0 }
+            IntentState::Scanning { scan, any_released: false }
         };
         // The entries that are already in flight may write anything.
         let barrier = Some(core.group.last().index).filter(|last| *last > core.state.applied.pos.index);
-        Self { changes: Vec::new(), barrier, evaluated: Vec::new(), proposed: BTreeMap::new(), intents }
+        let intents = Intents::new(spans_max);
+        Self { changes: Vec::new(), barrier, evaluated: Vec::new(), proposed: BTreeMap::new(), intents, state }
+    }
+
+    /// Returns whether `start_check` has work.
+    pub(super) const fn needs_check(&self) -> bool {
+        self.intents.needs_check && matches!(self.state, IntentState::Known(None))
+    }
+
+    /// Starts the checks that are needed, unless some are running. As for `start`, the current iteration must not have
+    /// applied entries of the range yet.
+    pub(super) fn start_check(&mut self, range: RangeId, effects: &mut Vec<Effect>) {
+        if !self.needs_check() {
+            return;
+        }
+        let mut txns = Vec::new();
+        for (id, txn) in self.intents.by_txn.iter_mut().filter(|(_, txn)| txn.needs_check) {
+            (txn.needs_check, txn.was_written) = (false, false);
+            txns.push((*id, txn.keys.spans().to_vec()));
+        }
+        let run = move |snapshot: &dyn Reader| -> Checked {
+            txns.iter().map(|(id, spans)| check(snapshot, *id, spans).map(|remaining| (*id, remaining))).collect()
+        };
+        let (task, handle) = ReadTask::new(range, ReadClass::Scan, run, |_| 0);
+        effects.push(Effect::Read(task));
+        (self.intents.needs_check, self.state) = (false, IntentState::Known(Some(handle)));
     }
 
     /// Records a command that was added to the next Raft entry.
@@ -218,71 +322,64 @@ impl ChangeTracker {
                 self.changes.push(Change { key, value, timestamp, writer: request });
             }
             Edit::PutLock { key, shared: false, lock, .. } => match LockRecord::decode(&lock) {
-                Ok(lock) => {
-                    // Keep only the fact that the lock is an intent, and not its values.
-                    let writes = if lock.is_intent() { vec![(lock.seq, None)] } else { Vec::new() };
-                    let lock = LockRecord { writes, ..lock };
-                    self.on_lock_edit(LockEdit::Put(key, Box::new(lock)));
-                }
-                Err(_) => self.intents = IntentState::Failed,
+                Ok(lock) if self.intents.bytes <= INTENT_BYTES_MAX => self.intents.insert(&key, lock),
+                _ => self.state = IntentState::Failed,
             },
-            Edit::Release { key, txn, shared: false } => self.on_lock_edit(LockEdit::Release(key, txn)),
+            Edit::Release { key, txn, shared: false } => {
+                self.intents.remove(&key, txn);
+                if let IntentState::Scanning { any_released, .. } = &mut self.state {
+                    *any_released = true;
+                }
+            }
             _ => {}
         }
     }
 
-    fn on_lock_edit(&mut self, edit: LockEdit) {
-        let bytes = match &mut self.intents {
-            IntentState::Scanning { edits, bytes, .. } => {
-                let (LockEdit::Put(key, _) | LockEdit::Release(key, _)) = &edit;
-                *bytes += size_of::<LockRecord>() + key_bytes(key);
-                edits.push(edit);
-                *bytes
-            }
-            IntentState::Known(intents) => {
-                intents.apply(edit);
-                intents.bytes
-            }
-            IntentState::Failed => return,
-        };
-        if bytes > INTENT_BYTES_MAX {
-            self.intents = IntentState::Failed;
-        }
-    }
-
-    /// Takes the result of the scan of the lock table, if it has finished.
+    /// Takes the result of the scan of the lock table or of a check, if it has finished.
     fn poll_scan(&mut self) {
-        if let IntentState::Scanning { scan, edits, .. } = &mut self.intents
-            && let Some(result) = scan.take()
-        {
-            self.intents = result.ok().flatten().map_or(IntentState::Failed, |mut intents| {
-                edits.drain(..).for_each(|edit| intents.apply(edit));
-                IntentState::Known(intents)
-            });
-        }
+        let succeeded = match &self.state {
+            IntentState::Scanning { scan, any_released } => match scan.take() {
+                None => return,
+                Some(Ok(Some(scanned))) => {
+                    self.intents.add_scanned(scanned, *any_released);
+                    true
+                }
+                Some(_) => false,
+            },
+            IntentState::Known(Some(check)) => match check.take() {
+                None => return,
+                Some(Ok(Ok(checked))) => {
+                    checked.into_iter().for_each(|(id, remaining)| self.intents.on_checked(id, remaining));
+                    true
+                }
+                Some(_) => false,
+            },
+            IntentState::Known(None) | IntentState::Failed => return,
+        };
+        self.state = if succeeded { IntentState::Known(None) } else { IntentState::Failed };
     }
 
     /// Removes and returns the versions that were applied since the last call, in log order. Returns `None` if the
     /// tracker has lost track of the intents, and so will never resolve anything.
     pub(crate) fn take_changes(&mut self) -> Option<Vec<Change>> {
         self.poll_scan();
-        (!matches!(self.intents, IntentState::Failed)).then(|| std::mem::take(&mut self.changes))
+        (!matches!(self.state, IntentState::Failed)).then(|| std::mem::take(&mut self.changes))
     }
 
     /// Returns whether the range has neither intents nor writes in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        let has_no_intents = matches!(&self.intents, IntentState::Known(intents) if intents.by_txn.is_empty());
+        let has_no_intents = matches!(self.state, IntentState::Known(_)) && self.intents.by_txn.is_empty();
         has_no_intents && self.barrier.is_none() && self.proposed.is_empty()
     }
 
     /// Returns the highest timestamp, up to `target`, that is below every version that the writes in flight and the
     /// intents can still create in `span`.
     pub(crate) fn resolvable(&self, span: &KeySpan, target: Timestamp) -> Timestamp {
-        let (IntentState::Known(intents), None) = (&self.intents, self.barrier) else { return Timestamp::ZERO };
+        let (IntentState::Known(_), None) = (&self.state, self.barrier) else { return Timestamp::ZERO };
         let proposed = self.proposed.values().flatten();
         let proposed = proposed.filter(|write| write.oldest <= target && write.span.overlaps(span));
-        let txns = intents.by_txn.values();
-        let txns = txns.filter(|txn| txn.commits_above() < target && txn.keys_in(span).next().is_some());
+        let txns = self.intents.by_txn.values();
+        let txns = txns.filter(|txn| txn.commits_above() < target && !txn.spans_in(span).is_empty());
         let bounds = proposed.map(|write| write.oldest.prev()).chain(txns.map(TxnIntents::commits_above));
         bounds.fold(target, Timestamp::min)
     }
@@ -298,11 +395,10 @@ impl ChangeTracker {
         now: Timestamp,
         is_wanted: impl Fn(TxnId) -> bool,
     ) -> Vec<(PushTxn, Vec<Key>)> {
-        let IntentState::Known(intents) = &self.intents else { return Vec::new() };
         let above = now.minus(CLOSED_TIMESTAMP_LAG);
         let is_due = |txn: &&TxnIntents| txn.commits_above().max(txn.acquired_at) < above && is_wanted(txn.meta.id);
         let push = |txn: &TxnIntents| {
-            let keys: Vec<Key> = txn.keys_in(span).take(PUSH_KEYS_MAX).cloned().collect();
+            let keys: Vec<Key> = txn.spans_in(span).iter().map(|span| span.start.clone()).collect();
             let push = PushTxn {
                 pushee: txn.meta.clone(),
                 kind: PushKind::Timestamp { above, limit: above },
@@ -313,14 +409,12 @@ impl ChangeTracker {
             };
             (!keys.is_empty()).then_some((push, keys))
         };
-        intents.by_txn.values().filter(is_due).filter_map(push).collect()
+        self.intents.by_txn.values().filter(is_due).filter_map(push).collect()
     }
 
     /// Records that a push has forced `txn` to commit above `above`.
     pub(crate) fn on_pushed(&mut self, txn: TxnId, above: Timestamp) {
-        if let IntentState::Known(intents) = &mut self.intents
-            && let Some(txn) = intents.by_txn.get_mut(&txn)
-        {
+        if let Some(txn) = self.intents.by_txn.get_mut(&txn) {
             txn.pushed = txn.pushed.max(above);
         }
     }
@@ -330,8 +424,9 @@ impl ChangeTracker {
 fn written_at(edit: &Edit) -> Option<Timestamp> {
     match edit {
         Edit::Version { timestamp, .. } => Some(*timestamp),
+        // A rewritten intent keeps the timestamp of its first write, which is tracked already.
         Edit::PutLock { shared: false, lock, .. } => {
-            Some(LockRecord::decode(lock).map_or(Timestamp::ZERO, |lock| lock.ts))
+            Some(LockRecord::decode(lock).map_or(Timestamp::ZERO, |lock| lock.ts.max(lock.written_at)))
         }
         _ => None,
     }

@@ -36,6 +36,8 @@ const MAX_BYTES: u64 = 32 << 20;
 /// From this percentage of the limits, records expire after `MIN_AGE` and passes run ten times as often.
 const PRESSURE_PERCENT: u64 = 75;
 const PAGE_RECORDS: usize = 512;
+/// A page also ends after this many bytes of the earlier values of intents, which lie between the records.
+const PAGE_SKIPPED_BYTES: usize = 4 << 20;
 const PAGE_INTERVAL: Duration = Duration::from_millis(20);
 const PASS_INTERVAL: Duration = Duration::from_secs(10);
 /// Approximate size of the record of a transaction.
@@ -216,8 +218,8 @@ impl DedupGc {
 }
 
 /// Reads the page that starts at the engine key `from`, or at the start of `span`. A dedup record expires if its
-/// request was issued and ended before `floor_ms` (Unix milliseconds). Any other key in the span is kept; if it holds a
-/// transaction record last heartbeated before `heartbeat_floor`, that transaction is reported as abandoned.
+/// request was issued and ended before `floor_ms` (Unix milliseconds). Any other record in the span is kept; if it is
+/// a transaction record last heartbeated before `heartbeat_floor`, that transaction is reported as abandoned.
 fn scan_page(
     reader: &dyn Reader,
     span: &KeySpan,
@@ -229,9 +231,15 @@ fn scan_page(
     let mut cursor = reader.cursor(&start, &end);
     let mut valid = cursor.seek(&from.unwrap_or(start))?;
     let mut page = Page { floor_ms, ..Page::default() };
+    let mut skipped_bytes = 0;
     for _ in 0..PAGE_RECORDS {
-        if !valid {
+        if !valid || skipped_bytes >= PAGE_SKIPPED_BYTES {
             break;
+        }
+        if let Some(end) = keys::external_values_prefix(cursor.key()).map(keys::prefix_end) {
+            skipped_bytes += cursor.value().len();
+            valid = cursor.seek(&end)?;
+            continue;
         }
         match keys::decode_dedup_record(cursor.key()) {
             Ok((anchor, id)) if id.issued_ms() < floor_ms && ended_before(cursor.value(), floor_ms) => {

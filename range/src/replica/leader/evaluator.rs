@@ -26,6 +26,7 @@ use flotilla_types::{
 };
 
 use super::dedup_gc::{self, DedupGc};
+use super::deleted_spans::DeletedSpanCache;
 use super::gc::{self, GarbageTracker};
 use super::large_spans::LargeSpans;
 use super::lock_waits::LockWaits;
@@ -42,6 +43,7 @@ use crate::eval::sequence::{SequenceCounters, SequenceRequest};
 use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::{Decision, RecordContext};
+use crate::eval::txn::resolve::FoundLocks;
 use crate::eval::txn::{resolve, staging};
 use crate::eval::{self, EvalError, Evaluated, reads};
 use crate::event::Effect;
@@ -66,6 +68,7 @@ pub(super) struct LeaseCaches {
     pub(super) txns: TxnState,
     pub(super) refreshing_writers: RefreshingWriters,
     pub(super) large_spans: LargeSpans,
+    pub(super) deleted: DeletedSpanCache,
 }
 
 impl LeaseCaches {
@@ -84,6 +87,7 @@ impl LeaseCaches {
                 for (key, value) in &versions.changes {
                     self.writes.record(id, key, value.as_ref(), versions.timestamp, mono);
                     self.large_spans.record_write(key, versions.timestamp);
+                    self.deleted.record_write(key);
                 }
             }
             Command::Edit(edits) => {
@@ -91,6 +95,7 @@ impl LeaseCaches {
                     if let Edit::Version { key, timestamp, value, request } = edit {
                         self.writes.record(*request, key, value.as_ref(), *timestamp, mono);
                         self.large_spans.record_write(key, *timestamp);
+                        self.deleted.record_write(key);
                     }
                 }
             }
@@ -113,6 +118,7 @@ impl LeaseCaches {
         self.writes.shrink();
         self.reads.shrink();
         self.txns.shrink();
+        self.deleted.shrink();
         self.requests = RequestIndex::default();
         self.large_spans = LargeSpans::default();
     }
@@ -172,11 +178,12 @@ impl Evaluator<'_> {
             }
             RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
-            RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
+            RangeCommand::Resolve(resolve) => self.resolve(resolve, pool.found.as_deref(), proof),
             RangeCommand::Restore { job, op } => match self.confirm_restore_state(window, proof) {
                 Some(wait) => Ok(wait),
                 None => self.restore_op(&span, *job, op),
             },
+            RangeCommand::Bulk(op) => self.bulk_op(&span, op),
             RangeCommand::Admin(_) | RangeCommand::Feed(_) => {
                 unreachable!("admin commands and feed requests are not evaluated")
             }
@@ -230,8 +237,9 @@ impl Evaluator<'_> {
             if let Read::Protect { timestamp, .. } = read {
                 self.garbage.protect(&self.core.state, *timestamp, window.at)?;
             }
-            let result =
-                reads::unless_blocked(self.caches.txns.locks(&short, may_have_locks), read, window, pushed_txns);
+            let (locks, scanner) = (self.caches.txns.locks(&short, may_have_locks), self.caches.deleted.scanner());
+            let result = reads::unless_blocked(locks, &scanner, read, window, pushed_txns);
+            self.caches.deleted.finish_scan(scanner);
             if matches!(result, Ok(Evaluated::Blocked(_))) {
                 *saved = Some(window);
                 return result;
@@ -440,7 +448,7 @@ impl Evaluator<'_> {
         if op.locks() {
             spans.iter().for_each(|span| self.caches.refreshing_writers.record(header, &span.start, ctx.now));
         }
-        let short = reads::if_short(self.engine);
+        let short = reads::if_short_op(self.engine, op);
         let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
         let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
         let counts_as_read = op.reads() || !header.is_serializable();
@@ -455,9 +463,11 @@ impl Evaluator<'_> {
             }
             let (locks, requests) = (self.caches.txns.locks(&engine, may_have_locks), &self.caches.requests);
             let shortened = self.caches.large_spans.shorten(op);
+            let (reader, now, scanner) = (&engine, ctx.now, self.caches.deleted.scanner());
             let result =
-                Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks, requests }
+                Evaluation { reader, header, read, now, floor, pushed_txns, locks, requests, scanner: &scanner }
                     .run(shortened.as_ref().unwrap_or(op));
+            self.caches.deleted.finish_scan(scanner);
             if let Err(EvalError::Rejected(
                 RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
             )) = &result
@@ -467,7 +477,7 @@ impl Evaluator<'_> {
                 (read, retries) = (*existing, retries + 1);
                 continue;
             }
-            let result = match result {
+            let mut result = match result {
                 Err(EvalError::WouldBlock) if op.locks() => return result,
                 Err(EvalError::WouldBlock) => Ok(Evaluated::NeedsPool(window)),
                 result => result,
@@ -487,8 +497,15 @@ impl Evaluator<'_> {
                 // QueryIntent found missing must never be written later, not even by its own transaction.
                 spans.iter().for_each(|span| self.record_read(span, window.at, (!is_query_intent).then_some(txn)));
             }
-            if let Ok(Evaluated::Propose(Command::Edit(edits), _)) = &result {
+            if let Ok(Evaluated::Propose(Command::Edit(edits), reply)) = &mut result {
                 self.garbage.record_txn_writes(&engine, edits, ctx.now);
+                if header.read_seq.is_some()
+                    && matches!(op, TxnOp::Batch { .. })
+                    && self.should_yield()
+                    && let Reply::Txn { result: written @ TxnOpResult::Written, .. } = &mut reply.reply
+                {
+                    *written = TxnOpResult::WrittenShouldYield;
+                }
             }
             return result;
         }
@@ -510,7 +527,9 @@ impl Evaluator<'_> {
             now: self.ctx.now,
             floor_ms: self.core.state.thresholds.dedup_floor_ms,
             min_commit_ts: self.caches.txns.min_commit_ts.get(txn, self.ctx.now),
-            is_retrying_commit: self.caches.txns.min_commit_ts.is_retrying_commit(txn),
+            rejected_commits: self.caches.txns.min_commit_ts.rejected_commits(txn),
+            lease_start: self.core.state.lease.start,
+            blocking_time: self.caches.txns.blocking_times.blocked_for(txn),
         }
     }
 
@@ -524,12 +543,16 @@ impl Evaluator<'_> {
         let rules = self.record_context(op.meta().id);
         let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
         let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
+        if matches!(op, RecordOp::Heartbeat { .. }) {
+            txns.blocking_times.remove(meta.id);
+        }
         let decision = rules.decide(self.engine, op);
         // Only an explicit commit is sure to have all its intents, so that its retry waits for no idle transaction.
         if matches!(decision, Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Pushed { .. }))))
-            && matches!(op, RecordOp::End(end) if matches!(end.kind, EndKind::Commit(_)))
+            && let RecordOp::End(end) = op
+            && matches!(end.kind, EndKind::Commit(_))
         {
-            txns.min_commit_ts.on_commit_rejected(meta.id, ctx.now);
+            txns.min_commit_ts.on_commit_rejected(meta.id, &end.kind, ctx.now);
         }
         match decision? {
             Decision::Pass { min_commit_ts, up_to } => {
@@ -542,7 +565,10 @@ impl Evaluator<'_> {
                 self.core.record_served(min_commit_ts);
                 Ok(pushed(PushResult::Passed))
             }
-            Decision::Wait { is_staged } => {
+            Decision::Wait { is_staged, is_timed } => {
+                if is_timed {
+                    txns.blocking_times.record_wait(meta.id, ctx.now);
+                }
                 Ok(pushed(PushResult::Waiting { waits_for: txns.wait_graph.waits_of(meta.id, ctx.mono), is_staged }))
             }
             Decision::Evaluated(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, .. } })) => {
@@ -568,8 +594,13 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Resolves the locks of a transaction that has ended.
-    fn resolve(&mut self, resolve: &Resolve, proof: Option<LeadershipProof>) -> Result<Evaluated, EvalError> {
+    /// Resolves the locks of a transaction that has ended. For a span, the read pool must have `found` them first.
+    fn resolve(
+        &mut self,
+        resolve: &Resolve,
+        found: Option<&FoundLocks>,
+        proof: Option<LeadershipProof>,
+    ) -> Result<Evaluated, EvalError> {
         let (txn, txns) = (resolve.meta.id, &mut self.caches.txns);
         if resolve.outcome == Outcome::Aborted {
             txns.mark_aborted(txn);
@@ -581,7 +612,10 @@ impl Evaluator<'_> {
             };
             txns.release_unreplicated(txn, keys).iter().for_each(|key| self.lock_waits.on_key_unlocked(key));
         }
-        let evaluated = resolve::evaluate(self.engine, resolve, self.ctx.now)?;
+        if matches!(resolve.target, ResolveTarget::Span(_)) && found.is_none() && !self.core.has_no_replicated_locks() {
+            return Ok(Evaluated::NeedsPool(ReadWindow::exactly(self.ctx.now)));
+        }
+        let evaluated = resolve::evaluate(self.engine, resolve, found, self.ctx.now)?;
         let Outcome::Committed { at } = resolve.outcome else { return Ok(evaluated) };
         if let Evaluated::Propose(Command::Edit(edits), _) = &evaluated
             && let Some(window) = self.record_released_locks(resolve.meta.isolation, at, edits, proof)

@@ -33,8 +33,6 @@ const PAGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of writes that are recorded individually between two runs. Further writes are merged into the last
 /// one.
 const MAX_RECENT_WRITES: usize = 64;
-/// Maximum number of locks that are read to find the oldest one.
-const MAX_LOCKS_SCANNED: usize = 4096;
 /// Approximate size of a version in addition to its key and value.
 const VERSION_OVERHEAD_BYTES: u64 = 40;
 
@@ -71,6 +69,8 @@ pub(super) struct GarbageTracker {
     proposed: Timestamp,
     /// The threshold may be raised only with a view of the protected timestamps that is at least this recent.
     protections_needed: Timestamp,
+    /// The threshold for which the clearing of a span is waiting, if any.
+    requested: Option<Timestamp>,
 }
 
 impl GarbageTracker {
@@ -86,13 +86,14 @@ impl GarbageTracker {
             run_at: mono,
             proposed: Timestamp::ZERO,
             protections_needed: Timestamp::ZERO,
+            requested: None,
         }
     }
 
     /// Returns when `run` is due, or `None` if there is no known or possible garbage.
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let has_garbage = !self.recent.is_empty() || !self.bytes.is_empty() || !self.tombstones.is_empty();
-        (self.scan.is_some() || has_garbage).then_some(self.run_at)
+        (self.scan.is_some() || has_garbage || self.requested.is_some()).then_some(self.run_at)
     }
 
     /// Returns whether the known garbage, of any age, is enough to justify raising the threshold.
@@ -188,9 +189,16 @@ impl GarbageTracker {
         Ok(())
     }
 
+    /// Makes a run due, and lets it raise the threshold if that can reach `at`, however little garbage is known.
+    pub(super) fn request_threshold(&mut self, at: Timestamp, mono: Duration) {
+        self.requested = Some(self.requested.map_or(at, |earlier| earlier.min(at)));
+        (self.first_run, self.run_at) = (false, self.run_at.min(mono));
+    }
+
     /// Drops the garbage below an applied threshold from the estimate.
     pub(super) fn on_threshold_applied(&mut self, raised: RaisedThreshold) {
         self.bytes.forget(raised.threshold);
+        self.requested.take_if(|requested| *requested <= raised.threshold);
         if raised.tombstone_gc {
             self.tombstones.forget(raised.threshold);
         }
@@ -240,13 +248,15 @@ impl GarbageTracker {
             && let Some(scan) = &mut self.scan
         {
             scan.pages += 1;
-            if scan.pages % PAGES_PER_PASS != 0 {
+            if scan.pages % PAGES_PER_PASS != 0 && self.requested.is_none() {
                 self.run_at = ctx.mono + PAGE_INTERVAL;
                 return;
             }
         }
         self.run_at = ctx.mono + config.interval;
-        if self.oldest_lock.is_none() {
+        // The search reads all locks, of which a large transaction may have a million in this range.
+        let is_due = self.requested.is_some() || self.is_due(config, ctx.now.minus(config.ttl));
+        if is_due && self.oldest_lock.is_none() {
             let (span, now) = (core.span().clone(), ctx.now);
             let (task, oldest) =
                 ReadTask::background(core.range(), move |snapshot| (now, oldest_lock(snapshot, &span)));
@@ -274,7 +284,8 @@ impl GarbageTracker {
         }
         let garbage = self.bytes.up_to(threshold);
         let tombstone_gc = self.tombstones.up_to(threshold) >= config.min_tombstones.max(1);
-        let worthwhile = tombstone_gc || garbage >= config.min_garbage_bytes.max(1);
+        let is_requested = self.requested.is_some_and(|requested| requested <= threshold);
+        let worthwhile = is_requested || tombstone_gc || garbage >= config.min_garbage_bytes.max(1);
         if !worthwhile || threshold <= core.state.thresholds.gc {
             return;
         }
@@ -382,17 +393,16 @@ fn read_page(reader: &dyn Reader, span: &KeySpan, from: ScanPosition) -> Result<
     Ok(Page { garbage, next: valid.then(|| ScanPosition { resume_key: Some(cursor.key().to_vec()), previous }) })
 }
 
-/// Returns the lowest timestamp of any replicated lock in `span`, or zero if there are too many locks to scan. The GC
-/// threshold must stay below it.
+/// Returns the lowest timestamp at which a transaction with a replicated lock in `span` may read or commit. The GC
+/// threshold must stay below it. A long transaction reads far below its later locks.
 fn oldest_lock(reader: &dyn Reader, span: &KeySpan) -> Result<Option<Timestamp>, EngineError> {
-    let (mut oldest, mut scanned) = (None::<Timestamp>, 0);
-    let unscanned = locks::each(reader, span, |_, lock| {
-        oldest = Some(oldest.map_or(lock.ts, |oldest| oldest.min(lock.ts)));
-        scanned += 1;
-        scanned < MAX_LOCKS_SCANNED
+    let mut oldest = None::<Timestamp>;
+    locks::each(reader, span, |_, lock| {
+        let lowest = lock.ts.min(lock.txn.min_ts);
+        oldest = Some(oldest.map_or(lowest, |oldest| oldest.min(lowest)));
+        true
     })?;
-    // The locks beyond the limit could be arbitrarily old.
-    Ok(if unscanned.is_some() { Some(Timestamp::ZERO) } else { oldest })
+    Ok(oldest)
 }
 
 /// Rejects a write so old that the version left by an earlier attempt could have been garbage-collected.
@@ -403,4 +413,32 @@ pub(super) fn check_request_age(state: &RangeState, id: RequestId) -> Result<(),
         return Err(RangeError::TooOld { range: state.descriptor.range, floor });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_storage::engine::{Engine, WriteBatch};
+    use flotilla_storage::memory::MemoryEngine;
+    use flotilla_types::{Isolation, Key, LockRecord, Priority, Seq, TxnId, TxnMeta};
+
+    use super::*;
+
+    #[test]
+    fn a_lock_counts_with_the_start_of_its_transaction() {
+        let (key, started) = (Key::new(b"k".to_vec()), Timestamp::from_wall(7));
+        let txn = TxnMeta {
+            id: TxnId([1; 16]),
+            anchor: key.clone(),
+            anchored_at: started,
+            min_ts: started,
+            isolation: Isolation::Serializable,
+            priority: Priority::Normal,
+            commit_id: RequestId([1; 16]),
+        };
+        let lock = LockRecord::intent(txn, Timestamp::from_wall(900), Seq(1), None);
+        let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
+        Edit::put_lock(&key, &lock).apply(&mut batch);
+        engine.write(&batch).unwrap();
+        assert_eq!(oldest_lock(&engine, &KeySpan::ALL), Ok(Some(started)));
+    }
 }

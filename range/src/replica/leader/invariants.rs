@@ -47,8 +47,8 @@ pub(super) fn assert_may_propose(
         Command::Edit(edits) => {
             for edit in edits {
                 assert_inside(edit.key());
-                // Resolving a span needs only a read latch, and records are latched by id.
-                if let Edit::PutLock { key, .. } = edit {
+                // Records are latched by id.
+                if let Edit::PutLock { key, .. } | Edit::Version { key, .. } = edit {
                     assert_latched(key);
                 }
             }

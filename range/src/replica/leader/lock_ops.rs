@@ -10,7 +10,7 @@ use flotilla_types::{
 
 use super::evaluator::Evaluator;
 use crate::codec::edit::Edit;
-use crate::eval::txn::resolve;
+use crate::eval::txn::{external, resolve};
 use crate::eval::{EvalError, Evaluated};
 use crate::event::Effect;
 use crate::replica::request::LeadershipProof;
@@ -106,8 +106,8 @@ impl Evaluator<'_> {
         Ok(Evaluated::edit(edits, reply(header, TxnOpResult::Written)))
     }
 
-    /// Removes from the locks what `header.ignored` names. A sequence number stays rolled back for ever, so a delayed
-    /// duplicate cannot remove anything that the transaction has acquired since.
+    /// Removes from the locks what `header.ignored` names. A delayed duplicate leaves the locks alone that the
+    /// transaction has acquired since; see `TxnHeader::reacquire_below`.
     fn release_locks(
         &mut self,
         header: &TxnHeader,
@@ -119,7 +119,7 @@ impl Evaluator<'_> {
         self.lock_waits.withdraw(header, effects);
         let (mut edits, mut bytes) = (Vec::new(), 0);
         for key in keys {
-            let Some(old) = self.lock_of(txn, key)? else { continue };
+            let Some(old) = self.lock_of(txn, key)?.filter(|old| old.seq <= header.seq) else { continue };
             let mut lock = old.clone();
             lock.grants.remove_ignored(ignored);
             lock.writes.retain(|(seq, _)| !is_ignored(ignored, *seq));
@@ -127,7 +127,9 @@ impl Evaluator<'_> {
                 continue;
             }
             // A duplicate of a removed write must be stale, or it could raise the timestamp of the remaining ones.
-            lock.seq = lock.seq.max(header.seq);
+            lock.seq = header.seq;
+            let mut deletions = Vec::new();
+            external::delete_unused(key, &mut lock, &mut deletions);
             let remaining = lock.strength_without(&[]).is_some().then_some(lock);
             if self.caches.txns.unreplicated.release(txn, key) {
                 if let Some(lock) = remaining {
@@ -138,6 +140,7 @@ impl Evaluator<'_> {
                 // The release wakes the waiters even if a weaker lock follows. Beyond the size of a command, locks with
                 // earlier values stay as they are.
                 let before = edits.len();
+                edits.append(&mut deletions);
                 edits.push(Edit::release(key, &old));
                 edits.extend(remaining.map(|lock| Edit::put_lock(key, &lock)));
                 bytes += resolve::estimated_bytes(&edits[before..]);

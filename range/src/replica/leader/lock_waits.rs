@@ -628,13 +628,14 @@ impl LockWaits {
         let mut pushes = BTreeMap::new();
         for (push_id, (txn, blockers)) in (first_push_id..).zip(by_txn) {
             let first = blockers[0];
+            let force = forces_push(&waiter.pending, first, now);
             let push = PushTxn {
                 pushee: first.txn.clone(),
                 kind: first.kind,
-                pusher: pusher.cloned(),
+                pusher: pusher.filter(|_| !force).cloned(),
                 priority: own_txn.map_or(Priority::Normal, |txn| txn.priority),
                 lock_acquired_at: blockers.iter().map(|blocker| blocker.acquired_at).max().unwrap_or_default(),
-                force: forces_push(&waiter.pending, first, now),
+                force,
             };
             self.last_number = push_id;
             pushes.insert(push_id, (txn, first.kind));

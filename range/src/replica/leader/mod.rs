@@ -25,9 +25,11 @@
 
 mod abandoned_locks;
 mod admin;
+mod bulk;
 mod change_tracker;
 mod closed_timestamp;
 mod dedup_gc;
+mod deleted_spans;
 mod evaluator;
 mod gc;
 mod invariants;
@@ -63,23 +65,24 @@ use self::abandoned_locks::AbandonedLocks;
 use self::admin::RangeAdmin;
 use self::closed_timestamp::ClosedTimestampState;
 use self::dedup_gc::DedupGc;
+use self::deleted_spans::DeletedSpanCache;
 use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
-use self::pool_tasks::DetachedRequest;
+use self::pool_tasks::{DetachedRequest, PoolResult};
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::{Batching, Requests, Sequencer};
 use self::write_group::WriteGroup;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
-use super::request::{PendingRequest, overloaded};
+use super::request::{PendingRequest, overloaded, read_class};
 use super::sleep::{self, SleepOffer};
 use crate::codec::command::Command;
 use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::{Access, LatchId};
 use crate::eval::txn::lock_view::UnreplicatedLocks;
 use crate::eval::{EvalError, Evaluated, RETRY_WINDOW};
-use crate::event::{CallerId, Effect, Readers, Waiter};
+use crate::event::{CallerId, Effect, ReadClass, Readers, Waiter};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
@@ -88,6 +91,10 @@ use crate::stats::leader::LeaderStats;
 
 /// Bytes that one range may read and propose in one iteration before the other ranges are served.
 const MAX_ITERATION_BYTES: usize = 4 << 20;
+
+/// An iteration starts no further bulk request, in any range, once it has evaluated this many of their keys.
+/// Heartbeats, votes and small requests wait for the end of an iteration, and each key takes tens of microseconds.
+const MAX_ITERATION_BULK_KEYS: usize = 1024;
 
 /// Upper bound for the bytes that a Raft message adds to a command that fills an entry by itself.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
@@ -121,6 +128,7 @@ impl Leader {
     pub(super) fn new(core: &ReplicaCore, term: Term, mono: Duration) -> Self {
         let (mut caches, (lock_bytes, lock_bytes_max)) = (LeaseCaches::default(), core.group.lock_memory());
         caches.txns.unreplicated = UnreplicatedLocks::of_store(lock_bytes, lock_bytes_max);
+        caches.deleted = DeletedSpanCache::new(core.group.deleted_keys_min());
         Self {
             term,
             sequencer: Sequencer::default(),
@@ -168,7 +176,7 @@ impl Leader {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.sequencer.has_work()
+        self.sequencer.has_work() || self.changes.as_ref().is_some_and(|changes| changes.needs_check())
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -227,7 +235,7 @@ impl Leader {
         if !pending.lock_wait.has_waited() {
             core.check_capacity(self.queued())?;
         }
-        Ok(sequencer::latch_spans(command, span))
+        Ok(sequencer::latch_spans(pending, span, self.caches.txns.aborted()))
     }
 
     /// Fails a request immediately if the lease has been unusable, or a proposal has stayed unapplied, for
@@ -283,6 +291,14 @@ impl Leader {
             }
             remaining -= 1;
             let Some((latch, requests)) = self.sequencer.pop_granted() else { continue };
+            let bulk_keys = requests[0].bulk_keys();
+            if bulk_keys > 0 {
+                if out.bulk_keys >= MAX_ITERATION_BULK_KEYS {
+                    self.sequencer.postpone(latch, requests);
+                    continue;
+                }
+                (out.bulk_keys, out.last_bulk_range) = (out.bulk_keys + bulk_keys, Some(core.range()));
+            }
             let engine = match self.sequencer.take_prefetch(latch) {
                 None => &cached,
                 // The data has just been read, so it is in the block cache or at least in the page cache. Requiring a
@@ -319,6 +335,10 @@ impl Leader {
                 self.sequencer.release(latch);
             }
         }
+        self.caches.deleted.maintain(self.sequencer.pooled.is_empty(), &mut out.effects);
+        if let Some(changes) = &mut self.changes {
+            changes.start_check(core.range(), &mut out.effects);
+        }
         self.stats.record_proposed(entry.total_bytes() as u64);
         let can_close = !core.sleep.is_asleep() && core.group.usable() && self.proposals.is_empty();
         if !entry.is_empty() || (can_close && self.closed.needs_own_entry(ctx.mono, core.group.heartbeat_interval())) {
@@ -347,10 +367,13 @@ impl Leader {
             lock_waits.wait_in_queue(*pending, &key, ctx.mono, effects);
             return None;
         }
+        // Only the non-blocking reader limits the deleted entries that a cursor steps over.
+        let sorted = pool_tasks::sorted_reader(engine, &pending.request.command, pending.pool.found.as_deref())
+            .filter(|_| !pending.pool.was_prefetched);
         let mut evaluator = Evaluator {
             core,
             ctx,
-            engine,
+            engine: if let Some(sorted) = &sorted { sorted } else { engine },
             caches: &mut self.caches,
             garbage: &mut self.garbage,
             dedup: &mut self.dedup,
@@ -358,7 +381,9 @@ impl Leader {
             closed: self.closed.closed(),
             gc_ttl: gc.ttl,
         };
-        let Some(result) = group.bind(evaluator.evaluate(&mut pending, effects)) else {
+        let result = evaluator.evaluate(&mut pending, effects);
+        drop(sorted);
+        let Some(result) = group.bind(result) else {
             group.defer(pending);
             return None;
         };
@@ -372,8 +397,10 @@ impl Leader {
             Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx, effects),
             Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
             Ok(Evaluated::NeedsPool(window)) => {
-                let request = DetachedRequest::new(core, &self.caches.txns, ctx.now, &pending);
+                let request = DetachedRequest::new(core, &self.caches, ctx.now, &pending);
                 let request = request.checking(&self.caches.large_spans);
+                let is_scan = read_class(&pending.request) != ReadClass::Point;
+                pending.pool.writes_before = is_scan.then(|| self.caches.deleted.start_pooled_scan());
                 let (task, handle) = request.into_read(Waiter::Read(pending.caller), window);
                 self.sequencer.pooled.insert(pending.caller, pending.deadline, pending, handle);
                 effects.push(Effect::Read(task));
@@ -394,7 +421,7 @@ impl Leader {
         requests: Requests,
         effects: &mut Vec<Effect>,
     ) {
-        let (task, handle) = DetachedRequest::new(core, &self.caches.txns, ctx.now, &requests[0]).into_prefetch(latch);
+        let (task, handle) = DetachedRequest::new(core, &self.caches, ctx.now, &requests[0]).into_prefetch(latch);
         self.sequencer.wait_for_prefetch(latch, requests, handle);
         effects.extend([Effect::Read(task), Effect::Count("flotilla_prefetches_total", 1)]);
     }
@@ -414,7 +441,21 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         let Some((mut pending, result)) = self.sequencer.pooled.take_finished(caller) else { return };
-        match result.unwrap_or_else(|full| Err(EvalError::Rejected(full.into()))) {
+        let result = match result {
+            Ok(PoolResult::Read(result, scanner)) => {
+                if let Some(writes_before) = pending.pool.writes_before {
+                    self.caches.deleted.finish_pooled_scan(scanner, writes_before);
+                }
+                *result
+            }
+            Ok(PoolResult::Locks(Ok(found))) => {
+                pending.pool.found = Some(found);
+                return self.submit(core, ctx, pending, effects);
+            }
+            Ok(PoolResult::Locks(Err(failure))) => Err(failure),
+            Err(full) => Err(EvalError::Rejected(full.into())),
+        };
+        match result {
             Ok(Evaluated::Respond(reply)) => {
                 self.caches.on_pooled_read(&pending.request.command, &reply);
                 core.reply(ctx, caller, reply, pending.deadline, effects);
@@ -560,7 +601,7 @@ impl Leader {
             // This ends the range's segments. Their successors report the new start of the history to the gateways.
             self.changes = None;
         }
-        self.stats.on_written(applied.version_bytes);
+        self.stats.on_written(applied.version_bytes, applied.locks, applied.txns.released.len() as u64);
         if let Some(raised) = applied.gc {
             self.garbage.on_threshold_applied(raised);
             self.stats.on_collected();

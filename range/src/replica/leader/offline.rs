@@ -20,7 +20,7 @@ pub(super) const fn rejects(command: &RangeCommand) -> bool {
     match command {
         RangeCommand::Read { read, .. } => !matches!(read, Read::Protect { .. }),
         RangeCommand::Txn { op, .. } => !matches!(op, TxnOp::QueryIntent { .. }),
-        RangeCommand::Write { .. } => true,
+        RangeCommand::Write { .. } | RangeCommand::Bulk(_) => true,
         RangeCommand::Record(_)
         | RangeCommand::Resolve(_)
         | RangeCommand::Admin(_)

@@ -7,13 +7,20 @@
 //! - A **prefetch** is a dry run of any other request, whose result depends on more of the leader's state. It only
 //!   loads the request's data into the caches. The raftstore then evaluates the request again, so no stale data can
 //!   enter a command.
+//!
+//! The search for the locks that a span's resolution will latch is a read too.
+
+use std::sync::Arc;
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Command as RangeCommand, RangeError, RangeId, ReadAt, Timestamp, TxnHeader, TxnOp};
+use flotilla_storage::engine::sorted::SortedReader;
+use flotilla_storage::mvcc::{ReadWindow, Scanner};
+use flotilla_types::{
+    BulkOp, Command as RangeCommand, RangeError, RangeId, ReadAt, ResolveTarget, Timestamp, TxnHeader, TxnOp,
+};
 
+use super::evaluator::LeaseCaches;
 use super::large_spans::{LargeSpan, LargeSpans};
-use super::txn_state::TxnState;
 use crate::concurrency::latches::LatchId;
 use crate::eval::recent_writes::WriteHint;
 use crate::eval::request_index::RequestIndex;
@@ -21,13 +28,53 @@ use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::RecordContext;
+use crate::eval::txn::resolve::FoundLocks;
 use crate::eval::txn::{one_phase, resolve, staging};
-use crate::eval::{self, Blocker, EvalError, Evaluated, reads, restore};
+use crate::eval::{self, Blocker, EvalError, Evaluated, bulk, reads, restore};
 use crate::event::{ReadClass, ReadHandle, ReadTask, Waiter};
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{PendingRequest, read_class};
 
 type EvalResult = Result<Evaluated, EvalError>;
+
+/// The number of keys from which on a request tries to find them with cursors, which take a while to create.
+const SORTED_KEYS_MIN: usize = 64;
+
+/// Returns a faster reader for `command` if it looks up many keys, which are normally sorted. `found` are the locks
+/// that the resolution of a span has found.
+pub(super) fn sorted_reader<'a>(
+    reader: &'a dyn Reader,
+    command: &RangeCommand,
+    found: Option<&FoundLocks>,
+) -> Option<SortedReader<'a>> {
+    let keys = match command {
+        RangeCommand::Txn { op: TxnOp::Batch { writes }, .. } => writes.len(),
+        RangeCommand::Txn { op: TxnOp::GetMany { keys, .. }, .. } => keys.len(),
+        _ => found.map_or(0, |found| found.locks.len()),
+    };
+    if keys < SORTED_KEYS_MIN { None } else { Some(SortedReader::new(reader, &command.span()?)) }
+}
+
+/// What a request gets back from the pool.
+pub(super) enum PoolResult {
+    /// The result of a non-locking read, with the scanner that it has used.
+    Read(Box<EvalResult>, Scanner),
+    /// The locks that the resolution of a span has found.
+    Locks(Result<Arc<FoundLocks>, EvalError>),
+}
+
+impl PoolResult {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Read(result, _) => match &**result {
+                Ok(Evaluated::Respond(reply)) => reads::reply_bytes(reply),
+                _ => 0,
+            },
+            Self::Locks(Ok(found)) => found.locks.iter().map(|lock| size_of_val(lock) + lock.0.as_bytes().len()).sum(),
+            Self::Locks(Err(_)) => 0,
+        }
+    }
+}
 
 /// A copy of a request, and of the leader's state that its reads depend on.
 pub(super) struct DetachedRequest {
@@ -42,10 +89,12 @@ pub(super) struct DetachedRequest {
     requests: RequestIndex,
     /// A span whose check continues along with this refresh.
     large_span: Option<LargeSpan>,
+    scanner: Scanner,
+    found: Option<Arc<FoundLocks>>,
 }
 
 impl DetachedRequest {
-    pub(super) fn new(core: &ReplicaCore, txns: &TxnState, now: Timestamp, pending: &PendingRequest) -> Self {
+    pub(super) fn new(core: &ReplicaCore, caches: &LeaseCaches, now: Timestamp, pending: &PendingRequest) -> Self {
         Self {
             range: core.range(),
             command: pending.request.command.clone(),
@@ -53,9 +102,11 @@ impl DetachedRequest {
             now,
             may_have_locks: !core.has_no_replicated_locks(),
             pushed_txns: pending.lock_wait.pushed_txns.clone(),
-            aborted: txns.aborted().clone(),
+            aborted: caches.txns.aborted().clone(),
             requests: RequestIndex::default(),
             large_span: None,
+            scanner: caches.deleted.scanner(),
+            found: pending.pool.found.clone(),
         }
     }
 
@@ -68,12 +119,18 @@ impl DetachedRequest {
     }
 
     /// Returns the task that evaluates this non-locking read in `window`.
-    pub(super) fn into_read(self, waiter: Waiter, window: ReadWindow) -> (ReadTask, ReadHandle<EvalResult>) {
+    pub(super) fn into_read(self, waiter: Waiter, window: ReadWindow) -> (ReadTask, ReadHandle<PoolResult>) {
         let (range, class) = (self.range, self.class);
-        let size = |result: &EvalResult| {
-            if let Ok(Evaluated::Respond(reply)) = result { reads::reply_bytes(reply) } else { 0 }
+        let run = move |snapshot: &dyn Reader| {
+            if let RangeCommand::Resolve(request) = &self.command
+                && let ResolveTarget::Span(span) = &request.target
+            {
+                return PoolResult::Locks(resolve::find(snapshot, request.meta.id, span).map(Arc::new));
+            }
+            let result = Box::new(self.read(snapshot, window));
+            PoolResult::Read(result, self.scanner)
         };
-        let (task, handle) = ReadTask::new(range, class, move |snapshot| self.read(snapshot, window), size);
+        let (task, handle) = ReadTask::new(range, class, run, PoolResult::bytes);
         (task.awaited_by(waiter), handle)
     }
 
@@ -101,6 +158,7 @@ impl DetachedRequest {
             pushed_txns,
             locks: self.locks(reader),
             requests: &self.requests,
+            scanner: &self.scanner,
         }
     }
 
@@ -108,9 +166,11 @@ impl DetachedRequest {
         if let Some(span) = &self.large_span {
             span.check(reader);
         }
+        let sorted = sorted_reader(reader, &self.command, None);
+        let reader: &dyn Reader = if let Some(sorted) = &sorted { sorted } else { reader };
         match &self.command {
             RangeCommand::Read { read, .. } => {
-                reads::unless_blocked(self.locks(reader), read, window, &self.pushed_txns)
+                reads::unless_blocked(self.locks(reader), &self.scanner, read, window, &self.pushed_txns)
             }
             RangeCommand::Txn { header, op } if !op.locks() => self.evaluation(reader, header, window.at).run(op),
             command => unreachable!("{command:?} is not a non-locking read"),
@@ -121,7 +181,15 @@ impl DetachedRequest {
     fn dry_run(&self, reader: &dyn Reader) {
         let now = self.now;
         let (range, min_commit_ts) = (self.range, Timestamp::ZERO);
-        let rules = RecordContext { range, now, floor_ms: 0, min_commit_ts, is_retrying_commit: false };
+        let rules = RecordContext {
+            range,
+            now,
+            floor_ms: 0,
+            min_commit_ts,
+            rejected_commits: 0,
+            lease_start: Timestamp::ZERO,
+            blocking_time: std::time::Duration::ZERO,
+        };
         match &self.command {
             RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
                 drop(one_phase::evaluate(&rules, self.locks(reader), header, commit, now));
@@ -139,8 +207,13 @@ impl DetachedRequest {
                 drop(eval::write(reader, &self.requests, *id, write, now, now, WriteHint::Unknown));
             }
             RangeCommand::Record(op) => drop(rules.decide(reader, op)),
-            RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, now)),
+            RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, self.found.as_deref(), now)),
             RangeCommand::Restore { op, .. } => drop(restore::evaluate(self.locks(reader), op, now, None)),
+            RangeCommand::Bulk(op) => {
+                if let (BulkOp::Load { rows, as_of }, Some(span)) = (op, op.span()) {
+                    drop(bulk::load(self.locks(reader), &span, rows, *as_of, now, false));
+                }
+            }
             command @ (RangeCommand::Read { .. } | RangeCommand::Admin(_) | RangeCommand::Feed(_)) => {
                 unreachable!("{command:?} needs no prefetch")
             }

@@ -18,10 +18,11 @@ use flotilla_types::{
 };
 
 use super::lock_waits::LockWaits;
+use super::pool_tasks::PoolResult;
 use super::read_waits::ReadWaits;
 use crate::concurrency::latches::{Access, LatchId, Latches};
 use crate::eval::recent_writes::RecentWrites;
-use crate::eval::{EvalError, Evaluated};
+use crate::eval::txn::lock_view::AbortedTxns;
 use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
 
@@ -100,7 +101,7 @@ pub(super) struct Sequencer {
     pub(super) lock_waits: LockWaits,
     pub(super) read_waits: ReadWaits,
     /// Reads that the read pool is evaluating. They hold no latches.
-    pub(super) pooled: PooledReads<PendingRequest, Result<Evaluated, EvalError>>,
+    pub(super) pooled: PooledReads<PendingRequest, PoolResult>,
 }
 
 impl Sequencer {
@@ -184,10 +185,19 @@ impl Sequencer {
         }
     }
 
+    /// Takes back requests that `pop_granted` returned. They are evaluated after the others that hold their latches.
+    pub(super) fn postpone(&mut self, latch: LatchId, requests: Requests) {
+        requests.into_iter().for_each(|pending| self.insert(latch, Latched { pending, is_open: false }));
+        self.granted.push_back(latch);
+    }
+
     /// Takes back requests that `pop_granted` returned. They keep their latch until `prefetch` has finished.
     pub(super) fn wait_for_prefetch(&mut self, latch: LatchId, requests: Requests, prefetch: ReadHandle<()>) {
         self.prefetches.insert(latch, prefetch);
-        requests.into_iter().for_each(|pending| self.insert(latch, Latched { pending, is_open: false }));
+        for mut pending in requests {
+            pending.pool.was_prefetched = true;
+            self.insert(latch, Latched { pending, is_open: false });
+        }
     }
 
     /// Grants `latch` to its requests again if their prefetch has finished. It does so only once, because an event from
@@ -318,7 +328,7 @@ pub(super) fn may_wait_for_proposals(command: &RangeCommand) -> bool {
         RangeCommand::Write { write, .. } => !matches!(write, Write::Sequence { .. }),
         RangeCommand::Txn { op, .. } => matches!(op, TxnOp::Commit(_) | TxnOp::Batch { .. }),
         RangeCommand::Record(op) => matches!(**op, RecordOp::End(_) | RecordOp::Collect { .. }),
-        RangeCommand::Resolve(_) => true,
+        RangeCommand::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Keys(_)),
         _ => false,
     }
 }
@@ -370,8 +380,14 @@ const fn registers_wait(op: &RecordOp) -> bool {
     matches!(op, RecordOp::Query(QueryTxn { abort_if_open: false, waits_for: Some(_), .. }))
 }
 
-/// Returns the latches that `command` needs. `span` covers all of its keys.
-pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan, Access)> {
+/// Returns a latch that conflicts only with a split.
+fn split_latch() -> (KeySpan, Access) {
+    (KeySpan::point(Key::new(vec![RECORD_PREFIX])), Access::Read)
+}
+
+/// Returns the latches that a request needs. `span` covers all of its keys.
+pub(super) fn latch_spans(pending: &PendingRequest, span: KeySpan, aborted: &AbortedTxns) -> Vec<(KeySpan, Access)> {
+    let command = &pending.request.command;
     let access = |writes| if writes { Access::Write } else { Access::Read };
     match command {
         RangeCommand::Read { .. } | RangeCommand::Admin(_) | RangeCommand::Feed(_) => vec![(span, Access::Read)],
@@ -381,7 +397,9 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         }
         // No write or split may be in flight between the evaluation of a phase change and its application.
         RangeCommand::Restore { op: RestoreOp::SetPhase { .. }, .. } => vec![(KeySpan::ALL, Access::Write)],
-        RangeCommand::Write { .. } | RangeCommand::Restore { .. } => vec![(span, Access::Write)],
+        RangeCommand::Write { .. } | RangeCommand::Restore { .. } | RangeCommand::Bulk(_) => {
+            vec![(span, Access::Write)]
+        }
         RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {
             let reads = commit.read_spans().iter().map(|span| (span.clone(), Access::Read));
             commit.keys().map(write_latch).chain(reads).chain(record_latches(&header.meta)).collect()
@@ -397,9 +415,7 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         },
         // A wait is registered in memory, so it waits only for a split. The record's latch may be held for two rounds
         // of consensus by the write that stages it, which would delay the waiter's push.
-        RangeCommand::Record(op) if registers_wait(op) => {
-            vec![(KeySpan::point(Key::new(vec![RECORD_PREFIX])), Access::Read)]
-        }
+        RangeCommand::Record(op) if registers_wait(op) => vec![split_latch()],
         RangeCommand::Record(op) => {
             let mut spans: Vec<_> = op.metas().iter().flat_map(record_latches).collect();
             if let RecordOp::End(EndTxn { local, .. }) = &**op {
@@ -409,8 +425,15 @@ pub(super) fn latch_spans(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan
         }
         RangeCommand::Resolve(resolve) => match &resolve.target {
             ResolveTarget::Keys(keys) => keys.iter().map(write_latch).collect(),
-            // A read latch is enough: the locks being resolved already block writers, and readers see those locks.
-            ResolveTarget::Span(_) => vec![(span, Access::Read)],
+            ResolveTarget::Span(_) => match &pending.pool.found {
+                Some(found) => found.locks.iter().map(|(key, _)| write_latch(key)).chain([split_latch()]).collect(),
+                // An aborted transaction may have writes in flight, which the search must find. The range rejects its
+                // later ones, so only the first request has to wait.
+                None if resolve.outcome == Outcome::Aborted && !aborted.contains(resolve.meta.id) => {
+                    vec![(span, Access::Read)]
+                }
+                None => vec![split_latch()],
+            },
         },
     }
 }

@@ -8,6 +8,7 @@ use flotilla_types::{Key, KeySpan, Seq, TxnHeader, TxnId, TxnRecord};
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::eval::txn::deadlock::WaitGraph;
+use crate::eval::txn::expiry::BlockingTimes;
 use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::record::MinCommitTs;
 use crate::replica::apply::TxnChanges;
@@ -22,6 +23,7 @@ pub(super) struct TxnState {
     pub(super) min_commit_ts: MinCommitTs,
     /// The wait-for edges of the transactions that are anchored in this range, for deadlock detection.
     pub(super) wait_graph: WaitGraph,
+    pub(super) blocking_times: BlockingTimes,
     /// Locks that are held only in the leader's memory.
     pub(super) unreplicated: UnreplicatedLocks,
     /// Transactions whose locks were resolved as aborted. Their coordinators may not know yet, and further reads would
@@ -42,6 +44,7 @@ impl Default for TxnState {
         Self {
             min_commit_ts: MinCommitTs::NONE,
             wait_graph: WaitGraph::NONE,
+            blocking_times: BlockingTimes::default(),
             unreplicated: UnreplicatedLocks::NONE,
             aborted: AbortedTxns::NONE,
             releases: BTreeMap::new(),
@@ -140,6 +143,7 @@ impl TxnState {
             unlocked.extend(self.release_unreplicated(txn, self.unreplicated.keys_of(txn, span)));
             self.ending.remove(&txn);
             self.wait_graph.remove(txn);
+            self.blocking_times.remove(txn);
             self.min_commit_ts.remove(txn);
         }
         unlocked
