@@ -42,16 +42,17 @@ impl Default for RouterConfig {
 /// Per-node transaction limits, and switches that let tests disable individual optimisations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnConfig {
-    /// Maximum number of keys that a transaction may lock.
-    pub locks_max: usize,
-    /// Maximum bytes of keys and values that a transaction may write.
+    /// Maximum bytes of keys and values that a transaction may write or lock.
     pub bytes_max: usize,
+    /// Memory up to which a transaction knows each of its locks, in bytes. Above it, they are condensed into spans.
+    pub exact_locks_bytes_max: usize,
     /// Maximum age of a transaction. Its snapshot must stay above the GC threshold, and its locks block others and GC.
     pub age_max: Duration,
     /// Locks per second that this gateway resolves in the background for large transactions. The first few hundred
     /// locks of each transaction are exempt.
     pub resolved_per_second: u32,
-    /// Maximum memory of one transaction's write buffer, in bytes. Zero turns buffering off.
+    /// Maximum memory of one transaction's write buffer, in bytes. Zero turns buffering off. A statement may have four
+    /// times as much in flight.
     pub buffer_bytes_max: usize,
     /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
     pub buffer_memory_max: usize,
@@ -69,11 +70,11 @@ pub struct TxnConfig {
 impl Default for TxnConfig {
     fn default() -> Self {
         Self {
-            locks_max: 262_144,
-            bytes_max: 64 << 20,
+            bytes_max: 64 << 30,
+            exact_locks_bytes_max: 8 << 20,
             age_max: Duration::from_secs(3600),
-            // About half a CPU core on a store, at 25 microseconds per lock.
-            resolved_per_second: 20_000,
+            // Readers and watches wait for the resolution of a commit, so it must not take longer than the writes did.
+            resolved_per_second: 200_000,
             buffer_bytes_max: 1 << 20,
             buffer_memory_max: 64 << 20,
             lock_memory_max: 512 << 20,

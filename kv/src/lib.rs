@@ -36,14 +36,17 @@
 
 mod admin;
 mod backoff;
+mod bulk;
 mod config;
 mod error;
+mod local_scan;
 mod ports;
 mod protect;
 mod read;
 mod restore;
 mod router;
 mod scan_meter;
+mod span_scan;
 mod state;
 mod trace;
 mod txn;
@@ -53,14 +56,17 @@ mod write;
 
 pub use admin::Halves;
 pub use backoff::Backoff;
+pub use bulk::{Loaded, Uncleared};
 pub use config::{RouterConfig, TxnConfig, WatchConfig};
 pub use error::{KvError, RetryReason};
+pub use local_scan::{LocalScan, LocalStore};
 pub use ports::{AttemptProgress, Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::Router;
 pub use router::relay::relay;
 pub use scan_meter::ScanMeter;
+pub use span_scan::{ChunkLimits, SpanScan};
 pub use state::txn::registry::{LockWait, OpenTxn};
 pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::{Attempt, Trace};

@@ -63,8 +63,8 @@ impl Router {
         not_empty(span)?;
         let build = |end: &Key| RestoreOp::FirstRow(truncated(span, end));
         let (reply, end) = self.send_restore_op(job, &span.start, deadline, build).await?;
-        let Reply::Scan(ScanResult { rows, resume }) = reply else { return Err(unexpected_reply()) };
-        Ok(ScanResult { rows, resume: resume.or(Some(end)).filter(|next| *next < span.end) })
+        let Reply::Scan(ScanResult { rows, resume, skipped }) = reply else { return Err(unexpected_reply()) };
+        Ok(ScanResult { rows, resume: resume.or(Some(end)).filter(|next| *next < span.end), skipped })
     }
 
     /// Deletes the first keys of `span`. Returns the key at which to continue, or `None` at the end of the span.

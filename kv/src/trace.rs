@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
 
-use flotilla_types::{RangeError, RangeId, RequestId, StoreId, TxnRejection};
+use flotilla_types::{RangeError, RangeId, Reply, RequestId, Row, StoreId, TxnOpResult, TxnRejection};
 
 use crate::SendError;
 
@@ -25,6 +25,10 @@ pub struct Trace {
     pub request_id: Option<RequestId>,
     /// The number of messages that were sent to replicas, including range lookups and retries.
     pub attempts: u32,
+    /// The size of the rows, or of the output of a program, in the responses to those messages, in bytes.
+    pub bytes_received: u64,
+    /// The number of keys that the ranges have stepped over for those responses without finding a row.
+    pub keys_skipped: u64,
     /// The attempt that took longest.
     pub slowest: Option<Attempt>,
     /// The total time spent in backoff between attempts.
@@ -78,6 +82,23 @@ pub(crate) fn record_attempt(attempt: Attempt, error: Option<&SendError>) {
         if trace.slowest.is_none_or(|slowest| slowest.duration < duration) {
             trace.slowest = Some(attempt);
         }
+    });
+}
+
+pub(crate) fn record_reply(reply: &Reply) {
+    update(|trace| {
+        let (bytes, skipped) = match reply {
+            Reply::Get(row) | Reply::Txn { result: TxnOpResult::Row(row), .. } => {
+                (row.as_ref().map_or(0, Row::size_bytes), 0)
+            }
+            Reply::Scan(found) | Reply::Txn { result: TxnOpResult::Rows(found), .. } => {
+                (found.rows.iter().map(Row::size_bytes).sum(), found.skipped)
+            }
+            Reply::Txn { result: TxnOpResult::Scanned(found), .. } => (found.output.size_bytes() as u64, found.skipped),
+            _ => (0, 0),
+        };
+        trace.bytes_received += bytes;
+        trace.keys_skipped += skipped;
     });
 }
 

@@ -41,6 +41,9 @@ pub struct Router {
     pub(crate) origin: Origin,
     /// The party to which the transactions of this handle are charged, if any.
     pub(crate) consumer: Option<Consumer>,
+    /// Whether requests retry `Overloaded` until their deadline. A large transaction causes such responses itself, and
+    /// would cause them again after a restart, so it slows down instead of failing.
+    pub(crate) outwaits_overload: bool,
 }
 
 /// The state shared by all clones of a router.
@@ -112,7 +115,7 @@ impl Router {
             txn_age_cap: AtomicU64::new(u64::MAX),
             slow_request_threshold: AtomicU64::new(0),
         };
-        Self { shared: Arc::new(shared), origin: Origin::default(), consumer: None }
+        Self { shared: Arc::new(shared), origin: Origin::default(), consumer: None, outwaits_overload: false }
     }
 
     /// Returns a handle whose writes count against the quota of `user` while a disk is nearly full.

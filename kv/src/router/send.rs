@@ -300,8 +300,8 @@ fn describe(error: &RangeError, store: StoreId) -> String {
 /// Returns the lock for which `command` has waited until it timed out, if it is a transaction's read, locking or not.
 fn blocker_of_read<'a>(command: &Command, error: &'a SendError) -> Option<&'a LockedBy> {
     let SendError::Range(RangeError::Txn(TxnRejection::LockTimeout(by))) = error else { return None };
-    matches!(command, Command::Txn { op: TxnOp::Get { .. } | TxnOp::GetMany { .. } | TxnOp::Scan { .. }, .. })
-        .then_some(by)
+    let Command::Txn { op, .. } = command else { return None };
+    matches!(op, TxnOp::Get { .. } | TxnOp::GetMany { .. } | TxnOp::Scan { .. } | TxnOp::ScanMany(_)).then_some(by)
 }
 
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
@@ -324,7 +324,8 @@ impl Router {
         deadline: Duration,
         mut build: impl FnMut(&RangeDescriptor) -> Action + Send,
     ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
-        self.send_with(target, deadline, OVERLOAD_RETRIES, &mut build).await
+        let overload_retries = if self.outwaits_overload { u32::MAX } else { OVERLOAD_RETRIES };
+        self.send_with(target, deadline, overload_retries, &mut build).await
     }
 
     /// Sends a command like [`Self::send`], but retries only `overload_retries` responses that say `Overloaded`.
@@ -498,6 +499,7 @@ impl Router {
         attempts.responded = matches!(response, Err(SendError::Range(_))).then_some(store);
         let duration = shared.clock.mono().saturating_sub(started);
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, response.as_ref().err());
+        response.iter().for_each(|reply| trace::record_reply(&reply.reply));
         response
     }
 

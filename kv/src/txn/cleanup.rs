@@ -4,6 +4,9 @@
 //! commits the record also resolves the locks in its own range. `collect` finally replaces the record with a dedup
 //! record. Cleanup is best effort: if the gateway crashes or gives up, the requests that run into the remaining locks,
 //! or the range's leader, finish the work.
+//!
+//! The locks of a large transaction are known only as spans, which the ranges search. That has no time limit as long
+//! as it makes progress.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,16 +19,18 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 
-use super::heartbeat::spans;
 use super::parallel::COMMAND_KEYS_MAX;
 use crate::backoff::Backoff;
 use crate::router::send::{Action, Failed, Target};
+use crate::state::txn::lock_set::{Locks, covering_spans};
 use crate::{KvError, Router, TxnHandle};
 
-/// How long a cleanup task keeps retrying.
+/// How long a cleanup task keeps retrying. For spans, this is the time since the last response.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause before a failed request for a span is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of keys that one request resolves in a range whose locks do not all fit in one command.
 const KEYS_MAX: usize = 256;
 /// Maximum total size of the keys that one command resolves. It names each key twice, and must fit in one message.
@@ -33,7 +38,15 @@ const COMMAND_KEY_BYTES_MAX: usize = 4 << 20;
 /// Number of a transaction's locks that are resolved without regard to the gateway's rate limit.
 const UNTHROTTLED_KEYS: usize = 2 * KEYS_MAX;
 /// Maximum number of ranges in which one task has a request in flight.
-const CONCURRENT_RANGES: usize = 64;
+pub(super) const CONCURRENT_RANGES: usize = 64;
+/// The same limit for a search of spans. Each request may fill a command, which delays the store's other requests.
+pub(super) const CONCURRENT_SEARCHES: usize = 4;
+/// Maximum number of locks that a range resolves for one request with a span.
+const SPAN_LOCKS_MAX: usize = 1024;
+
+fn are_few(locks: &Locks) -> bool {
+    matches!(locks, Locks::Keys(keys) if keys.len() <= KEYS_MAX)
+}
 
 /// Returns whether one command can resolve the locks on all `keys`.
 fn fits_in_command<'a>(keys: impl Iterator<Item = &'a Key>) -> bool {
@@ -57,23 +70,26 @@ pub(super) fn divide_locks(
 }
 
 /// Runs the tasks of several ranges concurrently. A failure does not stop the others, and the first one is returned.
-pub(super) fn for_each_range(tasks: Vec<BoxFuture<'_, Result<(), KvError>>>) -> BoxFuture<'_, Result<(), KvError>> {
-    let results = stream::iter(tasks).buffer_unordered(CONCURRENT_RANGES).collect::<Vec<_>>();
+pub(super) fn for_each_range(
+    tasks: Vec<BoxFuture<'_, Result<(), KvError>>>,
+    concurrency: usize,
+) -> BoxFuture<'_, Result<(), KvError>> {
+    let results = stream::iter(tasks).buffer_unordered(concurrency).collect::<Vec<_>>();
     results.map(|results| results.into_iter().collect::<Result<(), KvError>>()).boxed()
 }
 
 impl Router {
     /// Resolves the locks that the commit of a record has left, and has the record collected, in the background.
-    pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
+    pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Locks) {
         self.spawn_cleanup(self.clone().resolve_and_collect(meta, outcome, ignored, locks));
     }
 
-    async fn resolve_and_collect(mut self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
+    async fn resolve_and_collect(mut self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Locks) {
         // A leader lets a background resolution wait for an entry to share. Over several requests that would add up.
-        self.origin.class = if locks.len() <= KEYS_MAX { WorkClass::Background } else { WorkClass::Foreground };
+        self.origin.class = if are_few(&locks) { WorkClass::Background } else { WorkClass::Foreground };
         let until = self.shared.clock.mono() + CLEANUP_TIMEOUT;
         // On failure, the record stays until the leader's scan for old records finds it.
-        if self.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
+        if self.resolve_locks(&meta, outcome, &ignored, &locks, until).await.is_ok() {
             self.collect(meta);
         }
     }
@@ -95,7 +111,7 @@ impl Router {
             let end = |owner: &RangeDescriptor| {
                 let (local, others) = divide_locks(&locks, owner, may_be_local);
                 remaining = others;
-                let end = EndTxn::new(meta.clone(), EndKind::Commit(at), spans(&remaining));
+                let end = EndTxn::new(meta.clone(), EndKind::Commit(at), covering_spans(&remaining));
                 EndTxn { ignored: ignored.clone(), local, ..end }
             };
             let ended = router.end_record(&meta.anchor, until, end).await;
@@ -103,27 +119,26 @@ impl Router {
             if let Some(outcome) = ended
                 && !remaining.is_empty()
             {
-                router.resolve_and_collect(meta, outcome, ignored, remaining.into_iter().collect()).await;
+                router.resolve_and_collect(meta, outcome, ignored, Locks::Keys(remaining.into_iter().collect())).await;
             }
         });
     }
 
     /// Aborts a transaction and resolves its locks, in the background. Used after a rollback, a drop or an ambiguous
     /// commit. If the record shows that the transaction has committed, the locks are resolved as committed instead.
-    pub(crate) fn abandon(&self, meta: TxnMeta, ignored: Vec<SeqRange>, locks: Vec<Key>) {
+    pub(crate) fn abandon(&self, meta: TxnMeta, ignored: Vec<SeqRange>, locks: Locks) {
         let router = self.clone();
         self.spawn_rollback(async move {
             let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
-            let end = EndTxn::new(meta.clone(), EndKind::Abort, spans(&locks.iter().cloned().collect()));
+            let end = EndTxn::new(meta.clone(), EndKind::Abort, Vec::new());
             let ended = router.end_record(&meta.anchor, until, |_: &RangeDescriptor| end.clone()).await;
             match ended {
                 Some(outcome @ Outcome::Committed { .. }) => router.clean_up(meta, outcome, ignored, locks),
                 Some(Outcome::Aborted) => {
                     // A small transaction gets one attempt, because other requests resolve any leftover locks. A large
                     // one gets the full time, because its lock resolution is rate-limited.
-                    let until =
-                        if locks.len() > KEYS_MAX { until } else { router.shared.clock.mono() + ATTEMPT_TIMEOUT };
-                    drop(router.resolve_keys(&meta, Outcome::Aborted, &ignored, &locks, until).await);
+                    let until = if are_few(&locks) { router.shared.clock.mono() + ATTEMPT_TIMEOUT } else { until };
+                    drop(router.resolve_locks(&meta, Outcome::Aborted, &ignored, &locks, until).await);
                 }
                 None => {}
             }
@@ -247,7 +262,7 @@ impl Router {
             for run in self.runs_by_range(&sorted, deadline).await {
                 tasks.push(self.resolve_in_range(meta, outcome, ignored, &sorted, run, deadline).boxed());
             }
-            for_each_range(tasks).await
+            for_each_range(tasks, CONCURRENT_RANGES).await
         })
     }
 
@@ -282,34 +297,99 @@ impl Router {
         Ok(())
     }
 
-    /// Resolves all of a transaction's locks in a span, range by range and in bounded pieces.
-    pub(crate) async fn resolve_span(
-        &self,
-        meta: &TxnMeta,
+    /// Resolves a transaction's locks in all ranges. `deadline` applies only to keys.
+    pub(super) fn resolve_locks<'a>(
+        &'a self,
+        meta: &'a TxnMeta,
         outcome: Outcome,
-        ignored: &[SeqRange],
-        mut rest: KeySpan,
+        ignored: &'a [SeqRange],
+        locks: &'a Locks,
         deadline: Duration,
-    ) -> Result<(), KvError> {
-        while rest.start < rest.end {
-            let mut requested = rest.clone();
-            let build = |owner: &RangeDescriptor| match owner.span.intersection(&rest) {
-                Some(span) => {
-                    requested = span.clone();
-                    Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Span(span)))
+    ) -> BoxFuture<'a, Result<(), KvError>> {
+        let spans = match locks {
+            Locks::Keys(keys) => return self.resolve_keys(meta, outcome, ignored, keys, deadline),
+            Locks::Spans(spans) => spans.clone(),
+        };
+        Box::pin(async move {
+            let mut tasks = Vec::new();
+            for spans in self.spans_by_range(spans, self.shared.clock.mono() + ATTEMPT_TIMEOUT).await {
+                tasks.push(self.resolve_spans(meta, outcome, ignored, spans, true));
+            }
+            for_each_range(tasks, CONCURRENT_SEARCHES).await
+        })
+    }
+
+    /// Resolves a transaction's locks in `spans`, one request after another, and within the gateway's rate limit if
+    /// `is_throttled` is set. Gives up after `CLEANUP_TIMEOUT` without a response.
+    pub(super) fn resolve_spans<'a>(
+        &'a self,
+        meta: &'a TxnMeta,
+        outcome: Outcome,
+        ignored: &'a [SeqRange],
+        spans: Vec<KeySpan>,
+        is_throttled: bool,
+    ) -> BoxFuture<'a, Result<(), KvError>> {
+        Box::pin(async move {
+            let clock = &self.shared.clock;
+            let command = |span| resolve(meta, outcome, ignored, ResolveTarget::Span(span));
+            let mut until = clock.mono() + CLEANUP_TIMEOUT;
+            for mut rest in spans {
+                while rest.start < rest.end {
+                    match self.send_to_start_of(&rest, &command, until).await {
+                        Ok((Reply::Resolved { resume: Some(next) }, _)) => {
+                            rest.start = next;
+                            if is_throttled {
+                                self.throttle(SPAN_LOCKS_MAX, Duration::MAX).await;
+                            }
+                        }
+                        Ok((_, end)) => rest.start = end,
+                        Err(error) if clock.mono() + RETRY_DELAY >= until => return Err(error),
+                        Err(_) => {
+                            clock.sleep(RETRY_DELAY).await;
+                            continue;
+                        }
+                    }
+                    until = clock.mono() + CLEANUP_TIMEOUT;
                 }
-                None => Action::Reject(KvError::Unavailable { range: None, message: "the range was split".to_owned() }),
-            };
-            let (reply, _) = self.send(&Target::Key(rest.start.clone()), deadline, build).await?;
-            rest.start = match reply.reply {
-                Reply::Resolved { resume: Some(next) } => {
-                    self.throttle(KEYS_MAX, deadline).await;
-                    next
+            }
+            Ok(())
+        })
+    }
+
+    /// Sends the `command` for the part of `span` that lies in its first range. Returns the reply and that part's end.
+    pub(super) async fn send_to_start_of(
+        &self,
+        span: &KeySpan,
+        command: &(dyn Fn(KeySpan) -> Command + Sync),
+        deadline: Duration,
+    ) -> Result<(Reply, Key), KvError> {
+        let mut end = span.end.clone();
+        let build = |owner: &RangeDescriptor| match owner.span.intersection(span) {
+            Some(part) if part.start == span.start => {
+                end = part.end.clone();
+                Action::Send(command(part))
+            }
+            _ => Action::Reject(KvError::Unavailable { range: None, message: "the range was split".to_owned() }),
+        };
+        let (reply, _) = self.send(&Target::Key(span.start.clone()), deadline, build).await?;
+        Ok((reply.reply, end))
+    }
+
+    /// Cuts sorted spans at the cached range boundaries, and returns the parts of each range.
+    pub(super) async fn spans_by_range(&self, spans: Vec<KeySpan>, deadline: Duration) -> Vec<Vec<KeySpan>> {
+        let (mut ranges, mut range_end) = (Vec::<Vec<KeySpan>>::new(), Key::MIN);
+        for KeySpan { mut start, end } in spans {
+            while start < end {
+                if start >= range_end {
+                    range_end = self.range_end(&start, deadline).await;
+                    ranges.push(Vec::new());
                 }
-                _ => requested.end,
-            };
+                let part_end = if start < range_end && range_end < end { range_end.clone() } else { end.clone() };
+                let part = KeySpan { start: std::mem::replace(&mut start, part_end.clone()), end: part_end };
+                ranges.last_mut().expect("the first part starts a range").push(part);
+            }
         }
-        Ok(())
+        ranges
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_types::{Command, RangeDescriptor, RecordOp, TxnMeta};
 use futures::FutureExt;
 
-use super::cleanup::for_each_range;
+use super::cleanup::{CONCURRENT_RANGES, for_each_range};
 use crate::router::send::{Action, Target};
 use crate::state::txn::collect::Queued;
 use crate::{KvError, Router};
@@ -49,7 +49,7 @@ impl Router {
         for run in self.runs_by_range(&anchors, deadline).await {
             tasks.push(self.collect_in_range(&metas[run], deadline).boxed());
         }
-        drop(for_each_range(tasks).await);
+        drop(for_each_range(tasks, CONCURRENT_RANGES).await);
     }
 
     /// Collects records, sorted by anchor, that lay in one range at lookup time.

@@ -7,6 +7,7 @@
 //! - Parallel: the record is staged while the buffered writes become intents.
 //! - Local: all writes are intents in the record's range, and one request commits and resolves them.
 //! - Explicit: the record is committed after all writes are known to be intents. That resolves those in its range.
+//!   A large transaction, whose locks are condensed, always commits in this way and resolves nothing with it.
 //!
 //! Once a commit may have been sent, a failure is reported only after the record confirms the abort. If the record
 //! cannot be reached, the result is `CommitUnknown`.
@@ -22,12 +23,12 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 
 use super::cleanup::divide_locks;
-use super::heartbeat::spans;
 use super::parallel::{GROUP_MAX, Writes};
 use super::refresh::refresh_failed;
 use super::{REQUEST_BYTES_MAX, Timestamps, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::Mutation;
+use crate::state::txn::lock_set::{Locks, covering_spans};
 use crate::{KvError, RetryReason, Router, TxnHandle};
 
 /// Maximum number of commit attempts. Each push by a reader requires another attempt at a higher timestamp.
@@ -247,7 +248,7 @@ impl Txn {
             return Ok(Some(at));
         }
         self.prepare_commit(deadline).await?;
-        let writes = Writes { blind: layer.writes, increments: Vec::new() };
+        let writes = Writes { blind: layer.writes, ..Writes::default() };
         // Two attempts from `begin_once` may write different keys, so both could be implicitly committed.
         let stage = self.router.shared.config.txn.parallel_commit && writes.may_stage() && !meta.is_one_shot();
         let committed = self.write_parallel(writes, stage, Wait::Block, deadline).await?.committed;
@@ -322,12 +323,12 @@ impl Txn {
     ) -> Option<OnePhaseCommit> {
         let router = &self.router;
         let commit_max = self.guards.commit_max();
-        let is_small = writes.len().max(self.heartbeat.locks().len()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
+        let is_small = writes.len().max(self.heartbeat.locks().count()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
         if !router.shared.config.txn.one_phase || !is_small {
             return None;
         }
         let owner = router.find(&Target::Key(meta.anchor.clone()), deadline).await.ok()?;
-        let locks = self.heartbeat.locks().iter().filter(|key| !self.buffer.contains(key)).cloned().collect();
+        let locks = self.heartbeat.locks().keys().iter().filter(|key| !self.buffer.contains(key)).cloned().collect();
         let count_max = if self.is_serializable() { GROUP_MAX + 1 } else { 0 };
         let reads: Vec<&KeySpan> = self.reads.spans().take(count_max).collect();
         let is_refreshable = reads.len() <= GROUP_MAX
@@ -373,8 +374,36 @@ impl Txn {
         Ok(())
     }
 
+    /// Turns the writes that a large transaction has streamed or buffered into intents.
+    fn write_remaining(&mut self, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            self.savepoints.clear();
+            if let Some(write) = self.finish_writes(Wait::Block, deadline).await?.pop() {
+                return Err(KvError::KeyExists { key: write.key });
+            }
+            self.flush("commit", Wait::Block, deadline).await
+        })
+    }
+
+    /// Makes readers and watches wait for the next commit instead of pushing it, and learns how far they have pushed.
+    /// The refresh of a large transaction takes so long that it would otherwise be overtaken and repeated.
+    fn announce_commit<'a>(&'a mut self, meta: &'a TxnMeta, deadline: Duration) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let announce = RecordOp::End(EndTxn::new(meta.clone(), EndKind::ANNOUNCE, Vec::new()));
+            // The commit itself meets any other result again.
+            let sent = self.router.send_to_record(announce, deadline).await;
+            if let Err(Failed::Rejected(TxnRejection::Pushed { above })) = sent {
+                self.raise_write_timestamp(above.next());
+            }
+        })
+    }
+
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
-        let is_flushed = self.buffer.is_empty() && self.held.has_intent_in(&KeySpan::ALL, &self.ignored);
+        let is_large = self.is_large();
+        if is_large {
+            self.write_remaining(deadline).await?;
+        }
+        let is_flushed = self.buffer.is_empty() && (is_large || self.held.has_intents(&self.ignored));
         if is_flushed && self.options.isolation == Isolation::ReadCommitted && self.has_explicit_statements {
             // At the timestamp of its intents, the commit would be uncertain for the statements that wait for it.
             self.raise_write_timestamp_to_now()?;
@@ -383,6 +412,9 @@ impl Txn {
             return Ok(at);
         }
         for attempt in 0..COMMIT_ATTEMPTS_MAX {
+            if is_large && self.is_serializable() && !self.reads.is_empty() {
+                self.announce_commit(meta, deadline).await;
+            }
             let at = self.prepare_commit(deadline).await?;
             self.assert_may_commit_at(at);
             self.state.send_commit();
@@ -420,18 +452,22 @@ impl Txn {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
         Box::pin(async move {
-            let locks = self.heartbeat.locks().clone();
+            let (locks, condensed) = match self.heartbeat.locks() {
+                locks if locks.is_condensed() => (BTreeSet::new(), Some(locks.spans())),
+                locks => (locks.keys().clone(), None),
+            };
             let may_be_local = self.may_be_local() && matches!(kind, EndKind::Commit(_));
             let mut remaining = BTreeSet::new();
             let build = |owner: &RangeDescriptor| {
                 let (local, others) = divide_locks(&locks, owner, may_be_local);
                 remaining = others;
+                let lock_spans = condensed.clone().unwrap_or_else(|| covering_spans(&remaining));
                 let end = EndTxn {
                     succeeded: self.succeeded,
                     commit_max: self.commit_max(),
-                    ignored: self.ignored.clone(),
+                    ignored: self.ignored.to_vec(),
                     local,
-                    ..EndTxn::new(meta.clone(), kind.clone(), spans(&remaining))
+                    ..EndTxn::new(meta.clone(), kind.clone(), lock_spans)
                 };
                 Action::Send(Command::Record(Box::new(RecordOp::End(end))))
             };
@@ -439,8 +475,9 @@ impl Txn {
             let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
             if matches!(outcome, Outcome::Committed { .. }) {
                 metrics::count_commit(if remaining.is_empty() && !locks.is_empty() { "local" } else { "explicit" });
-                if !remaining.is_empty() {
-                    self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), remaining.into_iter().collect());
+                if condensed.is_some() || !remaining.is_empty() {
+                    let locks = condensed.map_or_else(|| Locks::Keys(remaining.into_iter().collect()), Locks::Spans);
+                    self.router.clean_up(meta.clone(), outcome, self.ignored.to_vec(), locks);
                 }
             }
             Ok(outcome)
@@ -508,10 +545,15 @@ impl Txn {
         }
         let in_flight = self.state.lock_in_flight();
         if let Some(meta) = self.meta.as_ref().or(in_flight.map(|(meta, _)| meta)) {
-            let locks: Vec<_> = self.heartbeat.locks().iter().chain(in_flight.map(|(_, key)| key)).cloned().collect();
+            let mut locks = self.heartbeat.locks();
+            if let Some((_, key)) = in_flight {
+                locks.insert(key.clone());
+            }
+            let (count, unresolved) = (locks.count(), locks.to_resolve());
+            drop(locks);
             // A short transaction that has only buffered writes has left nothing in any range.
-            if !locks.is_empty() || self.state.has_sent_commit() || self.heartbeat.was_sent() {
-                self.router.abandon(meta.clone(), self.ignored.clone(), locks);
+            if count > 0 || self.state.has_sent_commit() || self.heartbeat.was_sent() {
+                self.router.abandon(meta.clone(), self.ignored.to_vec(), unresolved);
             }
         }
     }

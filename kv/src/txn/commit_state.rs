@@ -53,11 +53,6 @@ pub(super) struct CommitState {
     staging_sent: bool,
     /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
     lock_in_flight: Option<(TxnMeta, Key)>,
-    /// Whether the last write or locking read is a write of a key that already had an intent.
-    rewrites_intent: bool,
-    /// Whether such a write ended with an unknown outcome. The intent may now have a higher timestamp than the
-    /// coordinator knows.
-    has_ambiguous_op: bool,
     /// Whether a write or a locking read has started and not finished. It stays set if that step is interrupted.
     has_unfinished_write: bool,
 }
@@ -83,15 +78,6 @@ impl CommitState {
     /// Returns whether a commit or staging request may have created the transaction record.
     pub(super) const fn has_sent_commit(&self) -> bool {
         self.commit_requests > 0
-    }
-
-    /// Returns whether a write or a locking read is running. The writes that a commit sends are not such a step.
-    pub(super) const fn is_in_write_step(&self) -> bool {
-        self.has_unfinished_write
-    }
-
-    pub(super) const fn has_ambiguous_op(&self) -> bool {
-        self.has_ambiguous_op
     }
 
     pub(super) const fn lock_in_flight(&self) -> Option<&(TxnMeta, Key)> {
@@ -125,24 +111,17 @@ impl CommitState {
     }
 
     /// Records that a write or a locking read is about to send requests. The transaction counts as interrupted until
-    /// [`Self::finish_write`], which must follow on every path, including errors. `rewrites_intent` is set if the step
-    /// may write a key on which the transaction has an intent.
-    pub(super) fn start_write(&mut self, rewrites_intent: bool) {
+    /// [`Self::finish_write`], which must follow on every path, including errors.
+    pub(super) fn start_write(&mut self) {
         assert!(self.is_active(), "a transaction cannot start a write in state {self:?}");
-        (self.has_unfinished_write, self.rewrites_intent) = (true, rewrites_intent);
+        self.has_unfinished_write = true;
     }
 
     /// Ends an interrupted step, if there is one, whose effects the caller is about to roll back. Returns the lock that
     /// it may have acquired without tracking it.
-    ///
-    /// # Errors
-    /// Returns `RetryTxn` if the step may have raised the timestamp of an earlier intent, as after a lost response.
-    pub(super) fn undo_interruption(&mut self) -> Result<Option<(TxnMeta, Key)>, KvError> {
-        if self.rewrites_intent {
-            self.check_not_interrupted()?;
-        }
+    pub(super) fn undo_interruption(&mut self) -> Option<(TxnMeta, Key)> {
         self.has_unfinished_write = false;
-        Ok(self.lock_in_flight.take())
+        self.lock_in_flight.take()
     }
 
     /// Records that the step has a result, which may be an error. May be called without [`Self::start_write`].
@@ -159,12 +138,6 @@ impl CommitState {
     /// Records that the operation has a result. The caller tracks its lock from here on.
     pub(super) fn finish_op(&mut self) {
         self.lock_in_flight = None;
-    }
-
-    /// Records that a write or a locking read ended with an unknown outcome.
-    pub(super) fn record_ambiguous_op(&mut self) {
-        self.transition("lose a response", &[Phase::Active, Phase::Committing], self.phase);
-        self.has_ambiguous_op |= self.rewrites_intent;
     }
 
     /// Records `error` as the cause of the abort, for metrics.

@@ -138,7 +138,7 @@ impl Comparison<'_> {
             Action::Send(Command::Txn { header: Box::new(header.clone()), op })
         };
         let (reply, _) = self.router.send(&target, self.deadline, build).await?;
-        let Reply::Txn { result: TxnOpResult::Rows(ScanResult { rows, resume }), .. } = reply.reply else {
+        let Reply::Txn { result: TxnOpResult::Rows(ScanResult { rows, resume, .. }), .. } = reply.reply else {
             let message = "unexpected reply type for a read".to_owned();
             return Err(KvError::Unavailable { range: None, message }.into());
         };

@@ -19,7 +19,7 @@ use flotilla_types::{
 use futures::future::{BoxFuture, join_all};
 
 use super::Txn;
-use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
+use super::operations::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict};
 use super::parallel::GROUP_MAX;
 use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, Router};
@@ -95,12 +95,13 @@ impl Txn {
         self.get_many_with(request, LockOptions::default(), wait, deadline).await
     }
 
-    /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in four ways:
+    /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in five ways:
     ///
     /// - An absent key is not locked, and its read does not wait for the locks of others.
     /// - The request does not queue behind other waiters if no holder of the key blocks it.
     /// - At READ COMMITTED it returns the newest committed versions, even above the snapshot, which stays as it is.
     /// - If the transaction is the victim of a deadlock, only the request fails.
+    /// - A key with a write that [`Self::stream_writes`] hides is reported as absent.
     ///
     /// # Errors
     /// Returns `Deadlock` in that case, which leaves the transaction usable. See [`Self::get_many`] for the rest.
@@ -161,36 +162,47 @@ impl Txn {
         batch: Batch,
     ) -> BoxFuture<'_, Result<BTreeMap<Key, Row>, KvError>> {
         Box::pin(async move {
-            let lock = batch.lock;
-            self.check_usable(lock.is_some())?;
+            self.check_usable(batch.lock.is_some())?;
+            let keys: Vec<Key> = keys.into_iter().collect();
+            self.prepare_for_keys(&keys, batch.lock.is_some(), batch.wait, batch.deadline).await?;
             self.start_statement()?;
-            let (buffered, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.buffer_serves(key, lock));
-            let at = self.timestamps()?.write;
-            let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
-            let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
-            let Some(first) = stored.first() else { return Ok(rows) };
-            self.seq = self.seq.next();
-            if lock.is_some() {
-                // Track the keys before sending, because a lock may be acquired even if the response is lost.
-                self.require_record(first)?;
-                self.track_locks(stored.iter().cloned())?;
-                self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
-                self.state.start_write(false);
-            }
-            let found = self.read_at_one_timestamp(&stored, batch).await;
-            self.state.finish_write();
-            for (key, read) in found? {
-                match read {
-                    KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
-                    KeyRead::Absent => {}
-                    KeyRead::Skipped => continue,
-                }
-                if batch.is_snapshot_read() {
-                    self.record_read(KeySpan::point(key));
-                }
-            }
-            Ok(rows)
+            self.read_prepared(keys, batch).await
         })
+    }
+
+    /// Implements [`Self::read_keys`] for sorted and distinct keys, of which none has a streamed write in flight.
+    pub(super) async fn read_prepared(
+        &mut self,
+        mut stored: Vec<Key>,
+        batch: Batch,
+    ) -> Result<BTreeMap<Key, Row>, KvError> {
+        let lock = batch.lock;
+        let buffered: Vec<Key> = stored.extract_if(.., |key| self.buffer_serves(key, lock)).collect();
+        let at = self.timestamps()?.write;
+        let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
+        let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
+        let Some(first) = stored.first() else { return Ok(rows) };
+        self.seq = self.seq.next();
+        if lock.is_some() {
+            // Track the keys before sending, because a lock may be acquired even if the response is lost.
+            self.require_record(first)?;
+            self.track_locks(stored.iter().cloned())?;
+            self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
+            self.state.start_write();
+        }
+        let found = self.read_at_one_timestamp(&stored, batch).await;
+        self.state.finish_write();
+        for (key, read) in found? {
+            match read {
+                KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
+                KeyRead::Absent => {}
+                KeyRead::Skipped => continue,
+            }
+            if batch.is_snapshot_read() {
+                self.record_read(KeySpan::point(key));
+            }
+        }
+        Ok(rows)
     }
 
     /// Reads `keys`, which are sorted and distinct, until all of them have been read at the transaction's read
@@ -206,6 +218,9 @@ impl Txn {
                 return Err(repeated_conflict(first));
             }
             let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.seq, batch.wait)? };
+            if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
+                header.read_seq = None;
+            }
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
             let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
@@ -251,7 +266,7 @@ impl Txn {
                     results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
                 }
                 Err(Failed::Uncertain(existing)) => read = read.max(self.above_uncertain(existing)?),
-                Err(failed) => match self.newer_version(failed, &keys[group.start]) {
+                Err(failed) => match newer_version(failed, &keys[group.start]) {
                     Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
                     Err(error) => failure = Some(more_severe(failure, error)),
                 },
@@ -262,8 +277,10 @@ impl Txn {
 
     /// Records the locks in the response to a read of `keys`, and returns the result for each key that it covers.
     fn handle_rows(&mut self, reply: RangeReply, keys: &[Key], batch: Batch) -> Result<Vec<(Key, KeyRead)>, KvError> {
-        let (ScanResult { rows, resume }, locked) = match self.handle_reply(reply)? {
-            (TxnOpResult::Row(row), locked) => (ScanResult { rows: row.into_iter().collect(), resume: None }, locked),
+        let (ScanResult { rows, resume, .. }, locked) = match self.handle_reply(reply)? {
+            (TxnOpResult::Row(row), locked) => {
+                (ScanResult { rows: row.into_iter().collect(), ..ScanResult::default() }, locked)
+            }
             (TxnOpResult::Rows(found), locked) => (found, locked),
             _ => return Err(self.unexpected_reply()),
         };

@@ -26,6 +26,8 @@ pub(super) struct Guards {
     /// The timestamp up to which each span is known to be unchanged.
     spans: BTreeMap<KeySpan, Timestamp>,
     commit_deadline: Option<Timestamp>,
+    /// The highest timestamp that was passed to [`Txn::commit_at_or_above`].
+    pub(super) commit_min: Timestamp,
 }
 
 impl Guards {
@@ -72,6 +74,19 @@ impl Txn {
     /// Has no effect on a transaction that neither writes nor locks.
     pub fn set_commit_deadline(&mut self, at: Timestamp) {
         self.guards.commit_deadline = Some(at);
+    }
+
+    /// Keeps the commit timestamp at or above `at`, which must not be ahead of this node's clock. Unlike
+    /// [`Self::forward_to`], this does not move the read timestamp. A conflict that does so later moves it to the
+    /// present, and not only to the newer version, which may be a part of a load that has committed by `at`.
+    ///
+    /// # Errors
+    /// Fails if the clock is unavailable.
+    pub fn commit_at_or_above(&mut self, at: Timestamp) -> Result<(), KvError> {
+        self.timestamps()?;
+        self.raise_write_timestamp(at);
+        self.guards.commit_min = self.guards.commit_min.max(at);
+        Ok(())
     }
 
     /// Sets the commit deadline to `at`, unless it is already lower.

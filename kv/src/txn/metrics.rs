@@ -77,6 +77,21 @@ pub(super) fn count_flush(reason: &'static str) {
     counter!("flotilla_txn_buffer_flushes_total", "reason" => reason).increment(1);
 }
 
+/// Counts a transaction that has started to condense its locks.
+pub(super) fn count_large() {
+    counter!("flotilla_txn_large_total").increment(1);
+}
+
+/// Counts a group of streamed writes that had to be repeated in the foreground.
+pub(super) fn count_stream_retry() {
+    counter!("flotilla_txn_stream_retries_total").increment(1);
+}
+
+/// Counts a pause in streamed writes, which leaves time for other requests.
+pub(super) fn count_stream_pause() {
+    counter!("flotilla_txn_stream_pauses_total").increment(1);
+}
+
 /// Counts a transaction that attempted a one-phase commit and has to write intents after all.
 pub(super) fn count_one_phase_fallback() {
     counter!("flotilla_txn_one_phase_fallbacks_total").increment(1);

@@ -4,10 +4,13 @@
 //! |---|---|
 //! | `operations` | sends single operations and scans of a [`Txn`], range by range |
 //! | `get_many` | reads, and optionally locks, several keys with one request per range |
+//! | `scan_many` | scans many spans with concurrent requests, and reads ahead |
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
 //! | `statement` | limits the restarts of a READ COMMITTED statement, and finds what has changed since its snapshot |
 //! | `uncertainty` | lowers the uncertainty limit by polling the clocks of all stores |
 //! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
+//! | `stream` | sends the writes of a large statement in the background, and hides them from its reads |
+//! | `condense` | keeps the locks of a large transaction in bounded memory |
 //! | `reads` | keeps the spans that were read, in bounded memory |
 //! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
 //! | `compare` | finds out whether a newer version has changed the part of a value that was read |
@@ -34,6 +37,7 @@ mod collect;
 mod commit;
 mod commit_state;
 mod compare;
+mod condense;
 mod deadlock;
 mod fences;
 mod get_many;
@@ -49,8 +53,10 @@ mod push;
 mod reads;
 mod refresh;
 mod reported_waits;
+mod scan_many;
 mod skip_locked;
 mod statement;
+mod stream;
 mod uncertainty;
 mod writes;
 
@@ -66,12 +72,14 @@ use flotilla_types::{
 use guards::Guards;
 use locks::HeldLocks;
 use reads::Reads;
+use stream::WriteStream;
 
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::clock_polls::ClockPoll;
 use crate::state::txn::heartbeat::Heartbeat;
+use crate::state::txn::ignored::Ignored;
 use crate::state::txn::memory::LockMemory;
-use crate::{KvError, RetryReason, Router, ScanMeter, TxnHandle};
+use crate::{KvError, Router, ScanMeter, TxnHandle};
 
 pub use commit::Committed;
 pub use get_many::GetManyRequest;
@@ -119,6 +127,13 @@ pub enum AsOf {
 /// Maximum bytes that one request may write to a range. The Raft entry must fit in one message.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 
+/// The time that [`Txn::time_allowance`] grants for each key, which is many times what a refresh takes.
+const TIME_PER_KEY: Duration = Duration::from_micros(50);
+
+/// A transaction remembers one rollback of locks for this many bytes of `TxnConfig::exact_locks_bytes_max`, which makes
+/// 64 by default.
+const LOCK_BYTES_PER_ROLLBACK: usize = 128 << 10;
+
 /// A point within a transaction that it can roll back to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Savepoint {
@@ -133,7 +148,7 @@ pub struct Savepoint {
 /// # Cancellation
 /// Dropping the future of a read that takes no locks leaves the transaction usable. Dropping that of a write or a
 /// locking read while it waits does not: later steps and the commit then fail with `RetryTxn`
-/// ([`RetryReason::Interrupted`]), until a rollback to a savepoint has undone the step.
+/// ([`crate::RetryReason::Interrupted`]), until a rollback to a savepoint has undone the step.
 pub struct Txn {
     router: Router,
     options: TxnOptions,
@@ -146,22 +161,26 @@ pub struct Txn {
     timestamps: Option<Timestamps>,
     /// The poll that may lower the uncertainty limit. It must have been joined after that limit was set.
     clock_poll: Option<Arc<ClockPoll>>,
+    /// Whether a scan of the current statement has not waited for the uncertainty limit, and should move there later.
+    has_deferred_limit: bool,
     /// The metadata that is stored with every lock. `None` until the first write or lock.
     meta: Option<TxnMeta>,
     /// The sequence number of the last operation.
     seq: Seq,
     /// The sequence number at each open savepoint, oldest first.
     savepoints: Vec<Seq>,
-    /// The sequence numbers of writes that were rolled back.
-    ignored: Vec<SeqRange>,
+    ignored: Ignored,
     buffer: WriteBuffer,
+    stream: WriteStream,
     /// `None` unless the transaction is charged to a user.
     lock_memory: Option<LockMemory>,
-    /// The layers of the buffer that were flushed after a later savepoint, oldest first.
+    /// The layers of the buffer, and the streamed writes, that were sent after a later savepoint, in that order.
     flushed: Vec<FlushedLayer>,
     reads: Reads,
     /// The part of each value that the current read uses. Set only while a [`Projected`] exists.
     projection: Option<Projection>,
+    /// An estimate of the number of keys that a refresh has to examine.
+    keys_read: u64,
     guards: Guards,
     fences: BTreeSet<Fence>,
     /// Whether the caller marks the start of each statement. Otherwise every step is a statement.
@@ -174,6 +193,8 @@ pub struct Txn {
     scanned: ScanMeter,
     /// The total size of the locked keys and written values, which `TxnConfig::bytes_max` limits.
     bytes: usize,
+    /// The number of times that writes were accepted. A suspended scan notices them by it.
+    write_count: u64,
     /// The key of the transaction record, if it was chosen before `meta` was set. Unless it is set earlier, the first
     /// locking request sets it, even if that request fails.
     anchor: Option<Key>,
@@ -271,15 +292,18 @@ impl Router {
             state: CommitState::default(),
             timestamps: None,
             clock_poll: None,
+            has_deferred_limit: false,
             meta: None,
             seq: Seq::default(),
             savepoints: Vec::new(),
-            ignored: Vec::new(),
+            ignored: Ignored::default(),
             buffer: self.shared.txn_memory.node_buffer(),
+            stream: WriteStream::default(),
             lock_memory: None,
             flushed: Vec::new(),
             reads: Reads::default(),
             projection: None,
+            keys_read: 0,
             guards: Guards::default(),
             fences: BTreeSet::new(),
             has_explicit_statements: false,
@@ -287,6 +311,7 @@ impl Router {
             work_class: self.origin.class,
             scanned: ScanMeter::default(),
             bytes: 0,
+            write_count: 0,
             anchor: None,
             heartbeat: Arc::default(),
             held: HeldLocks::default(),
@@ -307,8 +332,8 @@ impl Txn {
         self.id
     }
 
-    /// Charges the memory of the write buffer and of the locks to `consumer`. A step that exceeds the consumer's share
-    /// of the memory for locks then fails with `OutOfMemory`.
+    /// Charges the memory of the write buffer and of the locks to `consumer`. A step whose own keys exceed what is
+    /// left of the consumer's share of the memory for locks then fails with `OutOfMemory`.
     ///
     /// # Panics
     /// Panics if the transaction has buffered a write.
@@ -334,6 +359,14 @@ impl Txn {
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.state.is_active()
+    }
+
+    /// Returns the time to add to the deadline of a step that may have to examine all keys that the transaction has
+    /// read or locked: a commit, a rollback that releases locks, or any step that may refresh.
+    #[must_use]
+    pub fn time_allowance(&self) -> Duration {
+        let keys = self.keys_read + (self.heartbeat.locks().count() + self.bytes / 1024) as u64;
+        TIME_PER_KEY * u32::try_from(keys).unwrap_or(u32::MAX)
     }
 
     /// Sets the purpose of the following steps (see [`Router::for_purpose`]). Does nothing if the transaction has
@@ -371,8 +404,7 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
-    /// Returns `RetryTxn` if a write of a key that already had an intent was cancelled or had an unknown outcome, and
-    /// `TxnAborted` if the transaction was aborted.
+    /// Returns `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has_savepoint(savepoint) {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
@@ -380,18 +412,13 @@ impl Txn {
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        if let Some((meta, key)) = self.state.undo_interruption()? {
+        if let Some((meta, key)) = self.state.undo_interruption() {
             self.track_possible_lock(&meta, &key);
-        }
-        if self.state.has_ambiguous_op() {
-            // The ambiguous operation may have raised the timestamp of an existing lock above the commit timestamp.
-            // Lock resolution assumes that such a lock was left by a delayed duplicate request and discards it, which
-            // would also lose the earlier write to that key.
-            let message = "the response to one of its writes was lost".to_owned();
-            return Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: None, other: None });
         }
         self.savepoints.truncate(savepoint.depth + 1);
         self.buffer.remove(|seq| seq > savepoint.seq);
+        self.stream.roll_back(savepoint.seq);
+        self.reads.restore_replaced(savepoint.seq);
         self.flushed.retain(|layer| layer.written <= savepoint.seq);
         // Roll back all sequence numbers since the savepoint, except those under which older writes were flushed.
         let kept: Vec<Seq> = self.flushed.iter().map(|layer| layer.sent).filter(|sent| *sent > savepoint.seq).collect();
@@ -417,15 +444,23 @@ impl Txn {
         });
     }
 
-    /// Marks a range of sequence numbers as rolled back. It replaces all ranges that start within it or after it.
+    /// Returns [`flotilla_types::TxnHeader::recent_views`]. A rollback can also end at a layer that it keeps.
+    fn recent_views(&self) -> Vec<Seq> {
+        const VIEWS_MAX: usize = 16;
+        let savepoints = self.savepoints.iter().rev().take(VIEWS_MAX).copied();
+        let layers = self.flushed.iter().rev().take(VIEWS_MAX).map(|layer| layer.sent);
+        let mut views: Vec<Seq> = savepoints.chain(layers).chain(self.stream.read_seq()).collect();
+        views.sort_unstable();
+        views.drain(..views.len().saturating_sub(VIEWS_MAX));
+        views
+    }
+
+    /// Marks a range of sequence numbers as rolled back.
     fn ignore(&mut self, rolled_back: SeqRange) {
-        let (SeqRange { from, to }, seq) = (rolled_back, self.seq);
-        assert!(from <= to && to <= seq, "cannot roll back {rolled_back:?}: the last operation was {seq:?}");
-        let earlier = self.ignored.partition_point(|range| range.from < from);
-        self.ignored.truncate(earlier);
-        match self.ignored.last_mut() {
-            Some(last) if last.to.next() >= rolled_back.from => last.to = last.to.max(rolled_back.to),
-            _ => self.ignored.push(rolled_back),
+        let lock_only_max = self.router.shared.config.txn.exact_locks_bytes_max / LOCK_BYTES_PER_ROLLBACK;
+        let forgotten = self.ignored.insert(rolled_back, self.seq, lock_only_max.max(1));
+        if !forgotten.is_empty() {
+            self.held.remove_grants(&forgotten);
         }
     }
 
@@ -507,8 +542,8 @@ struct Call {
     deadline: Duration,
     /// Whether the operation may acquire locks.
     locks: bool,
-    /// Whether the operation may write a key on which the transaction has an intent.
-    rewrites_intent: bool,
+    /// Whether it may also write.
+    writes: bool,
     /// Whether READ COMMITTED keeps its current snapshot instead of taking a new one. Set for the per-range requests of
     /// a scan, which together form one statement.
     keeps_snapshot: bool,
@@ -516,7 +551,7 @@ struct Call {
 
 impl Call {
     const fn new(wait: Wait, deadline: Duration) -> Self {
-        Self { wait, deadline, locks: false, rewrites_intent: false, keeps_snapshot: false }
+        Self { wait, deadline, locks: false, writes: false, keeps_snapshot: false }
     }
 }
 

@@ -252,7 +252,7 @@ impl Router {
     /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`, if all `fences` hold.
     ///
     /// # Errors
-    /// Returns `TxnTooLarge` if that exceeds a transaction's lock limit. See [`KvError`] for the rest.
+    /// Returns `TxnTooLarge` if that exceeds a transaction's size limit. See [`KvError`] for the rest.
     pub fn delete_range_atomically<'a>(
         &'a self,
         id: RequestId,

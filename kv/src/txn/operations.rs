@@ -18,6 +18,7 @@ use flotilla_types::{
 };
 use futures::future::{BoxFuture, Either, select};
 
+use super::stream::overlaps;
 use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
@@ -26,6 +27,9 @@ use crate::{KvError, RetryReason, ScanMeter};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
 const FIRST_LOCK_WAIT: Duration = Duration::from_secs(1);
+/// The size of the locked keys and written values above which a transaction's intents replace its reads. The point
+/// reads of that many keys are still exact.
+const MANY_WRITES_BYTES: usize = 64 << 10;
 /// Maximum number of attempts for one operation, each at a higher read timestamp.
 pub(super) const OP_ATTEMPTS_MAX: u32 = 10;
 
@@ -85,8 +89,7 @@ impl Txn {
     /// if the limit was reached first.
     ///
     /// # Errors
-    /// Returns `TxnTooLarge` if that exceeds the transaction's lock limit, and `RetryTxn` instead of `Locked` if the
-    /// blocked part of the span has writes of this transaction. See [`KvError`] for the rest.
+    /// See [`KvError`].
     pub fn delete_range(
         &mut self,
         span: KeySpan,
@@ -95,6 +98,8 @@ impl Txn {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<(u64, Option<Key>), KvError>> {
         Box::pin(async move {
+            let waited = self.await_streamed(|writes| overlaps(writes, &span), wait, deadline).await;
+            self.end_step(waited).await?;
             if self.buffer.newest_in(&span).next().is_some() {
                 let flushed = match self.check_usable(true) {
                     Ok(()) => self.flush("overlap", wait, deadline).await,
@@ -109,26 +114,13 @@ impl Txn {
                     return Ok((removed, Some(rest.start)));
                 }
                 let mut requested = rest.clone();
-                let rewrites_intent = self.held.has_intent_in(&rest, &self.ignored);
-                let call = Call { locks: true, rewrites_intent, ..Call::new(wait, deadline) };
+                let call = Call { locks: true, writes: true, ..Call::new(wait, deadline) };
                 let piece = self
                     .step(&rest.start.clone(), call, |owner| {
                         requested = owner.span.intersection(&rest)?;
                         Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
                     })
                     .await;
-                if let Err(KvError::Locked(by)) = &piece
-                    && self.held.has_intent_in(&requested, &self.ignored)
-                {
-                    // A delayed copy of the request may still succeed, and raise such an intent above the commit
-                    // timestamp. Lock resolution would then discard the earlier write that it holds.
-                    let message = format!("its range deletion, which covers its own writes, found {} locked", by.key);
-                    let (key, other) = (Some(by.key.clone()), Some(by.holder));
-                    let error = KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key, other };
-                    self.state.record_ambiguous_op();
-                    self.fail(&error);
-                    return Err(error);
-                }
                 if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.seq > before {
                     // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
                     self.ignore(SeqRange { from: before.next(), to: self.seq });
@@ -140,10 +132,13 @@ impl Txn {
                 removed += keys.len() as u64;
                 keys.iter().for_each(|key| self.confirm_intent(key, Strength::Exclusive, false));
                 let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
+                self.keys_read += keys.len() as u64;
                 self.track_locks(keys)?;
-                self.count_bytes(bytes)?;
+                self.count_write(bytes)?;
                 rest.start = done.end.clone();
                 self.record_read(done);
+                // Only what needs no request, so that an error of this step can roll back all its sequence numbers.
+                self.condense_if_large();
             }
             Ok((removed, None))
         })
@@ -154,14 +149,38 @@ impl Txn {
     /// # Errors
     /// See [`KvError`].
     pub async fn scan(&mut self, request: ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
+        self.scan_in_statement(request, false, wait, deadline).await
+    }
+
+    /// Like [`Self::scan`]. `is_restartable` has the meaning of [`ChunkLimits::is_restartable`](crate::ChunkLimits).
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn scan_in_statement(
+        &mut self,
+        request: ScanRequest,
+        is_restartable: bool,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<ScanChunk, KvError> {
         not_empty(&request.span)?;
         self.state.check_active()?;
-        self.try_scan(&request, wait, deadline).await.inspect_err(|error| self.fail(error))
+        let waited = self.await_writes_in(&request.span, wait, deadline).await;
+        self.end_step(waited).await?;
+        self.try_scan(&request, is_restartable, wait, deadline).await.inspect_err(|error| self.fail(error))
+    }
+
+    /// Returns whether a scan has relied on being restartable. [`Self::end_uncertainty`] must then be called before
+    /// anything makes a restart impossible.
+    #[must_use]
+    pub const fn has_deferred_limit(&self) -> bool {
+        self.has_deferred_limit
     }
 
     fn try_scan<'a>(
         &'a mut self,
         request: &'a ScanRequest,
+        is_restartable: bool,
         wait: Wait,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<ScanChunk, KvError>> {
@@ -182,16 +201,22 @@ impl Txn {
             loop {
                 // If nothing has been read yet, the scan is free to switch to a later snapshot.
                 let no_earlier_reads = self.reads.is_empty();
+                let needs_limit =
+                    |txn: &Self, chunk: &ScanChunk| no_earlier_reads && !txn.is_certain() && !request.ends_with(chunk);
                 match self.scan_once(request, wait, deadline).await {
                     Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {
                     }
                     // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
                     // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
-                    Ok(chunk) if no_earlier_reads && !self.is_certain() && !request.ends_with(&chunk) => {
+                    Ok(chunk) if needs_limit(self, &chunk) && !is_restartable => {
                         self.await_limit(deadline).await?;
                     }
                     Ok(chunk) => {
+                        if needs_limit(self, &chunk) {
+                            self.defer_limit();
+                        }
                         self.scanned.add(chunk.rows.len() as u64, chunk.rows.iter().map(Row::size_bytes).sum());
+                        self.keys_read += chunk.rows.len() as u64;
                         self.scan_resume = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
                         return Ok(chunk);
                     }
@@ -203,13 +228,13 @@ impl Txn {
     }
 
     /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
-    fn is_certain(&self) -> bool {
+    pub(super) fn is_certain(&self) -> bool {
         self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
     }
 
     /// Discards the reads so far and moves the read timestamp forward. The uncertainty limit is not extended, so
     /// uncertainty ends once the read timestamp reaches it.
-    fn restart_reads(&mut self) -> Result<(), KvError> {
+    pub(super) fn restart_reads(&mut self) -> Result<(), KvError> {
         let later = self.later_snapshot()?;
         self.state.recover();
         self.reads = super::Reads::default();
@@ -263,8 +288,10 @@ impl Txn {
                 TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
                 _ => 0,
             };
-            let rewrites_intent = !matches!(op, TxnOp::Get { .. }) && self.held.has_intent(&span.start);
-            let call = Call { locks: op.locks(), rewrites_intent, ..call };
+            let call = Call { locks: op.locks(), writes: op.locks() && !matches!(op, TxnOp::Get { .. }), ..call };
+            let prepared =
+                self.prepare_for_keys(std::slice::from_ref(&span.start), call.locks, call.wait, call.deadline).await;
+            self.end_step(prepared).await?;
             let done = self.step(&span.start, call, |_| Some(op.clone())).await;
             let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
             let observed = match &done {
@@ -285,59 +312,50 @@ impl Txn {
                 }
                 let bytes = span.start.as_bytes().len() + size;
                 self.track_locks([span.start])?;
-                self.count_bytes(bytes)?;
+                self.count_write(bytes)?;
             }
             Ok((result, locked))
         })
     }
 
-    /// Records that `keys` are, or may be, locked. Fails the transaction if it now exceeds its limit on locks.
+    /// Records that `keys` are, or may be, locked. Fails the transaction if its user's share of the memory does not
+    /// cover them.
     pub(super) fn track_locks(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<(), KvError> {
-        let memory = &mut self.lock_memory;
-        let observe = |key: &Key| memory.iter_mut().for_each(|memory| memory.observe_key(key.as_bytes().len()));
-        let (held, seq) = (&mut self.held, self.savepoints.first().map(|_| self.seq));
-        let record = |key: &Key| seq.into_iter().for_each(|seq| held.record_request(key, seq));
-        self.heartbeat.locks().extend(keys.into_iter().inspect(observe).inspect(record));
-        self.check_lock_count()?;
-        self.reserve_lock_memory()
-    }
-
-    /// Fails the transaction if its user's share of the memory does not cover its locks.
-    fn reserve_lock_memory(&mut self) -> Result<(), KvError> {
-        let count = self.heartbeat.locks().len();
-        let Some(Err(cause)) = self.lock_memory.as_mut().map(|memory| memory.cover(count, self.bytes)) else {
-            return Ok(());
-        };
+        {
+            let mut locks = self.heartbeat.locks();
+            for key in keys {
+                if !self.savepoints.is_empty() {
+                    self.held.record_request(&key, self.seq);
+                }
+                locks.insert(key);
+            }
+        }
+        let Err(cause) = self.reserve_lock_memory(0) else { return Ok(()) };
         let error = KvError::OutOfMemory { cause };
         self.fail(&error);
         Err(error)
     }
 
-    /// Fails the transaction if it has locked too many keys, counting those that its buffered writes will lock.
-    pub(super) fn check_lock_count(&mut self) -> Result<(), KvError> {
-        let max = self.router.shared.config.txn.locks_max;
-        let fits = {
-            let locks = self.heartbeat.locks();
-            let only_buffered = || self.buffer.keys().filter(|key| !locks.contains(*key)).count();
-            locks.len() + self.buffer.keys().len() <= max || locks.len() + only_buffered() <= max
-        };
-        if fits { Ok(()) } else { Err(self.too_large(format!("it has locked more than {max} keys (--txn-locks-max)"))) }
+    /// Counts writes of this size. See [`Self::count_bytes`].
+    pub(super) fn count_write(&mut self, bytes: usize) -> Result<(), KvError> {
+        self.write_count += 1;
+        self.count_bytes(bytes)
     }
 
     /// Adds the size of keys and values that were written or locked. Fails the transaction if that exceeds its limit.
     pub(super) fn count_bytes(&mut self, bytes: usize) -> Result<(), KvError> {
         let max = self.router.shared.config.txn.bytes_max;
         self.bytes += bytes;
-        if self.bytes <= max {
-            return self.reserve_lock_memory();
+        self.router.outwaits_overload |= self.bytes > super::REQUEST_BYTES_MAX;
+        if self.bytes > MANY_WRITES_BYTES {
+            self.reads.allow_replacement();
         }
-        Err(self.too_large(format!("it has written more than {max} bytes (--txn-bytes-max)")))
-    }
-
-    fn too_large(&mut self, message: String) -> KvError {
-        let error = KvError::TxnTooLarge { message };
+        if self.bytes <= max {
+            return Ok(());
+        }
+        let error = KvError::TxnTooLarge { message: format!("it has written more than {max} bytes (--txn-bytes-max)") };
         self.fail(&error);
-        error
+        Err(error)
     }
 
     /// Calls `step_at` for the range that contains the key `first`.
@@ -393,7 +411,7 @@ impl Txn {
         let done = match self.check_usable(call.locks) {
             Ok(()) => {
                 if call.locks {
-                    self.state.start_write(call.rewrites_intent);
+                    self.state.start_write();
                 }
                 let done = self.try_step(target, first, call, &mut build).await;
                 self.state.finish_write();
@@ -425,13 +443,17 @@ impl Txn {
             }
             self.seq = self.seq.next();
             let statement = self.seq;
+            if call.writes {
+                self.ignored.record_write(statement);
+            }
             let mut conflict = (RetryReason::Uncertain, first.clone(), None);
             for _ in 0..OP_ATTEMPTS_MAX {
                 if self.heartbeat.is_aborted() {
                     return Err(self.aborted());
                 }
-                let header = self.header(first, statement, call.wait)?;
+                let mut header = self.header(first, statement, call.wait)?;
                 if call.locks {
+                    header.read_seq = None;
                     // Keep this anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
                     // point to the same record as later locks.
                     self.anchor_at(header.meta.anchor.clone());
@@ -477,7 +499,6 @@ impl Txn {
                     Err(failed) => {
                         // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
                         if is_ambiguous(&failed) {
-                            self.state.record_ambiguous_op();
                             self.track_possible_lock(&header.meta, first);
                         }
                         return Err(step_error(failed, first));
@@ -495,20 +516,6 @@ impl Txn {
         })
     }
 
-    /// Interprets the failure of one of several concurrent requests, whose first key is `key`. Returns the timestamp of
-    /// the newer version that it conflicted with, if a later read timestamp may help.
-    pub(super) fn newer_version(&mut self, failed: Failed, key: &Key) -> Result<Timestamp, KvError> {
-        match failed {
-            Failed::Uncertain(_) | Failed::Rejected(TxnRejection::WriteTooOld { .. }) => failed.newer(),
-            failed => {
-                if is_ambiguous(&failed) {
-                    self.state.record_ambiguous_op();
-                }
-                Err(step_error(failed, key))
-            }
-        }
-    }
-
     /// Starts a statement that consists of all steps until the next call. Without any call, each step is a statement.
     ///
     /// Under READ COMMITTED this takes a new snapshot. A step that finds a newer version refreshes the statement's
@@ -517,8 +524,15 @@ impl Txn {
     /// # Errors
     /// Fails if the transaction cannot take another step, or the clock is unavailable.
     pub fn begin_statement(&mut self) -> Result<(), KvError> {
+        self.show_writes();
+        self.begin_attempt()
+    }
+
+    /// Starts a statement, or another attempt or a further part of one.
+    pub(super) fn begin_attempt(&mut self) -> Result<(), KvError> {
         self.check_usable(false)?;
         self.has_explicit_statements = true;
+        self.has_deferred_limit = false;
         self.scanned = ScanMeter::default();
         if self.has_snapshot_per_statement() { self.take_snapshot() } else { Ok(()) }
     }
@@ -566,16 +580,21 @@ impl Txn {
                 commit_id: self.commit_id,
             },
         };
-        let can_forward = self.reads.is_empty() && !matches!(self.options.as_of, Some(AsOf::At(_)));
-        let keep_from = self.savepoints.first().map_or(seq, |first| first.next());
+        let is_pinned = matches!(self.options.as_of, Some(AsOf::At(_))) || read < self.guards.commit_min;
+        let can_forward = self.reads.is_empty() && !is_pinned;
+        let oldest_view = self.savepoints.first().copied().into_iter().chain(self.stream.read_seq()).min();
+        let keep_from = oldest_view.map_or(seq, Seq::next);
         Ok(TxnHeader {
             meta,
             read,
             write,
             limit,
             seq,
-            ignored: self.ignored.clone(),
+            read_seq: self.stream.read_seq(),
+            ignored: self.ignored.to_vec(),
+            reacquire_below: self.ignored.reacquire_below(),
             keep_from,
+            recent_views: self.recent_views(),
             can_forward,
             historical: self.options.as_of.is_some(),
             wait,
@@ -645,6 +664,15 @@ fn covered(requested: &KeySpan, result: &ScanResult, reverse: bool) -> KeySpan {
         None => requested.clone(),
         Some(next) if reverse => KeySpan { start: next.detached(), end: requested.end.detached() },
         Some(next) => KeySpan { start: requested.start.detached(), end: next.detached() },
+    }
+}
+
+/// Interprets the failure of one of several concurrent requests, whose first key is `key`. Returns the timestamp of the
+/// newer version that it conflicted with, if a later read timestamp may help.
+pub(super) fn newer_version(failed: Failed, key: &Key) -> Result<Timestamp, KvError> {
+    match failed {
+        Failed::Uncertain(_) | Failed::Rejected(TxnRejection::WriteTooOld { .. }) => failed.newer(),
+        failed => Err(step_error(failed, key)),
     }
 }
 

@@ -15,13 +15,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, EndKind, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, Reply, Seq,
+    Command, EndKind, InFlightWrite, Increment, Key, KeySpan, LockIf, Outcome, RangeDescriptor, RangeReply, Reply, Seq,
     Staging, Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 
-use super::heartbeat::spans;
-use super::operations::{OP_ATTEMPTS_MAX, more_severe, repeated_conflict};
+use super::operations::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict};
 use super::{REQUEST_BYTES_MAX, Txn};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::{Mutation, write_bytes};
@@ -44,6 +43,8 @@ pub(super) struct Writes {
     /// Unconditional writes.
     pub(super) blind: Vec<Mutation>,
     pub(super) increments: Vec<Increment>,
+    /// Whether the first attempt is rejected if a key has a version above the read timestamp, even at SERIALIZABLE.
+    pub(super) checks_versions: bool,
 }
 
 /// The result of sending a set of writes.
@@ -133,7 +134,12 @@ impl Txn {
             let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
             self.seq = self.seq.next();
             let mut header = self.header(&first, self.seq, wait)?;
+            self.ignored.record_write(self.seq);
             self.rely_on_locks(&mut header, writes.keys());
+            if writes.checks_versions {
+                // Unlike a row lock, which returns values, a write aborts its transaction in a deadlock.
+                (header.locking.condition, header.locking.omit_values) = (LockIf::Present, true);
+            }
             // Increments are reads, so they must not move the read timestamp independently of each other.
             header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
             self.start_heartbeat(header.meta.clone());
@@ -191,15 +197,10 @@ impl Txn {
         self.assert_may_commit_at(header.write);
         self.state.send_staging();
         let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
-        Staging { in_flight, lock_spans: spans(&self.heartbeat.locks()) }
+        Staging { in_flight, lock_spans: self.heartbeat.locks().spans() }
     }
 
     /// Divides writes into the groups that are sent concurrently.
-    ///
-    /// The keys that already have an intent get groups of their own, which no lock can block. If a blocked request
-    /// included such a key, a delayed copy of it could later raise that intent above the commit timestamp. Lock
-    /// resolution would then discard the intent together with the earlier write that it holds. The writes of a commit
-    /// need no such groups, because the transaction aborts if one of them fails.
     async fn group_writes(
         &self,
         header: &TxnHeader,
@@ -207,25 +208,18 @@ impl Txn {
         deadline: Duration,
     ) -> Vec<Vec<Mutation>> {
         writes.sort_by(|a, b| a.0.cmp(&b.0));
-        let is_commit = !self.state.is_in_write_step();
-        let (rewritten, new): (Vec<_>, Vec<_>) =
-            writes.into_iter().partition(|(key, _)| !is_commit && self.held.has_intent(key));
-        let mut all = Vec::new();
-        for writes in [new, rewritten] {
-            let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
-            let groups = self.router.group_by_range(header, &sizes, COMMAND_KEYS_MAX, deadline).await;
-            all.extend(groups.into_iter().map(|group| writes[group].to_vec()));
-        }
-        all
+        let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
+        let groups = self.router.group_by_range(header, &sizes, COMMAND_KEYS_MAX, deadline).await;
+        groups.into_iter().map(|group| writes[group].to_vec()).collect()
     }
 
     /// Records the intents that were written. Returns the writes that were rejected because of newer versions, if any,
-    /// with the timestamp of the newest. Only the isolation levels below SERIALIZABLE reject blind writes.
+    /// with the timestamp of the newest. At SERIALIZABLE, only [`Writes::checks_versions`] causes that.
     fn record_intents(&mut self, sent: Vec<Sent>) -> Result<Option<(Vec<Mutation>, Timestamp)>, KvError> {
         let (mut rejected, mut newest, mut failure) = (Vec::new(), Timestamp::ZERO, None);
         for (writes, result) in sent {
             let first = &writes[0].0;
-            match result.map_err(|failed| self.newer_version(failed, first)) {
+            match result.map_err(|failed| newer_version(failed, first)) {
                 Ok(reply) => {
                     self.handle_reply(reply)?;
                     for (key, value) in &writes {
@@ -236,14 +230,7 @@ impl Txn {
                     newest = newest.max(newer);
                     rejected.extend(writes);
                 }
-                Err(Err(error)) => {
-                    // If the range has split, a request for a larger group may have included these keys and lost its
-                    // response.
-                    if self.held.has_intent(first) && !matches!(error, KvError::Invalid { .. }) {
-                        self.state.record_ambiguous_op();
-                    }
-                    failure = Some(more_severe(failure, error));
-                }
+                Err(Err(error)) => failure = Some(more_severe(failure, error)),
             }
         }
         failure.map_or(Ok((!rejected.is_empty()).then_some((rejected, newest))), Err)
@@ -318,10 +305,11 @@ impl Txn {
     /// Ends a transaction that is implicitly committed, and marks its record as committed in the background.
     pub(super) fn finish_parallel_commit(&mut self, at: Timestamp) {
         self.mark_committed();
+        assert!(!self.is_large(), "transaction {} has staged its record with condensed locks", self.id);
         super::metrics::count_commit("parallel");
         if let Some(meta) = &self.meta {
-            let locks = self.heartbeat.locks().clone();
-            self.router.finish_staged(meta.clone(), at, self.ignored.clone(), locks, self.may_be_local());
+            let locks = self.heartbeat.locks().keys().clone();
+            self.router.finish_staged(meta.clone(), at, self.ignored.to_vec(), locks, self.may_be_local());
         }
     }
 
@@ -417,7 +405,7 @@ async fn write_groups(
 }
 
 /// Writes a group of intents that lay in one range at lookup time. Uses several requests if the range has split since,
-/// and stops at the first one that fails.
+/// or if the intents do not fit in one command. Stops at the first request that fails.
 async fn write_group(
     router: &Router,
     header: &TxnHeader,
@@ -434,8 +422,39 @@ async fn write_group(
             TxnOp::Batch { writes: rest[..done].to_vec() }
         };
         let result = send_write(router, header, carrier, first, deadline, op).await;
-        let done = if result.is_ok() { done } else { rest.len() };
+        let done = match &result {
+            Ok(RangeReply { reply: Reply::Txn { result: TxnOpResult::WrittenUpTo(next), .. }, .. }) => {
+                rest.partition_point(|(key, _)| key < next).clamp(1, done)
+            }
+            Ok(_) => done,
+            Err(_) => rest.len(),
+        };
         sent.push((rest.drain(..done).collect(), result));
     }
     sent
+}
+
+/// The result of writing a whole group of streamed intents.
+pub(super) struct GroupWritten {
+    /// The highest timestamp of the intents.
+    pub(super) at: Timestamp,
+    /// Whether a store has asked the statement to yield to other requests.
+    pub(super) should_yield: bool,
+}
+
+/// Writes a group of streamed intents. Returns `None` unless all are known to be written.
+pub(super) async fn try_write_group(
+    router: &Router,
+    header: &TxnHeader,
+    writes: Vec<Mutation>,
+    deadline: Duration,
+) -> Option<GroupWritten> {
+    let (mut highest, mut should_yield) = (Timestamp::ZERO, false);
+    for (_, result) in write_group(router, header, None, writes, deadline).await {
+        // A key that must be absent but exists is reported without a lock.
+        let Reply::Txn { locked: Some(at), result } = result.ok()?.reply else { return None };
+        highest = highest.max(at);
+        should_yield |= result == TxnOpResult::WrittenShouldYield;
+    }
+    Some(GroupWritten { at: highest, should_yield })
 }

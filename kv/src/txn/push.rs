@@ -13,12 +13,11 @@ use flotilla_types::{
 use futures::future::{BoxFuture, try_join_all};
 
 use crate::router::send::{Action, Target};
+use crate::state::txn::lock_set::Locks;
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for resolving the remaining locks of an abandoned transaction.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request that runs into this many locks of one transaction suggests that the range contains more of them.
 const MANY_LOCKS: usize = 8;
@@ -26,6 +25,12 @@ const MANY_LOCKS: usize = 8;
 const CONCURRENT_QUERIES: usize = 64;
 /// The result of a push that has learned nothing about the pushee.
 const KEEP_WAITING: PushResult = PushResult::Waiting { waits_for: Vec::new(), is_staged: false };
+
+/// Returns whether the range of `key`, the first of `found` locks of an ended transaction, probably has more of them.
+/// An aborted transaction's `lock_spans` date from its last heartbeat, and only the pusher that aborts it gets them.
+fn suggests_more_locks(lock_spans: &[KeySpan], key: &Key, found: usize) -> bool {
+    found >= MANY_LOCKS || lock_spans.iter().any(|span| span.contains(key) && !span.is_point())
+}
 
 impl Router {
     /// Pushes the transaction that holds locks on `keys`. If it has ended, those locks are resolved before this
@@ -73,8 +78,16 @@ impl Router {
         }
         if let PushResult::Final { outcome, ignored, lock_spans } = &result {
             self.resolve_keys(&pushee, *outcome, ignored, &keys, deadline).await?;
-            let spans = self.remaining_lock_spans(lock_spans, &keys, deadline).await?;
-            self.spawn_span_cleanup(pushee, *outcome, ignored.clone(), spans);
+            // The coordinator of a large commit is searching all its spans already. If it has died, each range finds
+            // its own locks, and the record's leader completes the cleanup with a push that names no key.
+            let is_large_commit = *outcome != Outcome::Aborted && lock_spans.iter().any(|span| !span.is_point());
+            if keys.is_empty() || !is_large_commit {
+                self.spawn_record_cleanup(pushee.clone(), *outcome, ignored.clone(), lock_spans.clone());
+            }
+            if let Some(key) = keys.first().filter(|key| suggests_more_locks(lock_spans, key, keys.len())) {
+                let range = self.find(&Target::Key(key.clone()), deadline).await?.span.clone();
+                self.spawn_range_cleanup(pushee, *outcome, ignored.clone(), range, key.clone());
+            }
         }
         Ok(result)
     }
@@ -121,46 +134,37 @@ impl Router {
         Ok(KEEP_WAITING)
     }
 
-    /// Returns the spans in which an ended transaction may have more locks. These are normally the lock spans in its
-    /// record. If it died before recording any and many locks were `found`, the whole range of those locks is used.
-    async fn remaining_lock_spans(
-        &self,
-        lock_spans: &[KeySpan],
-        found: &[Key],
-        deadline: Duration,
-    ) -> Result<Vec<KeySpan>, KvError> {
-        match found.first() {
-            Some(first) if lock_spans.is_empty() && found.len() >= MANY_LOCKS => {
-                Ok(vec![self.find(&Target::Key(first.clone()), deadline).await?.span.clone()])
-            }
-            _ => Ok(lock_spans.to_vec()),
+    /// Resolves an ended transaction's locks in the `spans` of its record, in the background. If the transaction
+    /// committed, then replaces its record with a dedup record.
+    fn spawn_record_cleanup(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, mut spans: Vec<KeySpan>) {
+        if spans.is_empty() {
+            return;
         }
-    }
-
-    /// Resolves an ended transaction's locks in `spans` in the background. If the transaction committed, then replaces
-    /// its record with a dedup record.
-    fn spawn_span_cleanup(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, spans: Vec<KeySpan>) {
-        let Some(first) = spans.first() else { return };
         // A large transaction is pushed once for every few locks. With a task for each push, the tasks would scan the
         // same locks and saturate the range's leader.
-        let Some(running) = self.shared.cleanup_limiter.start_span_cleanup(meta.id, first.start.clone()) else {
-            return;
-        };
+        let Some(running) = self.shared.cleanup_limiter.start_span_cleanup(meta.id, Key::MIN) else { return };
+        spans.sort();
         let router = self.clone();
-        let task = async move {
-            let until = router.shared.clock.mono() + RESOLVE_TIMEOUT;
-            for span in spans {
-                if router.resolve_span(&meta, outcome, &ignored, span, until).await.is_err() {
-                    // Any remaining locks are resolved by the requests that run into them.
-                    return;
-                }
-            }
-            if matches!(outcome, Outcome::Committed { .. }) {
+        self.spawn_cleanup(async move {
+            // After a failure, the remaining locks are resolved by the requests that run into them.
+            let resolved = router.resolve_locks(&meta, outcome, &ignored, &Locks::Spans(spans), Duration::MAX).await;
+            if resolved.is_ok() && matches!(outcome, Outcome::Committed { .. }) {
                 router.collect(meta);
             }
             drop(running);
-        };
-        self.spawn_cleanup(task);
+        });
+    }
+
+    /// Resolves all locks of an ended transaction in the span of one `range`, in the background, beginning at the `key`
+    /// that has blocked a request. That request is probably about to meet the next ones, so there is no rate limit.
+    fn spawn_range_cleanup(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, range: KeySpan, key: Key) {
+        let Some(running) = self.shared.cleanup_limiter.start_span_cleanup(meta.id, range.end.clone()) else { return };
+        let router = self.clone();
+        self.spawn_cleanup(async move {
+            let spans = vec![KeySpan { start: key.clone(), end: range.end }, KeySpan { start: range.start, end: key }];
+            drop(router.resolve_spans(&meta, outcome, &ignored, spans, false).await);
+            drop(running);
+        });
     }
 
     /// Recovers a staged transaction: checks whether all of its in-flight writes are present, and commits or aborts the

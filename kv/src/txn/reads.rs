@@ -3,25 +3,29 @@
 //! The spans are grouped by their SQL index and by the [`Projection`] through which they were read. A set that grows
 //! too large is widened, which can only make a refresh fail more often. Spans are widened within their group, so a
 //! transaction never conflicts with a write to an index that it has not read.
+//!
+//! In a transaction with many writes, an intent replaces the read of its key, which cannot change any more. The keys
+//! that it reads and then writes are therefore never widened over their neighbours.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::iter::zip;
 use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::condensed::{key_bytes, merge_overlaps, widen};
+use flotilla_types::{Key, KeySpan, Seq};
 
 use super::Txn;
+use crate::state::txn::buffer::Mutation;
 
 /// Size of the spans' keys, in bytes, above which the spans are condensed.
 const KEY_BYTES_MAX: usize = 256 << 10;
+/// The same size for a transaction with many writes. It covers the reads of all keys that are buffered or in flight.
+const REPLACEABLE_KEY_BYTES_MAX: usize = 2 << 20;
 /// Size, in bytes, to which the spans' keys are reduced if the spans have to be widened.
 const WIDENED_KEY_BYTES: usize = KEY_BYTES_MAX / 4;
 /// The same size for a transaction whose user has no memory left for reads.
 const MINIMAL_KEY_BYTES: usize = 256;
-/// Length to which keys are cut if merging spans does not save enough. It exceeds that of every index prefix.
-const SHORT_KEY_BYTES: usize = 64;
 /// Maximum memory of the groups that have a projection, without their spans. Further reads count as whole.
 const PROJECTION_BYTES_MAX: usize = 64 << 10;
 /// Approximate memory of a span, or of a group, in addition to its keys and its projection, in bytes.
@@ -81,6 +85,11 @@ pub(super) struct Reads {
     /// The value of `key_bytes` after the spans were last condensed.
     condensed_bytes: usize,
     projection_bytes: usize,
+    /// Whether the transaction has so many writes that its intents replace its reads.
+    is_replaceable: bool,
+    /// Spans that cover the reads that intents have replaced, while a savepoint can still undo those, each with the
+    /// sequence number of the intents.
+    replaced: Vec<(Seq, KeySpan)>,
 }
 
 /// A transaction whose reads use only a part of each value. See [`Txn::projected`].
@@ -119,15 +128,20 @@ impl Txn {
     /// estimate.
     pub(super) fn has_unlocked_reads(&self) -> bool {
         let locks = self.heartbeat.locks();
+        let locks = locks.keys();
         self.reads.span_count > locks.len()
             || self.reads.spans().take(RECENT_READS).any(|span| !span.is_point() || !locks.contains(&span.start))
     }
 
     /// Records that `span` was read. Makes the read set less precise if the user's share of memory does not cover it.
     pub(super) fn record_read(&mut self, span: KeySpan) {
+        self.keys_read += 1;
         let reads = &mut self.reads;
         reads.insert(span, self.projection.as_ref());
         let Some(memory) = &mut self.lock_memory else { return };
+        if reads.is_replaceable && memory.cover_reads(reads.memory_bytes()).is_err() {
+            reads.widen(WIDENED_KEY_BYTES);
+        }
         if memory.cover_reads(reads.memory_bytes()).is_err() {
             reads.widen(MINIMAL_KEY_BYTES);
             if memory.cover_reads(reads.memory_bytes()).is_err() {
@@ -138,9 +152,58 @@ impl Txn {
             }
         }
     }
+
+    /// Forgets the point reads of the keys of the sorted `writes`. Request `seq` must have made those intents, and have
+    /// found no version above a timestamp at which the reads were valid.
+    pub(super) fn replace_reads(&mut self, writes: &[Mutation], seq: Seq) {
+        let removed = self.reads.remove_points(writes);
+        let replaced = &mut self.reads.replaced;
+        replaced.extend(removed.map(|span| (seq, span)));
+        let oldest = self.savepoints.first().copied().unwrap_or(self.seq);
+        replaced.retain(|(seq, _)| *seq > oldest);
+    }
 }
 
 impl Reads {
+    pub(super) const fn allow_replacement(&mut self) {
+        self.is_replaceable = true;
+    }
+
+    /// Returns whether there are reads that intents should replace.
+    pub(super) fn are_replaceable(&self) -> bool {
+        self.is_replaceable && self.span_count > 0
+    }
+
+    /// Records again the reads whose intents a rollback to `savepoint` undoes.
+    pub(super) fn restore_replaced(&mut self, savepoint: Seq) {
+        let undone: Vec<_> = self.replaced.extract_if(.., |(seq, _)| *seq > savepoint).collect();
+        for (_, span) in undone {
+            self.insert(span, None);
+        }
+    }
+
+    /// Removes the point reads of the keys of the sorted `writes`. Returns a span that covers them, if there were any.
+    /// Their groups stay, because the read timestamp must still not move without a refresh.
+    fn remove_points(&mut self, writes: &[Mutation]) -> Option<KeySpan> {
+        let (first, last) = (&writes.first()?.0, &writes.last()?.0);
+        let indexes = index_of(first)..=index_of(last);
+        let position = |span: &KeySpan| {
+            let is_near = (first..=last).contains(&&span.start) && span.is_point();
+            is_near.then(|| writes.binary_search_by(|(key, _)| key.cmp(&span.start)).ok()).flatten()
+        };
+        let (mut lowest, mut highest) = (usize::MAX, 0);
+        for (_, spans) in self.groups.iter_mut().filter(|((index, _), _)| indexes.contains(index)) {
+            spans.retain(|span| {
+                let Some(position) = position(span) else { return true };
+                (lowest, highest) = (lowest.min(position), highest.max(position));
+                self.span_count -= 1;
+                self.key_bytes -= key_bytes(span);
+                false
+            });
+        }
+        Some(KeySpan { start: writes.get(lowest)?.0.detached(), end: writes[highest].0.next() })
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -188,9 +251,10 @@ impl Reads {
         self.key_bytes += key_bytes(&span);
         spans.push(span);
         // The spans of very many indexes stay above the limit, and must not be condensed for every read.
-        if self.key_bytes > KEY_BYTES_MAX.max(2 * self.condensed_bytes) {
+        let bytes_max = if self.is_replaceable { REPLACEABLE_KEY_BYTES_MAX } else { KEY_BYTES_MAX };
+        if self.key_bytes > bytes_max.max(2 * self.condensed_bytes) {
             self.merge_overlaps();
-            if self.key_bytes > KEY_BYTES_MAX / 2 {
+            if self.key_bytes > bytes_max / 2 {
                 self.widen(WIDENED_KEY_BYTES);
             }
         }
@@ -224,60 +288,10 @@ impl Reads {
     }
 }
 
-fn key_bytes(span: &KeySpan) -> usize {
-    span.start.as_bytes().len() + span.end.as_bytes().len()
-}
-
-fn merge_overlaps(spans: &mut Vec<KeySpan>) {
-    spans.sort();
-    join(spans, |end, start| start <= end);
-}
-
-/// Merges adjacent spans, which must be sorted, if `joins` accepts the end of one and the start of the next.
-fn join(spans: &mut Vec<KeySpan>, joins: impl Fn(&Key, &Key) -> bool) {
-    spans.dedup_by(|next, last| {
-        let is_joined = joins(&last.end, &next.start);
-        if is_joined && next.end > last.end {
-            last.end = next.end.clone();
-        }
-        is_joined
-    });
-}
-
-/// Closes the narrowest gaps between the spans until their keys fit into `bytes_max`, and shortens the keys if that is
-/// not enough. A gap counts as narrower if its bounds have a longer common prefix. One between keyspaces stays open,
-/// because it may contain whole tables.
-fn widen(spans: &mut Vec<KeySpan>, bytes_max: usize) {
-    merge_overlaps(spans);
-    let common_prefix = |a: &Key, b: &Key| zip(a.as_bytes(), b.as_bytes()).take_while(|(a, b)| a == b).count();
-    let gap = |a: &Key, b: &Key| (common_prefix(a, b), a.as_bytes().len() + b.as_bytes().len());
-    let mut gaps: Vec<_> = spans.windows(2).map(|pair| gap(&pair[0].end, &pair[1].start)).collect();
-    gaps.sort_unstable();
-    let (mut bytes, mut prefix_min) = (spans.iter().map(key_bytes).sum::<usize>(), usize::MAX);
-    while bytes > bytes_max
-        && let Some((prefix @ 1.., saved)) = gaps.pop()
-    {
-        (bytes, prefix_min) = (bytes - saved, prefix);
-    }
-    join(spans, |end, start| common_prefix(end, start) >= prefix_min);
-    if bytes > bytes_max {
-        let shorten =
-            |key: &Key| key.as_bytes().get(..SHORT_KEY_BYTES).map(|short| Key::new(Bytes::copy_from_slice(short)));
-        for span in spans.iter_mut() {
-            if let Some(start) = shorten(&span.start) {
-                span.start = start;
-            }
-            if let Some(end) = shorten(&span.end).filter(|short| *short != span.end) {
-                span.end = end.prefix_end();
-            }
-        }
-        merge_overlaps(spans);
-    }
-    spans.shrink_to_fit();
-}
-
 #[cfg(test)]
 mod tests {
+    use flotilla_types::condensed::SHORT_KEY_BYTES;
+
     use super::*;
 
     /// Returns the key of a row in the first index of `table`, with `padding` bytes after its number.

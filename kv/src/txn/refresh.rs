@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flotilla_types::condensed::merge_overlaps;
 use flotilla_types::{
     Command, Key, KeySpan, RangeDescriptor, RefreshSpan, Reply, Seq, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult,
     TxnRejection, Wait,
@@ -54,10 +55,22 @@ impl Txn {
             if !self.reads.is_empty() {
                 let mut refreshed = self.refresh_reads(to, deadline).await;
                 if matches!(refreshed, Err(Failed::Rejected(TxnRejection::LocksLost))) {
-                    self.replicate_locks(deadline).await?;
+                    let replicated = self.replicate_locks(deadline).await;
+                    metrics::count_lock_replication(replicated.is_ok());
+                    replicated?;
                     refreshed = self.refresh_reads(to, deadline).await;
                 }
                 metrics::count_refresh(refreshed.is_ok());
+                if let Err(Failed::Kv(error @ KvError::BelowGcThreshold { .. })) = &refreshed {
+                    // A span may have a shorter `gc.ttl` than the one that limits the age of transactions.
+                    let message = format!("its reads can no longer be validated: {error}");
+                    return Err(KvError::RetryTxn {
+                        reason: RetryReason::RefreshFailed,
+                        message,
+                        key: None,
+                        other: None,
+                    });
+                }
                 refreshed?;
             }
             if let Some(timestamps) = &mut self.timestamps {
@@ -76,7 +89,11 @@ impl Txn {
         let check = Comparison { router: &self.router, header: &header, held: &self.held, to, deadline };
         let mut groups: Vec<_> = self.reads.groups().collect();
         loop {
-            let spans: Vec<KeySpan> = groups.iter().flat_map(|(_, spans)| spans.iter().cloned()).collect();
+            let mut spans: Vec<KeySpan> = groups.iter().flat_map(|(_, spans)| spans.iter().cloned()).collect();
+            if self.is_large() {
+                // An update scans some columns and then locks whole rows, which need not be examined twice.
+                merge_overlaps(&mut spans);
+            }
             let Some((key, error)) = check.find_version(spans).await? else { return Ok(()) };
             let (changed, rest): (Vec<_>, Vec<_>) =
                 groups.into_iter().partition(|(_, spans)| spans.iter().any(|span| span.contains(&key)));

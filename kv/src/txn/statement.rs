@@ -13,14 +13,14 @@ use super::{Timestamps, Txn};
 use crate::{KvError, RetryReason};
 
 impl Txn {
-    /// Like [`Self::begin_statement`], but keeps the uncertainty limit. Use it for another attempt or a further part of
-    /// the current statement.
+    /// Like [`Self::begin_statement`], but keeps the uncertainty limit, and streamed writes stay hidden. Use it for
+    /// another attempt or a further part of the current statement.
     ///
     /// # Errors
     /// See [`Self::begin_statement`].
     pub fn continue_statement(&mut self) -> Result<(), KvError> {
         let (limit, clock_poll) = (self.timestamps()?.limit, self.clock_poll.clone());
-        self.begin_statement()?;
+        self.begin_attempt()?;
         self.clock_poll = clock_poll;
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.limit = limit.max(timestamps.read);

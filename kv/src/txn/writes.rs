@@ -11,21 +11,23 @@
 //! - The caller says that another lock covers the key.
 //!
 //! Any other write is sent at once. The buffer is flushed first if it holds a write of the same key, so the writes of
-//! one key always reach its range in order.
+//! one key always reach its range in order. Nothing is buffered while a statement hides its writes (see `stream`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::counter::{self, CounterError};
-use flotilla_types::{Increment, Key, LockIf, LockOptions, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
+use flotilla_types::{Increment, Isolation, Key, LockIf, LockOptions, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
 use futures::future::BoxFuture;
 
 use super::get_many::Batch;
 use super::parallel::Writes;
+use super::stream::shares_key;
 use super::{Call, Txn, metrics};
 use crate::KvError;
 use crate::state::txn::buffer::{Full, Mutation, write_bytes};
+use crate::state::txn::lock_set::lock_bytes;
 
 /// Size limit of the read that checks `must_be_absent` keys, in bytes. One row proves a violation. But a range also
 /// returns rows whose deletion is still buffered, and with a limit of one row, each of those would cost a round trip.
@@ -140,8 +142,6 @@ impl Txn {
         deadline: Duration,
     ) -> Result<(bool, Option<Bytes>), KvError> {
         if !self.modifies_at_gateway(&key) {
-            let locked = self.upgrade_intents(&[(key.clone(), new.clone())], wait, deadline).await;
-            self.end_step(locked).await?;
             return match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
                 (TxnOpResult::Compared { swapped, actual }, _) => Ok((swapped, actual)),
                 _ => Err(self.unexpected_reply()),
@@ -205,19 +205,13 @@ impl Txn {
             }
             if !keys.is_empty() {
                 let batch = Batch::new(Some(strength), u64::MAX, without_skip(wait), deadline);
-                let locking = LockOptions { omit_values: true, ..batch.locking };
+                // A condensed lock may have been granted on a version above the snapshot of the current statement.
+                let newest = self.options.isolation == Isolation::ReadCommitted && self.is_large();
+                let locking = LockOptions { omit_values: true, newest, ..batch.locking };
                 self.read_keys(keys, Batch { locking, ..batch }).await?;
             }
         }
         Ok(())
-    }
-
-    /// Locks the keys with an intent that `writes` delete. Another transaction's key-share lock could block such a
-    /// deletion, and a delayed copy of it could then raise the intent above the commit timestamp.
-    async fn upgrade_intents(&mut self, writes: &[Mutation], wait: Wait, deadline: Duration) -> Result<(), KvError> {
-        let deleted: Vec<Mutation> =
-            writes.iter().filter(|(key, value)| value.is_none() && self.held.has_intent(key)).cloned().collect();
-        self.lock_for(&deleted, wait, deadline).await
     }
 
     /// Buffers or sends writes of distinct keys, which are in key order. Either all of them take effect, or none.
@@ -240,6 +234,8 @@ impl Txn {
     ) -> BoxFuture<'_, Result<(), KvError>> {
         Box::pin(async move {
             self.check_usable(true)?;
+            self.await_streamed(|sent| shares_key(sent, &writes, |(key, _)| key), wait, deadline).await?;
+            self.make_room_for_locks(writes.iter().map(|(key, _)| lock_bytes(key)).sum(), deadline).await?;
             self.start_statement()?;
             let Some((first, _)) = writes.first() else { return Ok(()) };
             if writes.iter().any(|(_, value)| value.is_some()) {
@@ -247,13 +243,13 @@ impl Txn {
             }
             let bytes: usize = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
             let needs_locks = !(is_covered || (self.is_serializable() && wait == Wait::Block));
-            let may_fit = bytes <= self.router.shared.config.txn.buffer_bytes_max;
+            let is_hidden = self.stream.read_seq().is_some();
+            let may_fit = !is_hidden && bytes <= self.router.shared.config.txn.buffer_bytes_max;
             if needs_locks && may_fit && !self.is_serializable() && self.locks_in_memory() {
                 self.lock_for(&writes, wait, deadline).await?;
-            } else {
-                self.upgrade_intents(&writes, wait, deadline).await?;
             }
-            if self.buffers_writes() && (!needs_locks || writes.iter().all(|write| self.is_locked_for(write))) {
+            let may_buffer = self.buffers_writes() && !is_hidden;
+            if may_buffer && (!needs_locks || writes.iter().all(|write| self.is_locked_for(write))) {
                 // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
                 self.require_record(first)?;
                 let mut inserted = self.insert_into_buffer(&writes);
@@ -263,23 +259,22 @@ impl Txn {
                     inserted = self.insert_into_buffer(&writes);
                 }
                 if inserted.is_ok() {
-                    self.check_lock_count()?;
-                    return self.count_bytes(bytes);
+                    return self.count_write(bytes);
                 }
             } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
                 self.flush("overlap", wait, deadline).await?;
             }
-            // Only `write_intents` validates a lock along with the write.
+            // Only `write_intents` validates a lock along with the write, and allows for one that was condensed.
             if let [(key, value)] = &writes[..]
-                && (self.is_serializable() || !self.holds(key, Strength::NoKeyExclusive))
+                && (self.is_serializable() || !(self.holds(key, Strength::NoKeyExclusive) || self.is_large()))
             {
                 // `was_read` makes the range reject the write if the key has changed since the read. A key that this
                 // transaction has locked needs no such check.
-                let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().contains(key);
+                let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().keys().contains(key);
                 let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
                 return self.point(op, Call::new(wait, deadline)).await.map(drop);
             }
-            self.count_bytes(bytes)?;
+            self.count_write(bytes)?;
             self.write_intents(writes, wait, deadline).await
         })
     }
@@ -303,18 +298,29 @@ impl Txn {
         Ok(())
     }
 
-    /// Writes intents with one new sequence number, which is rolled back if any of them fails.
-    async fn write_intents(&mut self, writes: Vec<Mutation>, wait: Wait, deadline: Duration) -> Result<(), KvError> {
-        let (seq, stage) = (self.seq.next(), false);
-        self.state.start_write(writes.iter().any(|(key, _)| self.held.has_intent(key)));
-        let written =
-            self.write_parallel(Writes { blind: writes, increments: Vec::new() }, stage, wait, deadline).await;
+    /// Writes intents with one new sequence number, which is rolled back if any of them fails. `writes` are sorted.
+    pub(super) async fn write_intents(
+        &mut self,
+        writes: Vec<Mutation>,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<(), KvError> {
+        let (seq, stage, read) = (self.seq.next(), false, self.read_timestamp());
+        let replacing = (self.is_serializable() && self.reads.are_replaceable()).then(|| writes.clone());
+        let writes = Writes { blind: writes, checks_versions: replacing.is_some(), ..Writes::default() };
+        self.state.start_write();
+        let written = self.write_parallel(writes, stage, wait, deadline).await;
         self.state.finish_write();
-        written.map(drop).inspect_err(|_| self.ignore(SeqRange { from: seq, to: seq }))
+        written.inspect_err(|_| self.ignore(SeqRange { from: seq, to: seq }))?;
+        // The read timestamp has moved if the check has failed, and the repeated writes were not checked.
+        if let Some(writes) = replacing.filter(|_| self.read_timestamp() == read) {
+            self.replace_reads(&writes, seq);
+        }
+        Ok(())
     }
 }
 
 /// Returns the wait policy for the read that a write depends on, which must not skip a locked key.
-fn without_skip(wait: Wait) -> Wait {
+pub(super) fn without_skip(wait: Wait) -> Wait {
     if wait == Wait::Skip { Wait::Error } else { wait }
 }

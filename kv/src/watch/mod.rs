@@ -164,14 +164,21 @@ impl Watch {
     /// Returns the next batch, or `None` after it has read changes from storage for the next call.
     async fn try_next(&self) -> Result<Option<WatchBatch>, KvError> {
         let (router, cursor, bytes_max) = (&self.router, &self.cursor, self.router.shared.config.watch.batch_bytes);
-        match self.wait_for(|subscription| subscription.next_step(self.id, cursor, bytes_max)).await {
+        let mut remainder = None;
+        let next_step = |subscription: &mut Subscription| {
+            remainder = subscription.finish_backlog(self.id, cursor);
+            subscription.next_step(self.id, cursor, bytes_max)
+        };
+        let step = self.wait_for(next_step).await;
+        match step {
             NextStep::Deliver(batch) if self.previous_values && !batch.events.is_empty() => {
                 router.add_previous_values(cursor, batch).await.map(Some)
             }
             NextStep::Deliver(batch) => Ok(Some(batch)),
             NextStep::Reset(at) => Err(KvError::HistoryReset { cursor: cursor.resolved(), at }),
             NextStep::ReadStored { up_to } => {
-                let backlog = router.read_backlog(&self.span, cursor, up_to, &self.consumer).await?;
+                let remainder = remainder.unwrap_or_default();
+                let backlog = router.read_backlog(&self.span, cursor, up_to, remainder, &self.consumer).await?;
                 self.with_subscription(|subscription| subscription.set_backlog(self.id, backlog));
                 Ok(None)
             }

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotilla_types::{Key, Wait};
+use flotilla_types::{Key, Limits, Wait};
 use futures::future::BoxFuture;
 
 use super::REQUEST_TIMEOUT;
-use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions, WatchBatch, WatchCursor};
+use crate::{AsOf, GetManyRequest, KvError, Router, TxnOptions, WatchBatch, WatchCursor, WatchEvent};
 
 impl Router {
     /// Fills in the previous values of a batch that starts at `after` and has events. Shortens the batch if they are
@@ -38,6 +38,16 @@ impl Router {
             };
             for event in &mut batch.events {
                 event.previous = values.insert(event.change.key.clone(), event.change.value.clone()).flatten();
+            }
+            // A response has room for two values of the maximum size, which one event may need by itself.
+            let mut bytes = 0;
+            let fits = |event: &&WatchEvent| {
+                bytes += event.change.memory_bytes() + event.previous.as_ref().map_or(0, Bytes::len);
+                bytes <= 2 * Limits::default().value_bytes
+            };
+            let count = batch.events.iter().take_while(fits).count().max(1);
+            if count < batch.events.len() {
+                batch.shorten(count);
             }
             Ok(batch)
         })

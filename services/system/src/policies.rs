@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{Member, Policy, PolicyError, PolicySet};
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{GcTtls, Key, KeySpan, Protections};
 use thiserror::Error;
 
 use crate::events::{Event, EventLog};
@@ -74,6 +74,18 @@ pub async fn read(router: &Router, deadline: Duration) -> Result<PolicySet, Syst
     Ok(records::get(router, &key(), deadline).await?.unwrap_or_default())
 }
 
+/// Reads what limits the GC thresholds, apart from the cluster's TTL.
+///
+/// A threshold is a TTL below the time at which the protections were read. The TTLs are read after that time, so a
+/// store that has not seen a longer TTL yet collects nothing that was still readable when it was set.
+///
+/// # Errors
+/// Fails if the system range is unavailable or a record is corrupt.
+pub async fn read_gc_limits(router: &Router, deadline: Duration) -> Result<(Protections, GcTtls), SystemError> {
+    let protections = router.protections(deadline).await?;
+    Ok((protections, read(router, deadline).await?.gc_ttls()))
+}
+
 /// Sets the policy of `span`, or the default policy if that is `None`, to the result of applying `change` to the policy
 /// that applies to the span now. Returns the new policy, and warnings about it.
 ///
@@ -117,9 +129,16 @@ fn apply(
 ) -> Result<(Policy, Vec<String>), PolicyError> {
     // A span precedes the spans that it contains, so the last match is the innermost.
     let enclosing = span.and_then(|span| set.spans().iter().rfind(|entry| entry.span.covers(span)));
-    let mut policy = enclosing.map_or(&set.default, |entry| &entry.policy).clone();
+    let before = enclosing.map_or(&set.default, |entry| &entry.policy);
+    let mut policy = before.clone();
     change(&mut policy);
-    let warnings = policy.check(members)?;
+    if span.is_none() && policy.gc_ttl.is_some() {
+        return Err(PolicyError("the default policy has no GC TTL: change the cluster setting gc.ttl".to_owned()));
+    }
+    // A TTL can be set whatever the members are, also on a single node.
+    let sets_only_ttl = (policy.gc_ttl.is_some() || before.gc_ttl.is_some())
+        && policy == Policy { gc_ttl: policy.gc_ttl, ..before.clone() };
+    let warnings = if sets_only_ttl { Vec::new() } else { policy.check(members)? };
     match span {
         Some(span) => set.set(span.clone(), policy.clone())?,
         None => set.default = policy.clone(),
@@ -158,7 +177,7 @@ pub async fn remove(
 #[cfg(test)]
 mod tests {
     use flotilla_placement::Membership;
-    use flotilla_types::{Locality, StoreId, keys};
+    use flotilla_types::{GcTtl, Locality, StoreId, keys};
 
     use super::*;
 
@@ -181,6 +200,18 @@ mod tests {
             (policy.replicas, policy.non_voters)
         };
         assert_eq!([current(b"abc"), current(b"ac"), current(b"b")], [(5, 1), (5, 0), (3, 0)]);
+    }
+
+    #[test]
+    fn a_gc_ttl_applies_to_a_span_except_where_an_inner_policy_clears_it() {
+        let (mut set, members, cluster) = (PolicySet::default(), members(1), Duration::from_secs(3600));
+        let ttl = GcTtl::new(GcTtl::MIN).ok();
+        assert!(apply(&mut set.clone(), &members, None, |policy| policy.gc_ttl = ttl).is_err());
+        apply(&mut set, &members, Some(&prefix(b"a")), |policy| policy.gc_ttl = ttl).unwrap();
+        apply(&mut set, &members, Some(&prefix(b"ab")), |policy| policy.gc_ttl = None).unwrap();
+        let ttls = decode(&records::encode(&set).unwrap()).unwrap().gc_ttls();
+        let found = [&b"aa"[..], b"ab", b"ac", b"b"].map(|name| ttls.of(&prefix(name), cluster));
+        assert_eq!(found, [GcTtl::MIN, cluster, GcTtl::MIN, cluster]);
     }
 
     #[test]

@@ -55,7 +55,8 @@ pub(crate) fn write_bytes(key: &Key, value: Option<&Bytes>) -> usize {
     key.as_bytes().len() + value.map_or(0, Bytes::len)
 }
 
-fn cost(key: &Key, value: Option<&Bytes>) -> usize {
+/// Returns the memory that a write occupies at the gateway, in bytes.
+pub(crate) fn cost(key: &Key, value: Option<&Bytes>) -> usize {
     write_bytes(key, value) + OVERHEAD_BYTES
 }
 
@@ -69,8 +70,9 @@ impl WriteBuffer {
         self.writes.is_empty()
     }
 
-    pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = &Key> {
-        self.writes.keys()
+    /// Returns the memory that this buffer draws from, which also covers the transaction's writes in flight.
+    pub(crate) const fn share(&self) -> &Share {
+        self.memory.share()
     }
 
     pub(crate) fn contains(&self, key: &Key) -> bool {

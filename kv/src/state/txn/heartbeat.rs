@@ -1,6 +1,5 @@
 //! The state of the heartbeats of one transaction. `txn::heartbeat` sends them.
 
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::OnceLock;
@@ -11,6 +10,8 @@ use flotilla_types::{Key, TxnMeta};
 use futures::future::{Either, select};
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
+
+use super::lock_set::LockSet;
 
 /// The state that a transaction shares with its heartbeat task and the registry.
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ pub(crate) struct Heartbeat {
     /// Set before the first heartbeat is sent, which creates the record.
     sent: AtomicBool,
     /// The keys that the transaction has, or may have, locked.
-    locks: Mutex<BTreeSet<Key>>,
+    locks: Mutex<LockSet>,
     /// Locates the transaction record. Set when the heartbeats start.
     meta: OnceLock<TxnMeta>,
 }
@@ -71,7 +72,7 @@ impl Heartbeat {
     }
 
     /// Returns the keys that the transaction has, or may have, locked.
-    pub(crate) fn locks(&self) -> MutexGuard<'_, BTreeSet<Key>> {
+    pub(crate) fn locks(&self) -> MutexGuard<'_, LockSet> {
         self.locks.lock()
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct CleanupLimiter {
     running: Arc<()>,
     /// The monotonic time, in nanoseconds, at which the next batch of locks may be resolved.
     next: AtomicU64,
-    /// The transaction and the first key of each running [`SpanCleanup`].
+    /// The transaction and the scope of each running [`SpanCleanup`].
     span_cleanups: Arc<Mutex<BTreeSet<(TxnId, Key)>>>,
 }
 
@@ -41,9 +41,10 @@ impl Drop for SpanCleanup {
 }
 
 impl CleanupLimiter {
-    /// Registers a search for the locks of `txn` in the spans from `start`. Returns `None` if one is running already.
-    pub(crate) fn start_span_cleanup(&self, txn: TxnId, start: Key) -> Option<SpanCleanup> {
-        let id = (txn, start);
+    /// Registers a search for the locks of `txn` in the range that ends at `scope`, or in all ranges for `Key::MIN`.
+    /// Returns `None` if one is running already.
+    pub(crate) fn start_span_cleanup(&self, txn: TxnId, scope: Key) -> Option<SpanCleanup> {
+        let id = (txn, scope);
         let is_new = self.span_cleanups.lock().insert(id.clone());
         is_new.then(|| SpanCleanup { running: Arc::clone(&self.span_cleanups), id })
     }

@@ -6,8 +6,6 @@ use flotilla_types::budget::{Budget, Consumer, Exhausted, Reservation, Share};
 use super::buffer::WriteBuffer;
 use crate::TxnConfig;
 
-/// Approximate memory that the coordinator needs for one lock in addition to its key, in bytes.
-const LOCK_OVERHEAD_BYTES: usize = 160;
 /// The limit for locks divided by this is the limit for read spans.
 const READS_DIVISOR: usize = 4;
 /// Memory is reserved in multiples of this, rounded down, so that a small transaction is never rejected.
@@ -49,7 +47,7 @@ impl TxnMemory {
     /// Returns an empty write buffer and the accounting of locks for a transaction of `consumer`.
     pub(crate) fn for_consumer(&self, consumer: &Consumer) -> (WriteBuffer, LockMemory) {
         let [memory, reads] = [&self.locks, &self.reads].map(|budget| budget.share(consumer).reservation());
-        let locks = LockMemory { memory, reads, key_bytes_max: 0 };
+        let locks = LockMemory { memory, reads };
         (WriteBuffer::new(self.buffer_bytes_max, &self.buffers.share(consumer)), locks)
     }
 }
@@ -59,16 +57,9 @@ impl TxnMemory {
 pub(crate) struct LockMemory {
     memory: Reservation,
     reads: Reservation,
-    /// The size of the longest locked key.
-    key_bytes_max: usize,
 }
 
 impl LockMemory {
-    /// Records that a key of `bytes` is locked.
-    pub(crate) fn observe_key(&mut self, bytes: usize) {
-        self.key_bytes_max = self.key_bytes_max.max(bytes);
-    }
-
     /// Sets the memory for reads to `bytes`. Changes nothing if that fails.
     pub(crate) fn cover_reads(&mut self, bytes: usize) -> Result<(), Exhausted> {
         self.reads.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(self.reads.amount()))?;
@@ -81,9 +72,11 @@ impl LockMemory {
         self.reads.resize(bytes - bytes % GRANULE_BYTES);
     }
 
-    /// Reserves memory for `count` locks. `written_bytes` is the size of all locked keys and written values.
-    pub(crate) fn cover(&mut self, count: usize, written_bytes: usize) -> Result<(), Exhausted> {
-        let bytes = count * LOCK_OVERHEAD_BYTES + written_bytes.min(count * self.key_bytes_max);
-        self.memory.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(self.memory.amount()))
+    /// Sets the memory for locks to `bytes`. Changes nothing if that fails.
+    pub(crate) fn cover_locks(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        let bytes = bytes - bytes % GRANULE_BYTES;
+        self.memory.try_grow(bytes.saturating_sub(self.memory.amount()))?;
+        self.memory.resize(bytes);
+        Ok(())
     }
 }

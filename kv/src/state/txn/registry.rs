@@ -112,7 +112,7 @@ impl Registry {
         let open = all.into_iter().map(|(began, id, isolation, priority, heartbeat)| {
             let (locks, first_locks) = {
                 let locks = heartbeat.locks();
-                (locks.len(), locks.iter().take(LOCKS_LISTED).cloned().collect())
+                (locks.count(), locks.keys().iter().take(LOCKS_LISTED).cloned().collect())
             };
             let (age, anchor, aborted) = (mono.saturating_sub(began), heartbeat.anchor(), heartbeat.is_aborted());
             OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted }
@@ -143,7 +143,7 @@ impl Registry {
     /// Returns the number of locks, and the age of the oldest transaction that has any.
     fn locks(&self, mono: Duration) -> (usize, Duration) {
         let all: Vec<_> = self.open.iter().map(|entry| (entry.began, Arc::clone(&entry.heartbeat))).collect();
-        let all = all.iter().map(|(began, heartbeat)| (heartbeat.locks().len(), mono.saturating_sub(*began)));
+        let all = all.iter().map(|(began, heartbeat)| (heartbeat.locks().count(), mono.saturating_sub(*began)));
         let holders = all.filter(|(locks, _)| *locks > 0);
         holders.fold((0, Duration::ZERO), |(sum, oldest), (locks, age)| (sum + locks, oldest.max(age)))
     }

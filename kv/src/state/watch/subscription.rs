@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use flotilla_types::{Change, FeedMessage, FeedUpdate, Key, KeySpan, RangeId, SegmentId, StoreId, Timestamp};
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Remainder};
 use super::buffer::ChangeBuffer;
 use super::{WatchBatch, WatchCursor};
 
@@ -221,8 +221,7 @@ impl Subscription {
         }
         let watcher = self.watcher(id);
         watcher.resolved = cursor.resolved();
-        watcher.backlog.take_if(|backlog| backlog.end <= *cursor);
-        if let Some(backlog) = &watcher.backlog {
+        if let Some(backlog) = watcher.backlog.as_ref().filter(|backlog| *cursor < backlog.end) {
             return Some(NextStep::Deliver(backlog.changes.batch(cursor, backlog.end.clone(), bytes_max)));
         }
         if cursor.resolved() >= self.frontier {
@@ -289,6 +288,11 @@ impl Subscription {
         while let Some(oldest) = self.changes.oldest().filter(|oldest| *oldest <= limit) {
             self.discard_through(oldest);
         }
+    }
+
+    /// Removes a watcher's backlog if its `cursor` has reached the end, and returns what it knew about later changes.
+    pub(crate) fn finish_backlog(&mut self, id: WatcherId, cursor: &WatchCursor) -> Option<Remainder> {
+        self.watcher(id).backlog.take_if(|backlog| backlog.end <= *cursor).map(|backlog| backlog.remainder)
     }
 
     /// Frees the memory of the watchers' backlogs. Each watcher reads the rest of its backlog again when it needs it.

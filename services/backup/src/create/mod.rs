@@ -193,9 +193,9 @@ async fn protect_previous(env: &Environment, job: JobId, collection: &Collection
         return rejected("predates a recovery from a lost quorum");
     }
     match Owner::Job(job).protect(env, job, previous.id, PROTECTION_LIFETIME).await {
-        Err(SystemError::Kv(KvError::BelowGcThreshold { .. })) => {
-            rejected("is older than the setting gc.ttl, and changes since then have been garbage-collected")
-        }
+        Err(SystemError::Kv(KvError::BelowGcThreshold { .. })) => rejected(
+            "is older than gc.ttl or the GC TTL of a policy, and changes since then have been garbage-collected",
+        ),
         result => result.map(|()| previous),
     }
 }

@@ -18,7 +18,7 @@ pub(super) async fn read(host: &dyn Host, router: &Router, deadline: Duration) -
     // The stored policy is unchanged, so it applies as soon as a second node joins. Removed members count, because a
     // cluster that has lost its other nodes is under-replicated. The system ranges follow the default policy.
     if settings.single_node && members.len() <= 1 {
-        policies.default.replicas = 1;
+        policies.set_default_replicas(1);
     }
     Ok(Config { members, policies, settings: settings.placement() })
 }

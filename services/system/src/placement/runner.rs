@@ -121,7 +121,7 @@ async fn leadership(executor: &Executor) -> Option<Term> {
 /// The result of a request that was in flight.
 enum Completion {
     Event(Event),
-    Config(Result<Config, SystemError>),
+    Config(Box<Result<Config, SystemError>>),
 }
 
 /// The state of the reads of the configuration. At most one is in flight, so they cannot overtake each other.
@@ -208,7 +208,7 @@ impl Session {
         }
         self.config.in_flight = self.config.wanted.take();
         let (Executor { host, router, .. }, deadline) = (self.executor.clone(), self.executor.now() + CONFIG_TIMEOUT);
-        let read = async move { Completion::Config(config::read(host.as_ref(), &router, deadline).await) };
+        let read = async move { Completion::Config(Box::new(config::read(host.as_ref(), &router, deadline).await)) };
         self.in_flight.push(read.boxed());
     }
 
@@ -223,7 +223,7 @@ impl Session {
                 any = true;
                 match completion {
                     Completion::Event(event) => self.events.push(event),
-                    Completion::Config(result) => self.config_read(result),
+                    Completion::Config(result) => self.config_read(*result),
                 }
             }
             // One request per step, so that a flood of requests cannot starve the driver.

@@ -76,11 +76,9 @@ settings! {
     /// How long an event stays in the event log.
     "events.retention" => events_retention: Duration = days(30), Some(Duration::from_secs(1)..=days(3650));
 
-    // The minimum is four times the period in which a client may retry a request (docs/design/durability.md, "Requests
-    // take effect once").
     /// How long a version stays readable after it is overwritten or deleted. Transactions may stay open for at most
     /// half of this time.
-    "gc.ttl" => gc_ttl: Duration = minutes(4 * 60), Some(minutes(4)..=days(3650));
+    "gc.ttl" => gc_ttl: Duration = minutes(4 * 60), Some(flotilla_types::GcTtl::MIN..=flotilla_types::GcTtl::MAX);
 
     /// How long the record of a finished job is kept.
     "jobs.retention" => jobs_retention: Duration = days(14), Some(Duration::from_secs(1)..=days(3650));
@@ -123,6 +121,9 @@ settings! {
 
     /// The size above which a range is split.
     "range.max_size" => range_max_size: ByteSize = ByteSize::mib(256), Some(ByteSize::kib(64)..=ByteSize::gib(8));
+
+    /// Whether SQL tables are analyzed in the background after loads, schema changes and large changes.
+    "sql.auto_analyze" => auto_analyze: bool = true, None;
 }
 
 impl ClusterSettings {
