@@ -68,7 +68,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Datum::Bool(true),
         Datum::Int(-300),
         Datum::Float(-1.5),
-        Numeric::Finite((-12_345).into()).into(),
+        Numeric::from(-12_345).into(),
         Datum::text("a\0é"),
         Datum::Bpchar("a ".into()),
         Datum::Bytes([0, 1, 0xff].into()),

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use bigdecimal::BigDecimal;
 use bigdecimal::num_bigint::{BigInt, Sign};
+use smallvec::SmallVec;
 
 use super::corrupt;
 use crate::error::{Result, SqlError, error};
@@ -182,13 +183,26 @@ fn encode_float(number: f64, out: &mut Vec<u8>) {
 }
 
 fn encode_numeric(number: &Numeric, out: &mut Vec<u8>) {
-    let (unscaled, scale) = match number {
+    let mut digits = SmallVec::<[u8; 20]>::new();
+    let (sign, scale) = match number {
         Numeric::NegativeInfinity => return out.push(NUMERIC_NEGATIVE_INFINITY),
         Numeric::Infinity => return out.push(NUMERIC_INFINITY),
         Numeric::NaN => return out.push(NUMERIC_NAN),
-        Numeric::Finite(number) => number.as_bigint_and_scale(),
+        Numeric::Small(number) => {
+            let mut rest = number.coefficient().unsigned_abs();
+            while rest > 0 {
+                digits.push((rest % 10) as u8);
+                rest /= 10;
+            }
+            digits.reverse();
+            (if number.coefficient() < 0 { Sign::Minus } else { Sign::Plus }, number.scale())
+        }
+        Numeric::Large(number) => {
+            let (unscaled, scale) = number.as_bigint_and_scale();
+            digits = unscaled.magnitude().to_radix_be(10).into();
+            (unscaled.sign(), scale)
+        }
     };
-    let (sign, digits) = unscaled.to_radix_be(10);
     let Some(last) = digits.iter().rposition(|digit| *digit != 0) else { return out.push(NUMERIC_ZERO) };
     out.push(if sign == Sign::Minus { NUMERIC_NEGATIVE } else { NUMERIC_POSITIVE });
     let start = out.len();
@@ -200,14 +214,18 @@ fn encode_numeric(number: &Numeric, out: &mut Vec<u8>) {
     }
 }
 
-fn encode_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn encode_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.reserve(bytes.len() + 3);
     out.push(tag);
-    for byte in bytes {
-        out.push(*byte);
-        if *byte == 0 {
-            out.push(0xff);
+    if bytes.contains(&0) {
+        for byte in bytes {
+            out.push(*byte);
+            if *byte == 0 {
+                out.push(0xff);
+            }
         }
+    } else {
+        out.extend_from_slice(bytes);
     }
     out.extend_from_slice(&[0x00, 0x01]);
 }
@@ -261,7 +279,7 @@ impl<'a> KeyReader<'a> {
             FLOAT => Datum::Float(self.float()?),
             NUMERIC_NEGATIVE_INFINITY => Numeric::NegativeInfinity.into(),
             NUMERIC_NEGATIVE => self.finite(Sign::Minus)?.into(),
-            NUMERIC_ZERO => Numeric::Finite(0.into()).into(),
+            NUMERIC_ZERO => Numeric::from(0).into(),
             NUMERIC_POSITIVE => self.finite(Sign::Plus)?.into(),
             NUMERIC_INFINITY => Numeric::Infinity.into(),
             NUMERIC_NAN => Numeric::NaN.into(),
@@ -333,7 +351,7 @@ impl<'a> KeyReader<'a> {
         digits.pop_if(|digit| *digit == 0);
         let scale = digits.len() as i64 - exponent;
         let unscaled = BigInt::from_radix_be(sign, &digits, 10).ok_or_else(invalid)?;
-        Ok(Numeric::Finite(BigDecimal::new(unscaled, scale).with_scale(scale.max(0))))
+        Ok(BigDecimal::new(unscaled, scale).with_scale(scale.max(0)).into())
     }
 
     /// Returns an interval of the encoded length. It has months only if the length needs them.

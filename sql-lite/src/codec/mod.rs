@@ -3,21 +3,27 @@
 //! `key` encodes values so that the bytes sort as the values do, `value` encodes them exactly, and `row` combines the
 //! two into the entries of an index. All of it is a stable on-disk format, of which `golden/` holds examples. Decoding
 //! never panics: bytes that no encoder produces fail with SQLSTATE XX001.
+//!
+//! `sort_key` and `datum` extend the two encodings of values to every type, for rows that are never stored.
 
+mod datum;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod key;
 mod row;
+mod sort_key;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod value;
 
+pub(crate) use self::datum::{read_datum, read_row, write_datum, write_row};
 pub(crate) use self::key::check_key_type;
 pub use self::row::data_span;
 pub(crate) use self::row::{
-    IndexCodec, RowDecoder, display_key, existence, last_column_id, load_fence, relation_of, relation_span, storage_of,
+    IndexCodec, RowDecoder, display_key, existence, last_column_id, relation_of, relation_span, storage_of,
     storage_span,
 };
+pub(crate) use self::sort_key::write_sort_key;
 use crate::error::{SqlError, error};
 
 #[cold]

@@ -30,6 +30,8 @@ use crate::schema::{Column, ColumnId, Index, IndexKey, KeyPart, Oid, StorageId, 
 use crate::value::{Datum, DefaultFormat, Type, from_text, hex_digits, to_text};
 
 const FORMAT_VERSION: u8 = 1;
+/// The capacity with which a key is allocated, in bytes. Most keys fit.
+const KEY_CAPACITY: usize = 32;
 
 /// Returns the span of all data of a table or sequence.
 pub(crate) fn relation_span(relation: Oid) -> KeySpan {
@@ -54,11 +56,6 @@ pub(crate) fn storage_span(relation: Oid, storage: StorageId) -> KeySpan {
     data_span(&[relation.0, storage.0])
 }
 
-/// Returns the key whose deletion ends the bulk loads into an index. It never has a value.
-pub(crate) fn load_fence(table: Oid, storage: StorageId) -> Key {
-    storage_span(table, storage).start
-}
-
 /// Returns the span of all keys that start with `ids`: a relation's OID, optionally followed by one of its storage ids
 /// (`pg_class.relfilenode`). The catalog is stored under OID 0.
 #[must_use]
@@ -67,10 +64,25 @@ pub fn data_span(ids: &[u32]) -> KeySpan {
 }
 
 fn id_prefix(ids: &[u32]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(32);
-    bytes.extend_from_slice(keys::SQL.as_bytes());
-    ids.iter().for_each(|id| key::encode_int((*id).into(), &mut bytes));
+    let mut bytes = Vec::with_capacity(KEY_CAPACITY);
+    write_id_prefix(ids, &mut bytes);
     bytes
+}
+
+fn write_id_prefix(ids: &[u32], out: &mut Vec<u8>) {
+    out.extend_from_slice(keys::SQL.as_bytes());
+    ids.iter().for_each(|id| key::encode_int((*id).into(), out));
+}
+
+/// Returns the usual size of a column's id and field.
+fn estimated_column_bytes(datum: &Datum) -> usize {
+    match datum {
+        Datum::Null => 0,
+        Datum::Text(text) | Datum::Bpchar(text) => 6 + text.len(),
+        Datum::Bytes(bytes) => 6 + bytes.len(),
+        Datum::Uuid(_) => 19,
+        _ => 11,
+    }
 }
 
 fn index_prefix(table: &Table, index: &Index) -> Vec<u8> {
@@ -142,22 +154,45 @@ impl<'a> IndexCodec<'a> {
 
     /// Returns the entry for `row`. `key_values` holds the values of the index's key columns and expressions.
     pub(crate) fn entry(&self, key_values: &[Datum], row: &[Datum]) -> Result<(Key, Bytes)> {
-        let mut key = self.key_prefix(key_values)?;
-        let mut primary_key = Vec::new();
-        if !self.is_primary() {
-            self.write_primary_key(row, if self.is_unique(key_values) { &mut primary_key } else { &mut key })?;
-        }
-        let mut value = vec![FORMAT_VERSION];
-        value::write_varint(primary_key.len() as u64, &mut value);
-        value.extend(primary_key);
-        for (column, datum) in self.table.columns.iter().zip(row) {
-            let is_implied = datum.is_null() && column.missing_value.is_none();
-            if !is_implied && self.table.covers(self.index, column.id) && self.key_slot(column).is_none() {
-                value::write_varint(column.id.0.into(), &mut value);
-                value::write_field(datum, &mut value)?;
+        // The value of a row would otherwise be reallocated several times.
+        let columns = if self.is_primary() { row.iter().map(estimated_column_bytes).sum::<usize>() } else { 0 };
+        let (mut key, mut value) = (Vec::with_capacity(KEY_CAPACITY), Vec::with_capacity(2 + columns));
+        self.write_entry(key_values, row, &mut key, &mut value)?;
+        Ok((Key::new(key), value.into()))
+    }
+
+    /// Like [`Self::entry`], but replaces the contents of `key` and `value`.
+    pub(crate) fn write_entry(
+        &self,
+        key_values: &[Datum],
+        row: &[Datum],
+        key: &mut Vec<u8>,
+        value: &mut Vec<u8>,
+    ) -> Result<()> {
+        key.clear();
+        value.clear();
+        self.write_key_prefix(key_values, key)?;
+        let (is_primary, mut key_end) = (self.is_primary(), key.len());
+        if !is_primary {
+            self.write_primary_key(row, key)?;
+            if !self.is_unique(key_values) {
+                key_end = key.len();
             }
         }
-        Ok((Key::new(key), value.into()))
+        // The primary key of a unique entry moves to the value.
+        value.push(FORMAT_VERSION);
+        value::write_varint((key.len() - key_end) as u64, value);
+        value.extend_from_slice(&key[key_end..]);
+        key.truncate(key_end);
+        for (column, datum) in self.table.columns.iter().zip(row) {
+            let is_implied = datum.is_null() && column.missing_value.is_none();
+            let is_stored = !is_implied && (is_primary || self.table.covers(self.index, column.id));
+            if is_stored && self.key_slot(column).is_none() {
+                value::write_varint(column.id.0.into(), value);
+                value::write_field(datum, value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the primary index key of `row`.
@@ -174,7 +209,7 @@ impl<'a> IndexCodec<'a> {
         }
         let (mut columns, _) = split_value(value)?;
         if columns.is_empty() {
-            let mut reader = key_reader(key, &index_prefix(self.table, self.index))?;
+            let mut reader = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
             self.index.keys.iter().try_for_each(|key| reader.value(Order::of(key)).map(drop))?;
             columns = reader.rest();
         }
@@ -185,7 +220,7 @@ impl<'a> IndexCodec<'a> {
 
     /// Returns the values of the index's key columns in `key`. Equal values, such as 1.0 and 1.00, have one form.
     pub(crate) fn key_values(&self, key: &Key) -> Result<Vec<Datum>> {
-        let mut reader = key_reader(key, &index_prefix(self.table, self.index))?;
+        let mut reader = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
         self.index.keys.iter().map(|column| reader.value(Order::of(column))).collect()
     }
 
@@ -228,11 +263,13 @@ impl<'a> IndexCodec<'a> {
     }
 
     fn key_prefix(&self, values: &[Datum]) -> Result<Vec<u8>> {
-        let mut bytes = index_prefix(self.table, self.index);
-        for (value, column) in values.iter().zip(&self.index.keys) {
-            key::encode(value, Order::of(column), &mut bytes)?;
-        }
-        Ok(bytes)
+        let mut bytes = Vec::with_capacity(KEY_CAPACITY);
+        self.write_key_prefix(values, &mut bytes).map(|()| bytes)
+    }
+
+    fn write_key_prefix(&self, values: &[Datum], out: &mut Vec<u8>) -> Result<()> {
+        write_id_prefix(&[self.table.header.id.0, self.index.storage.0], out);
+        values.iter().zip(&self.index.keys).try_for_each(|(value, column)| key::encode(value, Order::of(column), out))
     }
 
     fn write_primary_key(&self, row: &[Datum], out: &mut Vec<u8>) -> Result<()> {
@@ -244,11 +281,12 @@ impl<'a> IndexCodec<'a> {
     }
 }
 
-fn key_reader<'a>(key: &'a Key, prefix: &[u8]) -> Result<KeyReader<'a>> {
-    key.as_bytes().strip_prefix(prefix).map(KeyReader::new).ok_or_else(|| corrupt("key outside its index"))
+fn key_reader<'a>(key: &'a [u8], prefix: &[u8]) -> Result<KeyReader<'a>> {
+    key.strip_prefix(prefix).map(KeyReader::new).ok_or_else(|| corrupt("key outside its index"))
 }
 
 /// Splits a value into the primary key, which is empty unless the entry is a unique secondary one, and the columns.
+#[inline]
 fn split_value(value: &[u8]) -> Result<(&[u8], ValueReader<'_>)> {
     let [FORMAT_VERSION, rest @ ..] = value else { return Err(corrupt("unknown format version")) };
     let mut reader = ValueReader(rest);
@@ -294,16 +332,10 @@ pub(crate) fn existence() -> Projection {
 fn has_same_columns(wanted: &[u8], old: &[u8], new: &[u8]) -> bool {
     fn project<'a>(wanted: &'a [u8], value: &'a [u8]) -> Result<Vec<&'a [u8]>> {
         let (primary_key, mut columns) = split_value(value)?;
-        let (mut wanted, mut fields, mut current) = (ValueReader(wanted), vec![primary_key], None);
+        let (mut wanted, mut fields) = (ValueReader(wanted), vec![primary_key]);
         while !wanted.is_empty() {
-            let (wanted_id, missing) = (wanted.varint()?, wanted.field()?);
-            while current.is_none_or(|(id, _)| id < wanted_id) && !columns.is_empty() {
-                current = Some((columns.varint()?, columns.field()?));
-            }
-            fields.push(match current {
-                Some((id, contents)) if id == wanted_id => contents,
-                _ => missing,
-            });
+            let (id, missing) = (wanted.varint()?, wanted.field()?);
+            fields.push(columns.find_field(id)?.unwrap_or(missing));
         }
         Ok(fields)
     }
@@ -321,30 +353,115 @@ impl RowDecoder {
         Ok(Projection { description: wanted.into(), is_same: has_same_columns })
     }
 
+    /// Describes the decoder as a value, so that another node can use it.
+    pub(crate) fn to_datum(&self) -> Datum {
+        let list = |head: [Datum; 2], outputs: &Outputs| {
+            Datum::array(head.into_iter().chain(outputs.iter().map(|output| Datum::Int(*output as i64))).collect())
+        };
+        let key =
+            |(order, outputs): &(Order, Outputs)| list([order.descending.into(), order.nulls_first.into()], outputs);
+        let field = |field: &FieldDecoder| list([field.id.cast_signed().into(), field.missing.clone()], &field.outputs);
+        Datum::array(vec![
+            Datum::Bytes(self.prefix[..].into()),
+            Datum::Int(self.own_keys as i64),
+            Datum::array(self.keys.iter().map(key).collect()),
+            Datum::array(self.fields.iter().map(field).collect()),
+        ])
+    }
+
+    /// Undoes [`Self::to_datum`]. Fails unless the decoder was made for `count` columns.
+    pub(crate) fn from_datum(value: &Datum, count: usize) -> Result<Self> {
+        fn invalid() -> SqlError {
+            SqlError::internal("the description of a row decoder is invalid")
+        }
+        fn list(value: &Datum, count: usize) -> Result<(&[Datum; 2], Outputs)> {
+            let (head, outputs) = value.as_array()?.elements.split_first_chunk().ok_or_else(invalid)?;
+            let output = |it: &Datum| usize::try_from(it.as_int()?).ok().filter(|it| *it < count).ok_or_else(invalid);
+            Ok((head, outputs.iter().map(output).collect::<Result<_>>()?))
+        }
+        let [prefix, own_keys, keys, fields] = &value.as_array()?.elements[..] else { return Err(invalid()) };
+        let key = |value: &Datum| -> Result<_> {
+            let ([descending, nulls_first], outputs) = list(value, count)?;
+            Ok((Order { descending: descending.as_bool()?, nulls_first: nulls_first.as_bool()? }, outputs))
+        };
+        let field = |value: &Datum| -> Result<_> {
+            let ([id, missing], outputs) = list(value, count)?;
+            Ok(FieldDecoder { id: id.as_int()?.cast_unsigned(), missing: missing.clone(), outputs })
+        };
+        Ok(Self {
+            prefix: prefix.as_bytes()?.to_vec(),
+            own_keys: own_keys.as_int()? as usize,
+            keys: keys.as_array()?.elements.iter().map(key).collect::<Result<_>>()?,
+            fields: fields.as_array()?.elements.iter().map(field).collect::<Result<_>>()?,
+        })
+    }
+
     /// Calls `set(i, value)` once for each `i`, with the value of the column `positions[i]`.
     pub(crate) fn decode(&self, key: &Key, value: &[u8], mut set: impl FnMut(usize, Datum)) -> Result<()> {
-        let mut emit = |outputs: &[usize], datum: Datum| {
-            if let Some((last, others)) = outputs.split_last() {
-                others.iter().for_each(|output| set(*output, datum.clone()));
-                set(*last, datum);
+        let columns = self.decode_keys(key.as_bytes(), value, &mut set)?;
+        self.for_each_field(columns, |output, field, contents| {
+            set(output, contents.map_or_else(|| Ok(field.missing.clone()), value::decode)?);
+            Ok(())
+        })
+    }
+
+    /// Like [`Self::decode`], but writes the value of `positions[i]` to `slots[slot(i)]`. That is faster if the slots
+    /// hold the previous row.
+    #[inline]
+    pub(crate) fn decode_into(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        slots: &mut [Datum],
+        slot: impl Fn(usize) -> usize,
+    ) -> Result<()> {
+        let columns = self.decode_keys(key, value, |output, datum| slots[slot(output)] = datum)?;
+        self.for_each_field(columns, |output, field, contents| {
+            match contents {
+                Some(contents) => value::decode_into(contents, &mut slots[slot(output)])?,
+                None => slots[slot(output)] = field.missing.clone(),
             }
-        };
-        let (primary_key, mut columns) = split_value(value)?;
-        let mut reader = key_reader(key, &self.prefix)?;
+            Ok(())
+        })
+    }
+
+    /// Decodes the chosen key columns, and returns the columns of the value.
+    #[inline]
+    fn decode_keys<'v>(
+        &self,
+        key: &[u8],
+        value: &'v [u8],
+        mut set: impl FnMut(usize, Datum),
+    ) -> Result<ValueReader<'v>> {
+        if self.keys.is_empty() && self.fields.is_empty() {
+            return Ok(ValueReader(&[]));
+        }
+        let (primary_key, columns) = split_value(value)?;
+        let mut reader = if self.keys.is_empty() { KeyReader::new(&[]) } else { key_reader(key, &self.prefix)? };
         for (slot, (order, outputs)) in self.keys.iter().enumerate() {
             if slot == self.own_keys && !primary_key.is_empty() {
                 reader = KeyReader::new(primary_key);
             }
-            emit(outputs, reader.value(*order)?);
-        }
-        let mut current = None;
-        for field in &self.fields {
-            while current.is_none_or(|(id, _)| id < field.id) && !columns.is_empty() {
-                current = Some((columns.varint()?, columns.field()?));
+            let datum = reader.value(*order)?;
+            if let Some((last, others)) = outputs.split_last() {
+                others.iter().for_each(|output| set(*output, datum.clone()));
+                set(*last, datum);
             }
-            match current {
-                Some((id, contents)) if id == field.id => emit(&field.outputs, value::decode(contents)?),
-                _ => emit(&field.outputs, field.missing.clone()),
+        }
+        Ok(columns)
+    }
+
+    /// Calls `each` for each output of each chosen field, with the field's contents if `columns` has them.
+    #[inline]
+    fn for_each_field(
+        &self,
+        mut columns: ValueReader<'_>,
+        mut each: impl FnMut(usize, &FieldDecoder, Option<&[u8]>) -> Result<()>,
+    ) -> Result<()> {
+        for field in &self.fields {
+            let contents = columns.find_field(field.id)?;
+            for output in &field.outputs {
+                each(*output, field, contents)?;
             }
         }
         Ok(())

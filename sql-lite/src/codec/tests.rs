@@ -22,7 +22,7 @@ fn integers() -> BoxedStrategy<i64> {
 /// Returns a strategy for each kind of scalar.
 fn scalars() -> Vec<BoxedStrategy<Datum>> {
     let finite =
-        (integers(), 0_i64..24).prop_map(|(digits, scale)| Numeric::Finite(BigDecimal::new(digits.into(), scale)));
+        (integers(), 0_i64..24).prop_map(|(digits, scale)| Numeric::from(BigDecimal::new(digits.into(), scale)));
     let special = proptest::sample::select(vec![Numeric::NegativeInfinity, Numeric::Infinity, Numeric::NaN]);
     let part = || prop_oneof![-31..32, any::<i32>(), Just(i32::MIN), Just(i32::MAX)];
     vec![
@@ -61,7 +61,7 @@ fn bounds() -> impl Strategy<Value = Bound<Datum>> {
 }
 
 /// Returns a table with the primary key `(c1, c2)`, a unique index on `c3`, and another on `c3` that includes `c4`.
-fn table(order_bits: u8) -> Table {
+pub(crate) fn table(order_bits: u8) -> Table {
     let column = |(id, ty)| Column {
         id: ColumnId(id),
         name: format!("c{id}"),
@@ -102,11 +102,12 @@ fn table(order_bits: u8) -> Table {
         checks: Vec::new(),
         foreign_keys: Vec::new(),
         row_id_offset: 0,
+        loaded_over: None,
     }
 }
 
 fn numeric(text: &str) -> Datum {
-    Numeric::Finite(text.parse().unwrap()).into()
+    Numeric::from(text.parse::<BigDecimal>().unwrap()).into()
 }
 
 fn row(indexed: Datum) -> Vec<Datum> {
@@ -129,6 +130,14 @@ proptest! {
         let mut reader = KeyReader::new(&bytes);
         prop_assert_eq!((reader.value(order(bits)), reader.value(order(bits))), (Ok(left), Ok(right)));
         prop_assert!(reader.rest().is_empty());
+    }
+
+    #[test]
+    fn decoding_over_the_previous_row_gives_the_same_value((mut slot, next) in pairs()) {
+        let field = encoded_field(&next);
+        let contents = value::ValueReader(&field).field().unwrap();
+        value::decode_into(contents, &mut slot).unwrap();
+        prop_assert_eq!(format!("{slot:?}"), format!("{:?}", value::decode(contents).unwrap()));
     }
 
     #[test]

@@ -46,6 +46,9 @@ const UUID: u8 = 0x10;
 const JSONB: u8 = 0x11;
 const ARRAY: u8 = 0x12;
 
+/// Maximum size of a text that is compared with the previous row's, in bytes. Longer ones rarely repeat.
+const REUSED_TEXT_BYTES_MAX: usize = 64;
+
 /// Appends `value` as a field.
 pub(super) fn write_field(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
     // Most lengths take one byte, so the contents are written in place, and moved only if the length is longer.
@@ -61,9 +64,11 @@ pub(super) fn write_field(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
     match out.len() - start - 1 {
         length @ ..0x80 => out[start] = length as u8,
         length => {
-            let mut prefix = Vec::new();
-            write_varint(length as u64, &mut prefix);
-            out.splice(start..=start, prefix);
+            let end = out.len();
+            write_varint(length as u64 >> 7, out);
+            let extra = out.len() - end;
+            out[start] = length as u8 | 0x80;
+            out[start + 1..].rotate_right(extra);
         }
     }
     Ok(())
@@ -75,11 +80,17 @@ fn write_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
         Datum::Bool(value) => out.push(if *value { TRUE } else { FALSE }),
         Datum::Int(number) => write_ints(INT, &[*number], out),
         Datum::Float(number) => write_bytes(FLOAT, &number.to_be_bytes(), out),
-        Datum::Numeric(number) => match &**number {
+        Datum::Numeric(number) => match number {
             Numeric::NegativeInfinity => out.push(NUMERIC_NEGATIVE_INFINITY),
             Numeric::Infinity => out.push(NUMERIC_INFINITY),
             Numeric::NaN => out.push(NUMERIC_NAN),
-            Numeric::Finite(number) => {
+            Numeric::Small(number) => {
+                let coefficient = number.coefficient();
+                let sign_bits = if coefficient < 0 { coefficient.leading_ones() } else { coefficient.leading_zeros() };
+                write_ints(NUMERIC, &[number.scale()], out);
+                out.extend_from_slice(&coefficient.to_be_bytes()[(sign_bits as usize - 1) / 8..]);
+            }
+            Numeric::Large(number) => {
                 let (unscaled, scale) = number.as_bigint_and_scale();
                 write_ints(NUMERIC, &[scale], out);
                 out.extend(unscaled.to_signed_bytes_be());
@@ -134,6 +145,11 @@ impl<'a> ValueReader<'a> {
 
     #[inline]
     pub(super) fn varint(&mut self) -> Result<u64> {
+        // Column ids and most lengths have one byte.
+        if let [byte @ 0..=0x7f, rest @ ..] = self.0 {
+            self.0 = rest;
+            return Ok(u64::from(*byte));
+        }
         let mut number = 0;
         for (index, byte) in self.0.iter().take(10).enumerate() {
             number |= u64::from(byte & 0x7f) << (7 * index);
@@ -152,6 +168,25 @@ impl<'a> ValueReader<'a> {
         self.0.split_off(..length).ok_or_else(|| corrupt("truncated value"))
     }
 
+    /// Moves past the columns whose ids are at most `id`, and returns the contents of the field that has that id.
+    #[inline]
+    pub(super) fn find_field(&mut self, id: u64) -> Result<Option<&'a [u8]>> {
+        while !self.is_empty() {
+            let mut rest = Self(self.0);
+            let found = rest.varint()?;
+            if found > id {
+                break;
+            }
+            let contents = rest.field()?;
+            *self = rest;
+            if found == id {
+                return Ok(Some(contents));
+            }
+        }
+        Ok(None)
+    }
+
+    #[inline]
     fn int(&mut self) -> Result<i64> {
         let zigzag = self.varint()?;
         Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
@@ -171,6 +206,7 @@ impl<'a> ValueReader<'a> {
 }
 
 /// Decodes the contents of a field.
+#[inline]
 pub(super) fn decode(contents: &[u8]) -> Result<Datum> {
     let [ARRAY, payload @ ..] = contents else { return decode_scalar(contents) };
     let mut reader = ValueReader(payload);
@@ -181,6 +217,38 @@ pub(super) fn decode(contents: &[u8]) -> Result<Datum> {
     Ok(Datum::Array(Arc::new(array)))
 }
 
+/// Like [`decode`], but replaces `slot`. That usually holds the same column of the previous row, so only a number has
+/// to be written, and a text that repeats needs no allocation.
+#[inline]
+pub(super) fn decode_into(contents: &[u8], slot: &mut Datum) -> Result<()> {
+    let whole_int = |payload: &[u8]| {
+        let mut reader = ValueReader(payload);
+        let number = reader.int()?;
+        if reader.is_empty() { Ok(number) } else { Err(corrupt("value of the wrong length")) }
+    };
+    match (contents, slot) {
+        ([INT, payload @ ..], Datum::Int(number)) | ([TIMESTAMP, payload @ ..], Datum::Timestamp(number)) => {
+            *number = whole_int(payload)?;
+        }
+        ([DATE, payload @ ..], Datum::Date(days)) => {
+            *days = i32::try_from(whole_int(payload)?).map_err(|_| corrupt("integer out of range"))?;
+        }
+        // The zigzag encoding doubles a scale that is not negative.
+        ([NUMERIC, scale, first, rest @ ..], Datum::Numeric(Numeric::Small(number)))
+            if scale & 1 == 0 && scale / 2 <= Numeric::SMALL_SCALE_MAX && rest.len() < 8 =>
+        {
+            number.replace(unscaled(*first, rest), scale / 2);
+        }
+        ([TEXT, bytes @ ..], Datum::Text(old)) | ([BPCHAR, bytes @ ..], Datum::Bpchar(old)) => {
+            if bytes.len() > REUSED_TEXT_BYTES_MAX || old.as_bytes() != bytes {
+                *old = text(bytes)?;
+            }
+        }
+        (_, slot) => *slot = decode(contents)?,
+    }
+    Ok(())
+}
+
 fn decode_scalar(contents: &[u8]) -> Result<Datum> {
     let Some((&tag, payload)) = contents.split_first() else { return Ok(Datum::Null) };
     let mut reader = ValueReader(payload);
@@ -189,9 +257,7 @@ fn decode_scalar(contents: &[u8]) -> Result<Datum> {
         INT => Datum::Int(reader.int()?),
         FLOAT => Datum::Float(f64::from_be_bytes(reader.rest_as_array()?)),
         NUMERIC => match reader.int()? {
-            scale if (-EXPONENT_MAX..=EXPONENT_MAX).contains(&scale) => {
-                Numeric::Finite(BigDecimal::new(BigInt::from_signed_bytes_be(reader.rest()), scale)).into()
-            }
+            scale if (-EXPONENT_MAX..=EXPONENT_MAX).contains(&scale) => numeric(reader.rest(), scale).into(),
             _ => return Err(corrupt("scale out of range")),
         },
         NUMERIC_NEGATIVE_INFINITY => Numeric::NegativeInfinity.into(),
@@ -209,6 +275,21 @@ fn decode_scalar(contents: &[u8]) -> Result<Datum> {
         _ => return Err(corrupt("unknown tag in a value")),
     };
     if reader.is_empty() { Ok(value) } else { Err(corrupt("value of the wrong length")) }
+}
+
+/// Returns the number whose unscaled value is `bytes`, in two's complement and big-endian.
+#[inline]
+fn numeric(bytes: &[u8], scale: i64) -> Numeric {
+    match bytes {
+        [first, rest @ ..] if rest.len() < 8 => Numeric::scaled(unscaled(*first, rest).into(), scale),
+        _ => BigDecimal::new(BigInt::from_signed_bytes_be(bytes), scale).into(),
+    }
+}
+
+/// Returns the integer whose bytes are `first` and at most seven others, in two's complement and big-endian.
+#[inline]
+fn unscaled(first: u8, rest: &[u8]) -> i64 {
+    rest.iter().fold(i64::from(first.cast_signed()), |high, byte| high << 8 | i64::from(*byte))
 }
 
 pub(super) fn text(bytes: &[u8]) -> Result<Arc<str>> {

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use flotilla_kv::Clock;
 use flotilla_system::auth;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
 
-use super::{LaterCatalog, MemoryBudget, Settings, WorkMeter};
+use super::{LaterCatalog, MemoryBudget, Progress, Settings, SpillAccount, WorkMeter};
 use crate::error::Result;
-use crate::schema::{Oid, Privilege, Relation, Snapshot};
+use crate::schema::{Oid, Privilege, Relation, Snapshot, Statistics, Table, TableStatistics};
 use crate::value::{BaseType, Datum, FormatContext, TimeZone};
 
 /// The work of converting between the name and the OID of an object.
@@ -22,6 +23,8 @@ const SCHEMA_STEPS: usize = 128;
 pub(crate) struct Environment {
     /// The descriptors, including the changes of the transaction's earlier statements.
     pub(crate) snapshot: Snapshot,
+    /// The node's statistics of tables, with those that the transaction has collected.
+    pub(crate) statistics: Statistics,
     pub(crate) database: Oid,
     /// The current descriptors, if they differ from those on which the transaction works. They have the privileges.
     pub(crate) later: Option<LaterCatalog>,
@@ -42,6 +45,8 @@ pub(crate) struct Environment {
     pub(crate) memory: MemoryBudget,
     /// The statement's budget for rows and values.
     pub(crate) statement_memory: MemoryBudget,
+    /// The session's disk space for rows that do not fit in memory.
+    pub(crate) spill: SpillAccount,
     pub(crate) work: WorkMeter,
 }
 
@@ -60,6 +65,9 @@ pub(crate) enum SessionTable {
     /// `pg_stat_statements`: userid, dbid, queryid, query, calls, total_exec_time, min_exec_time, max_exec_time,
     /// mean_exec_time, rows, errors, retries, round_trips.
     StatementStatistics,
+    /// `pg_stat_progress_bulk`: pid, datid, datname, relid, index_relid, command, phase, tuples_done, tuples_total,
+    /// entries_done, entries_total, bytes_processed.
+    Progress,
 }
 
 /// The lower modules' access to the session. The `session` module implements it.
@@ -69,6 +77,22 @@ pub(crate) trait SessionState: Send + Sync {
     /// Fails if the running statement was canceled or terminated, or has timed out.
     fn check_canceled(&self) -> Result<()> {
         Ok(())
+    }
+    /// Reports that a statement is being planned without statistics for `table`.
+    fn lacks_statistics(&self, _table: Oid) {}
+    /// Returns the number of rows of `table` that have changed since it was analyzed, as far as the node knows.
+    fn changed_rows(&self, _table: Oid) -> u64 {
+        0
+    }
+    /// Returns whether the server has repeated a statement or a transaction of the current message after a conflict.
+    fn is_repeating(&self) -> bool {
+        false
+    }
+    /// Changes the progress that the running statement shows, if any.
+    fn update_progress(&self, _change: &dyn Fn(&mut Option<Progress>)) {}
+    /// Reads the progress of the statements on other nodes, for the next call of [`Self::rows`].
+    fn fetch_progress(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
     }
     /// Returns the rows of `table` that the session's user may see. Columns have PostgreSQL's types.
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
@@ -87,9 +111,29 @@ impl Environment {
 
     /// Accounts for work that cannot yield, and calls [`Self::check_canceled`] every few milliseconds of it. Once this
     /// has failed, the following calls fail too.
+    #[inline]
     pub(crate) fn add_work(&self, steps: usize) -> Result<()> {
         self.work.add(steps);
         self.work.check_if_due(|| self.check_canceled())
+    }
+
+    /// Returns the statistics of `table`, unless it has never been analyzed, or has been truncated since.
+    pub(crate) fn statistics(&self, table: &Table) -> Option<Arc<TableStatistics>> {
+        let statistics = self.statistics.of(table).cloned();
+        if statistics.is_none() {
+            self.session.lacks_statistics(table.header.id);
+        }
+        statistics
+    }
+
+    /// Shows `progress` for the rest of the statement.
+    pub(crate) fn begin_progress(&self, progress: Progress) {
+        self.session.update_progress(&|shown| *shown = Some(progress));
+    }
+
+    /// Changes what [`Self::begin_progress`] has shown. This takes a lock, so call it for batches of rows.
+    pub(crate) fn report_progress(&self, change: &dyn Fn(&mut Progress)) {
+        self.session.update_progress(&|shown| shown.iter_mut().for_each(change));
     }
 
     pub(crate) fn database_name(&self) -> &str {
@@ -166,11 +210,12 @@ impl FormatContext for Environment {
 mod fixture {
     use std::time::Duration;
 
+    use flotilla_types::budget::Consumer;
     use flotilla_types::{ClockError, Timestamp};
-    use futures::future::BoxFuture;
     use rand::SeedableRng;
 
     use super::*;
+    use crate::context::SpillSpace;
     use crate::value::DefaultFormat;
 
     /// A clock that stands still, and a session that has no state.
@@ -223,6 +268,7 @@ mod fixture {
             Self {
                 database: snapshot.lookup(Oid::NONE, "flotilla").expect("a new cluster has this database"),
                 snapshot,
+                statistics: Statistics::default(),
                 later: None,
                 awaits_repair: false,
                 user: auth::ROOT.into(),
@@ -236,6 +282,7 @@ mod fixture {
                 session: Arc::new(Idle),
                 memory: MemoryBudget::unlimited(),
                 statement_memory: MemoryBudget::unlimited(),
+                spill: SpillSpace::for_test().account(&Consumer::Node),
                 work: WorkMeter::default(),
             }
         }

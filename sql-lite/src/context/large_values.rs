@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use crate::value::{Datum, Field};
+use crate::value::{Datum, Field, Numeric};
 
 /// The size from which a value is tracked, in bytes. The number of smaller ones that an evaluation keeps is bounded by
 /// the size of its plan.
@@ -29,12 +29,10 @@ pub(super) struct LargeValues {
 }
 
 /// Returns false if `value` is certainly small. This takes constant time.
+#[inline]
 pub(super) fn may_be_large(value: &Datum) -> bool {
-    match value {
-        Datum::Array(_) | Datum::Record(_) | Datum::Jsonb(_) => true,
-        Datum::Text(_) | Datum::Bpchar(_) | Datum::Bytes(_) | Datum::Numeric(_) => value.size_bytes() >= LARGE_BYTES,
-        _ => false,
-    }
+    !value.is_inline()
+        && (matches!(value, Datum::Array(_) | Datum::Record(_) | Datum::Jsonb(_)) || value.size_bytes() >= LARGE_BYTES)
 }
 
 /// Returns the address and the reference count of the allocation of a value, or zeros if it has none.
@@ -45,7 +43,7 @@ fn allocation(value: &Datum) -> (usize, usize) {
     match value {
         Datum::Text(text) | Datum::Bpchar(text) => of(text),
         Datum::Bytes(bytes) => of(bytes),
-        Datum::Numeric(number) => of(number),
+        Datum::Numeric(Numeric::Large(number)) => of(number),
         Datum::Jsonb(json) => of(json),
         Datum::Array(array) => of(array),
         Datum::Record(fields) => of(fields),

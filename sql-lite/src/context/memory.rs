@@ -1,4 +1,5 @@
-//! Accounting for memory (docs/design/sql.md, "Memory"). Nothing spills to disk: a statement over its budget fails.
+//! Accounting for memory (docs/design/sql.md, "Memory"). A statement over its budget fails. The containers of
+//! `spill` move to disk well before that (see [`MemoryBudget::spare_bytes`]).
 //!
 //! ```text
 //!  the node's budget ─► a user's share ─► one session or job ─┬─► what the session keeps: trees, plans, settings
@@ -15,6 +16,7 @@ use flotilla_system::auth::{ADMIN, ROOT};
 use flotilla_types::budget::{self, Budget, Consumer, Exhausted, Share};
 use parking_lot::Mutex;
 
+use super::SpillSpace;
 use super::large_values::{LARGE_BYTES, LargeValues, may_be_large};
 use crate::error::{Result, SqlError, error};
 use crate::value::Datum;
@@ -31,6 +33,8 @@ pub(crate) struct NodeMemory {
     pub(crate) budget: Budget,
     /// As much again, for what statements allocate without a reservation while they cannot yield.
     pub(crate) temporaries: Budget,
+    /// The disk space for what does not fit in `budget`.
+    pub(crate) spill: SpillSpace,
     /// The part of `budget` that cached descriptors take, in bytes.
     catalog_bytes: Arc<AtomicUsize>,
     jobs: Arc<Mutex<Vec<Weak<JobMemory>>>>,
@@ -62,9 +66,9 @@ pub(crate) fn owner_consumer(owner: &str) -> Consumer {
 }
 
 impl NodeMemory {
-    pub(crate) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize, spill: SpillSpace) -> Self {
         let (budget, temporaries) = (Budget::new(limit), Budget::new(limit));
-        Self { budget, temporaries, catalog_bytes: Arc::default(), jobs: Arc::default() }
+        Self { budget, temporaries, spill, catalog_bytes: Arc::default(), jobs: Arc::default() }
     }
 
     /// Returns the memory that sessions hold, in bytes.
@@ -200,7 +204,7 @@ impl Kind {
                     .with_hint("Split the query, load rows with COPY, or close prepared statements and cursors.")
             }
             Self::Statement(_) => error!(OUT_OF_MEMORY, "the statement needs more than its {limit} bytes of memory")
-                .with_hint("Process fewer rows at a time, add an index, or raise the setting statement_memory."),
+                .with_hint("Process fewer or smaller values at a time, or raise the setting statement_memory."),
         }
     }
 }
@@ -274,12 +278,37 @@ impl MemoryBudget {
         self.0.used.load(Ordering::Relaxed)
     }
 
+    /// Returns how much more this budget can take now, in bytes.
+    pub(crate) fn free_bytes(&self) -> usize {
+        self.available(|limit| limit, |pool| pool)
+    }
+
+    /// Returns how much this budget may take now for what is optional, such as rows that could spill, in bytes. That
+    /// leaves a quarter of the statement's memory and half of the node's to whatever has no alternative. This takes a
+    /// lock, so it is not for each row.
+    pub(crate) fn spare_bytes(&self) -> usize {
+        self.available(|limit| limit - limit / 4, |pool| pool / 2)
+    }
+
+    /// Returns what would be free if the limits of the budgets and of the node's pool were reduced by these functions.
+    fn available(&self, of_limit: fn(usize) -> usize, of_pool: fn(usize) -> usize) -> usize {
+        let inherited = match &self.0.kind {
+            Kind::Total(reservation) | Kind::Job(reservation) => {
+                let reservation = reservation.lock();
+                reservation.share().available_within(of_pool(reservation.share().pool_limit()))
+            }
+            Kind::Session(parent) | Kind::Statement(parent) => parent.available(of_limit, of_pool),
+        };
+        inherited.min(of_limit(self.0.limit).saturating_sub(self.used_bytes()))
+    }
+
     pub(crate) fn peak_bytes(&self) -> usize {
         self.0.peak.load(Ordering::Relaxed)
     }
 
     /// Charges the large parts of `value`, once, for as long as any clone of them exists. Fails with SQLSTATE 53200 if
     /// they do not fit, after which the caller must drop the value.
+    #[inline]
     pub(crate) fn track(&self, value: &Datum) -> Result<()> {
         if may_be_large(value) { self.add_value(&mut self.0.values.lock(), value) } else { Ok(()) }
     }
@@ -401,6 +430,17 @@ impl Reservation {
         self.grow(bytes - self.used)
     }
 
+    /// Like [`Self::resize`], but keeps almost no memory reserved for later growth.
+    pub(crate) fn resize_exactly(&mut self, bytes: usize) -> Result<()> {
+        self.shrink(self.used.saturating_sub(bytes));
+        self.grow_in_steps(bytes - self.used, INITIAL_GRANULE_BYTES)?;
+        if self.taken - self.used >= GRANULE_BYTES {
+            self.budget.give_back(self.taken - self.used);
+            self.taken = self.used;
+        }
+        Ok(())
+    }
+
     /// Returns the amount that is accounted for, in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.used
@@ -439,7 +479,7 @@ mod tests {
 
     #[test]
     fn the_statement_and_the_share_limit_a_reservation_and_get_its_memory_back() {
-        let node = NodeMemory::new(Budget::limit_for(3 * MIB));
+        let node = NodeMemory::new(Budget::limit_for(3 * MIB), SpillSpace::for_test());
         let session = MemoryBudget::new(&node.budget.share(&Consumer::user("ann", false)));
         let (first, second) = (session.for_statement(2 * MIB), session.for_statement(2 * MIB));
         let (mut a, mut b) = (first.reserve(), second.reserve());
@@ -455,7 +495,7 @@ mod tests {
 
     #[test]
     fn a_job_uses_the_share_of_its_owner_and_waits_unless_it_needs_much_itself() {
-        let node = NodeMemory::new(64 * MIB);
+        let node = NodeMemory::new(64 * MIB, SpillSpace::for_test());
         let session = MemoryBudget::new(&node.budget.share(&Consumer::user("ann", false)));
         let _held = session.reserve_bytes(48 * MIB).unwrap();
         let state = |owner, bytes| node.begin_job(owner).budget.reserve_bytes(bytes).err().map(|it| it.state.code());

@@ -5,7 +5,11 @@ mod large_values;
 mod locks;
 mod memory;
 mod privileges;
+mod progress;
+mod reads;
 mod settings;
+mod spill;
+mod task;
 mod transaction;
 mod work;
 
@@ -16,8 +20,13 @@ pub(crate) use self::locks::{InOrder, KeyLock};
 pub(crate) use self::memory::{JobMemory, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
 pub use self::privileges::Login;
 pub(crate) use self::privileges::{LaterCatalog, Subject};
+pub(crate) use self::progress::{Phase, Progress};
+pub(crate) use self::reads::span_scan;
 pub(crate) use self::settings::*;
-pub(crate) use self::transaction::{TimeLimits, Transaction, lock_timed_out, statement_timeout};
+pub use self::spill::SpillDisk;
+pub(crate) use self::spill::{SpillAccount, SpillSpace, io_failed};
+pub(crate) use self::task::OwnTask;
+pub(crate) use self::transaction::{TimeLimits, Transaction, check_entry_size, lock_timed_out, statement_timeout};
 pub use self::work::ReleaseThread;
 pub(crate) use self::work::{Scheduler, TIME_SLICE, Turns, WorkMeter};
 

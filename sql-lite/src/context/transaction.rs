@@ -9,18 +9,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_kv::{
     GetManyRequest, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn,
     TxnOptions, WaitHandle,
 };
 use flotilla_types::budget::Consumer;
-use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Row, Strength, Timestamp, Wait};
-use futures::future::{Either, join_all, select};
+use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Row, ScanOutput, Strength, Timestamp, Wait};
+use futures::future::{BoxFuture, Either, join_all, select};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::{KeyLock, MemoryBudget, Reservation};
+use crate::codec::storage_of;
 use crate::error::{Result, SqlError, SqlState, error};
+use crate::schema::{Oid, StorageId};
 
 /// Time after which a request to an unavailable range fails. A wait for a lock is repeated instead.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,9 +38,10 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const BATCH_KEYS: usize = 4096;
 /// Maximum number of writes without locks in one KV step, which should fit in the write buffer.
 const COVERED_KEYS: usize = 256;
-/// Maximum size of the rows that one batch of keys may have, in bytes.
-const BATCH_RESULT_BYTES: u64 = 64 << 20;
-const CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum size of the rows that one step reads, in bytes, unless it reads only one.
+pub(super) const CHUNK_BYTES: u64 = 1 << 20;
+/// The limit of a step that reads one key, in bytes. No stored value reaches it.
+const SINGLE_ROW_BYTES: u64 = 64 << 20;
 /// Maximum size of an encoded index key, in bytes. PostgreSQL's limit is 2,704.
 const KEY_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of an encoded row, in bytes.
@@ -50,6 +54,14 @@ pub(crate) struct TimeLimits {
     pub(crate) deadline: Option<Duration>,
     /// The setting `lock_timeout`.
     pub(crate) lock_timeout: Option<Duration>,
+}
+
+/// The totals of a transaction's requests to ranges; see [`Trace`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) requests: u64,
+    pub(crate) bytes_received: u64,
+    pub(crate) keys_skipped: u64,
 }
 
 /// A KV transaction that the operators, portals and catalog of a session share. Clones refer to the same transaction,
@@ -68,12 +80,18 @@ struct Shared {
     delegate: Mutex<Option<WaitHandle>>,
     limits: Mutex<TimeLimits>,
     round_trips: AtomicU64,
+    traffic: Mutex<Traffic>,
     /// Whether a step has found a lock lost, which only giving up that lock can repair.
     has_lost_lock: AtomicBool,
     /// The budget for large responses while they are received, if the transaction belongs to a session.
     memory: OnceLock<MemoryBudget>,
+    /// The number of keys to read in one step, for the indexes in which [`BATCH_KEYS`] rows have been too large.
+    key_limits: Mutex<Vec<(IndexOfKey, usize)>>,
     state: AsyncMutex<State>,
 }
+
+/// The table and the storage of a key, or `None` outside the SQL keyspace.
+type IndexOfKey = Option<(Oid, StorageId)>;
 
 struct State {
     /// `None` once the transaction has ended.
@@ -89,25 +107,33 @@ impl State {
 }
 
 /// A step that may have to wait for a lock.
-enum Step {
+enum Step<'a> {
     Get(GetManyRequest, Option<KeyLock>),
-    Scan(ScanRequest),
+    /// The flag says whether the statement can be restarted.
+    Scan(ScanRequest, bool),
+    /// Keeps the result that it has taken from the scan, in case the check of the guards has to be repeated.
+    NextChunk(&'a mut SpanScan, ChunkLimits, Option<ScanOutput>),
     Write(Vec<KeyWrite>),
     WriteCovered(Vec<(Key, Option<Bytes>)>),
     Flush,
+    Stream(Vec<KeyWrite>),
+    FinishStream,
 }
 
 enum Response {
     Rows(Vec<Option<Row>>),
-    /// The values exceed the limit of the request, which can be repeated with a higher one.
+    /// The values exceed the limit of the request, which can be repeated with fewer keys.
     TooLarge,
-    Chunk(ScanChunk),
+    /// The flag says whether the scan has relied on being restartable.
+    Chunk(ScanChunk, bool),
+    Output(Option<ScanOutput>),
     /// The key that had to be absent but exists, if any.
     Written(Option<Key>),
+    Collisions(Vec<KeyWrite>),
 }
 
-impl Step {
-    async fn send(&self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
+impl Step<'_> {
+    async fn send(&mut self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
             Self::Get(request, only) => {
                 let rows = match (only, request.lock, wait) {
@@ -117,14 +143,23 @@ impl Step {
                     _ => txn.get_many(request.clone(), wait, deadline).await,
                 };
                 match rows {
-                    Err(KvError::ResultTooLarge { .. }) if request.bytes_max < BATCH_RESULT_BYTES => Response::TooLarge,
+                    Err(KvError::ResultTooLarge { .. }) if request.keys.len() > 1 => Response::TooLarge,
                     rows => Response::Rows(rows?),
                 }
             }
-            Self::Scan(request) if wait == Wait::Skip => {
-                Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?)
+            Self::Scan(request, _) if wait == Wait::Skip => {
+                Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?, false)
             }
-            Self::Scan(request) => Response::Chunk(txn.scan(request.clone(), wait, deadline).await?),
+            Self::Scan(request, is_restartable) => {
+                let chunk = txn.scan_in_statement(request.clone(), *is_restartable, wait, deadline).await?;
+                Response::Chunk(chunk, *is_restartable && txn.has_deferred_limit())
+            }
+            Self::NextChunk(scan, limits, output) => {
+                if output.is_none() {
+                    *output = txn.next_chunk(scan, *limits, wait, deadline).await?;
+                }
+                return txn.check_guards(deadline).await.map(|()| Response::Output(output.take()));
+            }
             Self::Write(writes) => match txn.write_many(writes.clone(), wait, deadline).await {
                 Ok(()) => return Ok(Response::Written(None)),
                 Err(KvError::KeyExists { key }) => Response::Written(Some(key)),
@@ -133,6 +168,8 @@ impl Step {
             Self::WriteCovered(writes) => {
                 return txn.write_covered(writes.clone(), deadline).await.map(|()| Response::Written(None));
             }
+            Self::Stream(writes) => return txn.stream_writes(writes, wait, deadline).await.map(Response::Collisions),
+            Self::FinishStream => return txn.finish_writes(wait, deadline).await.map(Response::Collisions),
             Self::Flush => return txn.flush_writes(wait, deadline).await.map(|()| Response::Written(None)),
         };
         // The step may have moved the read timestamp past a schema change, which would make its result meaningless.
@@ -155,8 +192,10 @@ impl Transaction {
             delegate: Mutex::default(),
             limits: Mutex::default(),
             round_trips: AtomicU64::new(0),
+            traffic: Mutex::default(),
             has_lost_lock: AtomicBool::new(false),
             memory: OnceLock::new(),
+            key_limits: Mutex::default(),
             state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false }),
         };
         Ok(Self(Arc::new(shared), None))
@@ -249,6 +288,11 @@ impl Transaction {
         (self.now() + REQUEST_TIMEOUT).min(self.limits().deadline.unwrap_or(Duration::MAX))
     }
 
+    /// Like [`Self::limited_deadline`], for a step of `txn`. Any step may have to refresh all that it has read.
+    fn step_deadline(&self, txn: &Txn) -> Duration {
+        (self.deadline() + txn.time_allowance()).min(self.limits().deadline.unwrap_or(Duration::MAX))
+    }
+
     fn now(&self) -> Duration {
         self.0.router.clock().mono()
     }
@@ -286,7 +330,8 @@ impl Transaction {
     /// [`Txn::end_uncertainty`].
     pub(crate) async fn end_uncertainty(&self) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        let request = pin!(state.txn()?.end_uncertainty(self.deadline()));
+        let txn = state.txn()?;
+        let request = pin!(txn.end_uncertainty(self.deadline() + txn.time_allowance()));
         self.limited(request).await
     }
 
@@ -300,7 +345,8 @@ impl Transaction {
     /// Moves the read timestamp, and so the commit timestamp, up to at least `to`. That refreshes the earlier reads.
     pub(crate) async fn forward_to(&self, to: Timestamp) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        let request = pin!(state.txn()?.forward_to(to, self.limited_deadline()));
+        let txn = state.txn()?;
+        let request = pin!(txn.forward_to(to, self.step_deadline(txn)));
         self.limited(request).await
     }
 
@@ -335,7 +381,8 @@ impl Transaction {
     /// Fails with a retryable error if a guarded span has changed before the read timestamp.
     pub(crate) async fn check_guards(&self) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        let request = pin!(state.txn()?.check_guards(self.limited_deadline()));
+        let txn = state.txn()?;
+        let request = pin!(txn.check_guards(self.step_deadline(txn)));
         self.limited(request).await
     }
 
@@ -344,6 +391,16 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         let request = pin!(state.txn()?.find_intent(span, self.limited_deadline()));
         self.limited(request).await
+    }
+
+    /// Returns whether the transaction can go on without a rollback.
+    pub(crate) async fn is_usable(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::is_usable)
+    }
+
+    /// Keeps the commit timestamp at or above `at`, without moving the read timestamp.
+    pub(crate) async fn commit_at_or_above(&self, at: Timestamp) -> Result<()> {
+        Ok(self.0.state.lock().await.txn()?.commit_at_or_above(at)?)
     }
 
     /// Makes the commit fail with a retryable error instead of using a timestamp above `deadline`.
@@ -364,8 +421,12 @@ impl Transaction {
 
     /// Reads any number of keys, and locks those that `lock` selects, in no particular order.
     pub(crate) async fn lock_keys(&self, keys: Vec<Key>, lock: KeyLock, wait: Wait) -> Result<Vec<Option<Row>>> {
-        let strength = if let KeyLock::Present(strength) = lock { strength } else { Strength::Exclusive };
-        self.read_keys(keys, Some(strength), Some(lock), wait).await
+        self.read_keys(keys, Some(lock.strength()), Some(lock), wait).await
+    }
+
+    /// Reads as many of the first `keys` as have about 1 MiB of rows, and at least one. Returns one element for each.
+    pub(crate) async fn get_some(&self, keys: &[Key], wait: Wait) -> Result<Vec<Option<Row>>> {
+        self.read_some(keys, None, None, wait).await
     }
 
     /// Returns an empty reservation for rows that are being received, if the transaction belongs to a session.
@@ -380,37 +441,111 @@ impl Transaction {
         only: Option<KeyLock>,
         wait: Wait,
     ) -> Result<Vec<Option<Row>>> {
-        let (mut values, mut received_bytes) = (Vec::with_capacity(keys.len()), 0);
-        let mut memory = self.reserve();
-        for keys in keys.chunks(BATCH_KEYS) {
-            keys.iter().try_for_each(check_key_size)?;
-            // The size of the rows is unknown. Up to a chunk or one row is read without a reservation, as in a scan.
-            let mut bytes_max = if keys.len() > 1 && memory.is_some() { CHUNK_BYTES } else { BATCH_RESULT_BYTES };
-            let found = loop {
-                match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, only), wait).await? {
-                    Response::Rows(found) => break found,
-                    Response::TooLarge => bytes_max *= 4,
-                    _ => return Err(mismatch()),
-                }
-                memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes + bytes_max as usize))?;
-            };
-            received_bytes += found.iter().flatten().map(|row| row.value.len()).sum::<usize>();
-            if received_bytes as u64 > CHUNK_BYTES {
-                memory.iter_mut().try_for_each(|memory| memory.resize(received_bytes))?;
+        let (mut rows, mut bytes, mut memory) = (Vec::new(), 0, self.reserve());
+        while rows.len() < keys.len() {
+            let found = self.read_some(&keys[rows.len()..], lock, only, wait).await?;
+            if found.len() == keys.len() {
+                return Ok(found);
             }
-            values.extend(found);
+            // As in a scan, the first chunk needs no reservation.
+            bytes += size_of_rows(&found);
+            if bytes > CHUNK_BYTES {
+                memory.iter_mut().try_for_each(|memory| memory.resize(bytes as usize))?;
+            }
+            rows.extend(found);
         }
-        Ok(values)
+        Ok(rows)
+    }
+
+    /// Implements [`Self::get_some`]. With `lock`, later keys than those of the result may have been locked too.
+    pub(super) async fn read_some(
+        &self,
+        keys: &[Key],
+        lock: Option<Strength>,
+        only: Option<KeyLock>,
+        wait: Wait,
+    ) -> Result<Vec<Option<Row>>> {
+        loop {
+            if let Some(rows) = self.try_read(&keys[..self.keys_per_step(keys)], lock, only, wait).await? {
+                return Ok(rows);
+            }
+        }
+    }
+
+    /// Returns how many of the first `keys` to read in one step. The size of their rows is unknown, so this assumes
+    /// that they resemble those that were last read from their index.
+    pub(super) fn keys_per_step(&self, keys: &[Key]) -> usize {
+        let limits = self.0.key_limits.lock();
+        let limit = keys.first().and_then(|first| limits.iter().find(|(index, _)| *index == storage_of(first)));
+        limit.map_or(BATCH_KEYS, |(_, limit)| *limit).min(keys.len())
+    }
+
+    /// Reads `keys` in one step. If there are several and their rows exceed [`CHUNK_BYTES`], returns `None`, and lowers
+    /// [`Self::keys_per_step`].
+    pub(super) async fn try_read(
+        &self,
+        keys: &[Key],
+        lock: Option<Strength>,
+        only: Option<KeyLock>,
+        wait: Wait,
+    ) -> Result<Option<Vec<Option<Row>>>> {
+        let Some(first) = keys.first() else { return Ok(Some(Vec::new())) };
+        keys.iter().try_for_each(check_key_size)?;
+        let bytes_max = if keys.len() > 1 { CHUNK_BYTES } else { SINGLE_ROW_BYTES };
+        let rows =
+            match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, only), wait).await? {
+                Response::Rows(rows) => Some(rows),
+                Response::TooLarge => None,
+                _ => return Err(mismatch()),
+            };
+        let mut limits = self.0.key_limits.lock();
+        match (&rows, limits.iter().position(|(index, _)| *index == storage_of(first))) {
+            (None, None) => limits.push((storage_of(first), keys.len().div_ceil(4))),
+            (None, Some(at)) => limits[at].1 = keys.len().div_ceil(4),
+            (Some(rows), Some(at)) => {
+                let fitting = keys.len() as u64 * (CHUNK_BYTES / 4 * 3) / size_of_rows(rows).max(1);
+                limits[at].1 = (fitting as usize).clamp(1, BATCH_KEYS.min(2 * limits[at].1));
+            }
+            (Some(_), None) => {}
+        }
+        Ok(rows)
     }
 
     /// Reads the next chunk, at most about 1 MiB, of a span that is not empty. `rows_max` is 0 for no limit. Continue
     /// at `resume` until that is `None`, even if the chunk is empty. For `Wait::Skip`, see [`Txn::scan_candidates`].
     pub(crate) async fn scan(&self, span: KeySpan, reverse: bool, rows_max: u64, wait: Wait) -> Result<ScanChunk> {
+        Ok(self.scan_in_statement(span, reverse, rows_max, false, wait).await?.0)
+    }
+
+    /// Like [`Self::scan`], and also returns [`Txn::has_deferred_limit`] if the statement `is_restartable`.
+    pub(crate) async fn scan_in_statement(
+        &self,
+        span: KeySpan,
+        reverse: bool,
+        rows_max: u64,
+        is_restartable: bool,
+        wait: Wait,
+    ) -> Result<(ScanChunk, bool)> {
         [&span.start, &span.end].into_iter().try_for_each(check_key_size)?;
         let request = ScanRequest { span: span.clone(), reverse, rows_max, bytes_max: CHUNK_BYTES, at: None };
-        let Response::Chunk(mut chunk) = self.run(Step::Scan(request), wait).await? else { return Err(mismatch()) };
+        let Response::Chunk(mut chunk, is_deferred) = self.run(Step::Scan(request, is_restartable), wait).await? else {
+            return Err(mismatch());
+        };
         chunk.resume.take_if(|resume| if reverse { *resume <= span.start } else { *resume >= span.end });
-        Ok(chunk)
+        Ok((chunk, is_deferred))
+    }
+
+    /// Returns the next result of `scan`, or `None` at its end; see [`Txn::next_chunk`].
+    pub(crate) async fn next_chunk(
+        &self,
+        scan: &mut SpanScan,
+        limits: ChunkLimits,
+        wait: Wait,
+    ) -> Result<Option<ScanOutput>> {
+        let Response::Output(output) = self.run(Step::NextChunk(scan, limits, None), wait).await? else {
+            return Err(mismatch());
+        };
+        Ok(output)
     }
 
     /// Applies any number of writes in order. Returns a key that had to be absent but exists. Some of the writes may
@@ -434,15 +569,40 @@ impl Transaction {
         Ok(())
     }
 
+    /// Starts to send writes as intents; see [`Txn::stream_writes`]. Reads do not see them until [`Self::show_writes`].
+    /// Returns the writes, also of earlier calls, whose keys had to be absent but exist. Checks the size limits.
+    pub(crate) async fn stream_writes(&self, writes: Vec<KeyWrite>) -> Result<Vec<KeyWrite>> {
+        writes.iter().try_for_each(|write| check_write_size(&write.key, write.value.as_ref()))?;
+        self.run_stream(Step::Stream(writes)).await
+    }
+
+    /// Waits for all writes of [`Self::stream_writes`], and returns the rest of those whose keys exist.
+    pub(crate) async fn finish_writes(&self) -> Result<Vec<KeyWrite>> {
+        self.run_stream(Step::FinishStream).await
+    }
+
+    fn run_stream(&self, step: Step<'static>) -> BoxFuture<'_, Result<Vec<KeyWrite>>> {
+        Box::pin(async move {
+            let Response::Collisions(writes) = self.run(step, Wait::Block).await? else { return Err(mismatch()) };
+            Ok(writes)
+        })
+    }
+
+    /// Lets later reads see the writes of [`Self::stream_writes`].
+    pub(crate) async fn show_writes(&self) -> Result<()> {
+        self.0.state.lock().await.txn().map(Txn::show_writes)
+    }
+
     /// Sends the buffered writes, which makes other transactions wait for their keys.
     pub(crate) async fn flush(&self) -> Result<()> {
         self.run(Step::Flush, Wait::Block).await.map(drop)
     }
 
     /// Runs a step, and waits for locks as long as the policy and the time limits allow.
-    async fn run(&self, step: Step, wait: Wait) -> Result<Response> {
+    async fn run(&self, mut step: Step<'_>, wait: Wait) -> Result<Response> {
         // A plain read waits only for a commit in progress. In PostgreSQL it would not wait, and so not time out.
-        let is_plain_read = matches!(step, Step::Scan(_) | Step::Get(GetManyRequest { lock: None, .. }, _));
+        let is_plain_read =
+            matches!(step, Step::Scan(..) | Step::NextChunk(..) | Step::Get(GetManyRequest { lock: None, .. }, _));
         let lock_timeout = self.limits().lock_timeout.filter(|_| wait == Wait::Block && !is_plain_read);
         // `lock_timeout` must not limit a step that is slow for another reason. So the first attempt does not wait,
         // and the timeout starts when that has found a lock.
@@ -450,7 +610,7 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         loop {
             let mut txn = state.txn()?.projected(self.1.clone());
-            let deadline = self.limited_deadline().min(lock_deadline);
+            let deadline = self.step_deadline(&txn).min(lock_deadline);
             let result = self.reported(pin!(step.send(&mut txn, policy, deadline))).await;
             match result {
                 Ok(response) => return Ok(response),
@@ -541,6 +701,10 @@ impl Transaction {
     async fn counted<T>(&self, request: Pin<&mut impl Future<Output = T>>) -> T {
         let (result, trace) = Trace::collect(request).await;
         self.0.round_trips.fetch_add(u64::from(trace.attempts > 0), Ordering::Relaxed);
+        let traffic = &mut *self.0.traffic.lock();
+        traffic.requests += u64::from(trace.attempts);
+        traffic.bytes_received += trace.bytes_received;
+        traffic.keys_skipped += trace.keys_skipped;
         result
     }
 
@@ -563,7 +727,8 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         state.is_repeating = false;
         self.0.has_lost_lock.store(false, Ordering::Relaxed);
-        let request = pin!(state.txn()?.rollback_and_unlock(savepoint, self.deadline()));
+        let txn = state.txn()?;
+        let request = pin!(txn.rollback_and_unlock(savepoint, self.deadline() + txn.time_allowance()));
         Ok(self.counted(request).await?)
     }
 
@@ -585,7 +750,8 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         state.txn()?;
         let txn = state.txn.take().ok_or_else(mismatch)?;
-        let result = self.counted(pin!(txn.commit(self.now() + REQUEST_TIMEOUT))).await;
+        let deadline = self.deadline() + txn.time_allowance();
+        let result = self.counted(pin!(txn.commit(deadline))).await;
         match result {
             Ok(committed) => Ok(committed.at),
             Err(KvError::CommitUnknown { handle, message }) => {
@@ -611,10 +777,18 @@ impl Transaction {
         }
     }
 
+    pub(crate) fn traffic(&self) -> Traffic {
+        *self.0.traffic.lock()
+    }
+
     /// Returns the number of calls so far that had to wait for a range.
     pub(crate) fn round_trips(&self) -> u64 {
         self.0.round_trips.load(Ordering::Relaxed)
     }
+}
+
+pub(super) fn size_of_rows(rows: &[Option<Row>]) -> u64 {
+    rows.iter().flatten().map(Row::size_bytes).sum()
 }
 
 /// Returns the error for a statement that has exceeded `statement_timeout`.
@@ -632,12 +806,18 @@ pub(crate) fn lock_timed_out() -> SqlError {
     error!(LOCK_NOT_AVAILABLE, "canceling statement due to lock timeout")
 }
 
+/// Fails with SQLSTATE 54000 if the key or the value of an entry is too large to be stored.
 fn check_write_size(key: &Key, value: Option<&Bytes>) -> Result<()> {
-    check_key_size(key)?;
-    check_size("row", value.map_or(0, Bytes::len), ROW_BYTES_MAX)
+    check_entry_size(key.as_bytes().len(), value.map_or(0, Bytes::len))
 }
 
-fn check_key_size(key: &Key) -> Result<()> {
+/// Like [`check_write_size`], for the sizes of the key and the value in bytes.
+pub(crate) fn check_entry_size(key_bytes: usize, value_bytes: usize) -> Result<()> {
+    check_size("index key", key_bytes, KEY_BYTES_MAX)?;
+    check_size("row", value_bytes, ROW_BYTES_MAX)
+}
+
+pub(super) fn check_key_size(key: &Key) -> Result<()> {
     check_size("index key", key.as_bytes().len(), KEY_BYTES_MAX)
 }
 

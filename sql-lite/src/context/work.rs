@@ -122,16 +122,25 @@ impl WorkMeter {
         Self(Arc::new(Counts { turns, ..Counts::default() }))
     }
 
+    #[inline]
     pub(crate) fn steps(&self) -> usize {
         self.0.steps.load(Ordering::Relaxed)
     }
 
+    #[inline]
     pub(crate) fn add(&self, steps: usize) {
         // There is only one writer, so this needs no atomic addition, which would be slow for each node of each row.
         self.0.steps.store(self.steps().saturating_add(steps), Ordering::Relaxed);
     }
 
+    /// Returns whether [`Self::yield_if_due`] would let other tasks run.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.steps() >= STEPS_PER_YIELD
+    }
+
     /// Calls `check` if there has been enough work since it last succeeded.
+    #[inline]
     pub(super) fn check_if_due(&self, check: impl FnOnce() -> Result<()>) -> Result<()> {
         if self.steps().saturating_sub(self.0.checked.load(Ordering::Relaxed)) >= Self::STEPS_PER_CHECK {
             check()?;
@@ -148,7 +157,7 @@ impl WorkMeter {
     /// Lets other tasks run after a batch of work whose steps are not counted.
     pub(crate) async fn yield_after_batch(&self) {
         self.add(BATCH_STEPS);
-        if self.steps() >= STEPS_PER_YIELD { self.yield_if_due().await } else { yield_now().await }
+        if self.is_due() { self.yield_if_due().await } else { yield_now().await }
     }
 
     /// Waits in the user's queue before the session handles a PostgreSQL protocol message, if the session has recently
@@ -162,7 +171,7 @@ impl WorkMeter {
 
     /// Lets other tasks run if there has been enough work. Every loop over rows calls this.
     pub(crate) async fn yield_if_due(&self) {
-        if self.steps() >= STEPS_PER_YIELD {
+        if self.is_due() {
             self.0.steps.store(0, Ordering::Relaxed);
             self.0.checked.store(0, Ordering::Relaxed);
             // Boxing keeps this future small. It is embedded in the futures that are created for each row.

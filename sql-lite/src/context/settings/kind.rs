@@ -28,6 +28,8 @@ pub(super) enum Kind {
     Timeout(fn(&mut Settings, Option<Duration>)),
     /// Kilobytes, which are stored as bytes.
     Memory(fn(&mut Settings, usize)),
+    /// Like `Memory`, where -1 means no limit.
+    Limit(fn(&mut Settings, Option<usize>)),
     Enum(&'static [&'static str], fn(&mut Settings, &str)),
     /// The function checks the value, and returns it as it is shown.
     Text(fn(&mut Settings, &str) -> Result<String>),
@@ -38,7 +40,7 @@ impl Kind {
     pub(super) const fn type_name(&self) -> &'static str {
         match self {
             Self::Bool(_) => "bool",
-            Self::Integer(..) | Self::Timeout(_) | Self::Memory(_) => "integer",
+            Self::Integer(..) | Self::Timeout(_) | Self::Memory(_) | Self::Limit(_) => "integer",
             Self::Enum(..) => "enum",
             Self::Fixed | Self::Only | Self::Text(_) => "string",
         }
@@ -47,7 +49,7 @@ impl Kind {
     pub(super) const fn base_unit(&self) -> Option<&'static str> {
         match self {
             Self::Timeout(_) => Some("ms"),
-            Self::Memory(_) => Some("kB"),
+            Self::Memory(_) | Self::Limit(_) => Some("kB"),
             _ => None,
         }
     }
@@ -55,7 +57,7 @@ impl Kind {
     const fn units(&self) -> Units {
         match self {
             Self::Timeout(_) => TIME_UNITS,
-            Self::Memory(_) => MEMORY_UNITS,
+            Self::Memory(_) | Self::Limit(_) => MEMORY_UNITS,
             _ => &[],
         }
     }
@@ -100,6 +102,9 @@ impl Definition {
             Kind::Timeout(store) => self.number(text, 0, i32::MAX).inspect(|value| {
                 store(settings, (*value > 0).then(|| Duration::from_millis(value.unsigned_abs().into())));
             })?,
+            Kind::Limit(store) => self.number(text, -1, i32::MAX).inspect(|value| {
+                store(settings, usize::try_from(*value).ok().map(|kilobytes| kilobytes.saturating_mul(1024)));
+            })?,
             Kind::Memory(store) => self.number(text, KILOBYTES_MIN, i32::MAX).inspect(|value| {
                 store(settings, (value.unsigned_abs() as usize).saturating_mul(1024));
             })?,
@@ -131,7 +136,7 @@ fn parse_number(text: &str, units: Units) -> Option<i32> {
 
 /// Shows a number in the largest unit that divides it.
 fn show_number(value: i32, units: Units) -> String {
-    let unit = units.iter().find(|(_, factor)| value != 0 && f64::from(value) % factor == 0.0);
+    let unit = units.iter().find(|(_, factor)| value > 0 && f64::from(value) % factor == 0.0);
     unit.map_or_else(|| value.to_string(), |(name, factor)| format!("{}{name}", f64::from(value) / factor))
 }
 

@@ -39,6 +39,19 @@ pub(crate) struct Settings {
     pub(crate) idle_session_timeout: Option<Duration>,
     /// The memory budget of a statement, in bytes.
     pub(crate) statement_memory: usize,
+    /// The size at which a sort, a hash table or a list of rows moves to disk, in bytes.
+    pub(crate) work_mem: usize,
+    /// For tests: the number of rows at which they do so, or 0.
+    pub(crate) spill_rows: usize,
+    /// The disk space that the session may use for such rows, in bytes. `None` leaves only the node's quota.
+    pub(crate) temp_file_limit: Option<usize>,
+    /// The size of the changes that a statement collects before it starts to send them, in bytes.
+    pub(crate) write_batch_size: usize,
+    /// Maximum size of one response to a scan, in bytes.
+    pub(crate) scan_chunk_bytes: usize,
+    pub(crate) pushdown: Pushdown,
+    /// Maximum number of index entries in one request of a bulk operation. Its other thresholds are multiples of this.
+    pub(crate) bulk_batch_rows: usize,
     pub(crate) enable_optimizer: bool,
     pub(crate) enable_plan_cache: bool,
     /// The name of a lock and the fencing token with which it must be held when a transaction commits.
@@ -52,6 +65,16 @@ pub(crate) struct Settings {
     changed: RedBlackTreeMapSync<String, String>,
     /// The memory of the entries of `changed`. It is released with the last clone that has the entry.
     memory: RedBlackTreeMapSync<String, Reservation>,
+}
+
+/// When the filters, computations and aggregations above a scan run on the leaseholders' nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pushdown {
+    Off,
+    /// If the scan is estimated to be large.
+    Auto,
+    /// Whenever that is possible.
+    Always,
 }
 
 /// The characteristics that `SET TRANSACTION` chooses.
@@ -73,6 +96,13 @@ impl Default for Settings {
             idle_in_transaction_timeout: None,
             idle_session_timeout: None,
             statement_memory: 64 << 20,
+            work_mem: 32 << 20,
+            spill_rows: 0,
+            temp_file_limit: None,
+            write_batch_size: 512 << 10,
+            scan_chunk_bytes: 1 << 20,
+            pushdown: Pushdown::Auto,
+            bulk_batch_rows: 2048,
             enable_optimizer: true,
             enable_plan_cache: true,
             fence: None,
@@ -233,7 +263,11 @@ mod tests {
             ("flotilla.fence", "a@b@5.000000000,1", "a@b@5.000000000,1"),
             ("flotilla.fence", "deploy", "22023"),
             ("flotilla.fences", "", "42704"),
-            ("work_mem", "1MB", "0A000"),
+            ("temp_buffers", "1MB", "0A000"),
+            ("work_mem", "63", "22023"),
+            ("temp_file_limit", "-1", "-1"),
+            ("temp_file_limit", "0", "0"),
+            ("temp_file_limit", "1024", "1MB"),
             ("nothing", "x", "42704"),
         ] {
             assert_eq!(shown(name, value), expected, "{name} = {value}");

@@ -2,8 +2,8 @@
 
 use flotilla_types::{Fence, Isolation};
 
-use super::Settings;
 use super::kind::{Kind, invalid_value, unsupported_value};
+use super::{Pushdown, Settings};
 use crate::error::{Result, Severity};
 use crate::schema::take_identifier;
 use crate::value::TimeZone;
@@ -87,7 +87,37 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Integer(-15, 3, |s, value| s.extra_float_digits = value),
         "The precision with which floats are shown.",
     ),
+    setting(
+        "flotilla.bulk_batch_rows",
+        "2048",
+        Kind::Integer(1, 2048, |s, rows| s.bulk_batch_rows = rows.unsigned_abs() as usize),
+        "For tests: the number of entries in a batch of a load or an index build.",
+    ),
     setting("flotilla.fence", "", Kind::Text(fence), "A lock that must be held at each commit, as NAME@TOKEN."),
+    setting(
+        "flotilla.pushdown",
+        "auto",
+        Kind::Enum(&["auto", "always", "off"], |s, value| {
+            s.pushdown = match value {
+                "always" => Pushdown::Always,
+                "off" => Pushdown::Off,
+                _ => Pushdown::Auto,
+            };
+        }),
+        "When filters, aggregates and top-n sorts run on the nodes that have the rows.",
+    ),
+    setting(
+        "flotilla.scan_chunk_size",
+        "1048576",
+        Kind::Integer(1, 1 << 20, |s, bytes| s.scan_chunk_bytes = bytes.unsigned_abs() as usize),
+        "For tests: the maximum size in bytes of one response to a scan.",
+    ),
+    setting(
+        "flotilla.spill_rows",
+        "0",
+        Kind::Integer(0, i32::MAX, |s, rows| s.spill_rows = rows.unsigned_abs() as usize),
+        "For tests: the number of rows after which an operation spills to disk, or 0.",
+    ),
     setting(
         "idle_in_transaction_session_timeout",
         "0",
@@ -152,6 +182,12 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Enum(COMMIT_LEVELS, |_, _| ()),
         "Has no effect, because every commit waits for a quorum.",
     ),
+    setting(
+        "temp_file_limit",
+        "-1",
+        Kind::Limit(|s, bytes| s.temp_file_limit = bytes),
+        "The maximum size of the session's temporary files, or -1.",
+    ),
     reported("TimeZone", "UTC", Kind::Text(time_zone), "The time zone in which timestamps are read and shown."),
     setting("transaction_deferrable", "off", Kind::Only, "Whether the transaction is deferrable."),
     setting(
@@ -167,6 +203,18 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         "Whether the transaction is read-only.",
     ),
     setting("transaction_timeout", "0", Kind::Only, "The maximum duration of a transaction."),
+    setting(
+        "work_mem",
+        "32MB",
+        Kind::Memory(|s, bytes| s.work_mem = bytes),
+        "The maximum memory of a sort or a hash table, before it spills to disk.",
+    ),
+    setting(
+        "write_batch_size",
+        "524288",
+        Kind::Integer(1, 4 << 20, |s, bytes| s.write_batch_size = bytes.unsigned_abs() as usize),
+        "The size in bytes of the batches in which a large statement writes its changes.",
+    ),
     setting("xmloption", "content", Kind::Only, "How XML values are parsed."),
 ];
 
