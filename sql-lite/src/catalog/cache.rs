@@ -13,12 +13,13 @@ use std::time::Duration;
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::{IdAllocator, nodes};
 use flotilla_types::{Key, Purpose, Timestamp};
-use futures::future::try_join_all;
+use futures::future::{join, try_join_all};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::keys;
 use super::locks::NodeLocks;
+use super::statistics::NodeStatistics;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
 use crate::context::{NodeMemory, Scheduler};
@@ -48,6 +49,7 @@ struct Shared {
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
     locks: NodeLocks,
+    statistics: NodeStatistics,
     /// See [`Catalog::job_turn`].
     job_turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
     ids: IdAllocator,
@@ -76,6 +78,7 @@ pub(super) struct Version {
 impl Catalog {
     pub(crate) fn new(router: Router, memory: NodeMemory, scheduler: Scheduler) -> Self {
         Self(Arc::new(Shared {
+            statistics: NodeStatistics::new(router.clone(), memory.clone()),
             router,
             memory,
             scheduler,
@@ -98,6 +101,10 @@ impl Catalog {
 
     pub(crate) fn memory(&self) -> &NodeMemory {
         &self.0.memory
+    }
+
+    pub(crate) fn statistics(&self) -> &NodeStatistics {
+        &self.0.statistics
     }
 
     pub(super) fn locks(&self) -> &NodeLocks {
@@ -133,7 +140,7 @@ impl Catalog {
         let limit = window::now(self.router())?.plus(self.router().clock().max_offset());
         match self.cached() {
             Some(cached) if cached.valid_until >= limit => Ok(cached),
-            _ => Box::pin(self.read(deadline)).await,
+            _ => Box::pin(join(self.read(deadline), self.0.statistics.check_briefly())).await.0,
         }
     }
 
@@ -149,6 +156,7 @@ impl Catalog {
                 // After a failure the cache expires, and the next statement reports the error of its own read.
                 let _ = catalog.read(deadline).await;
                 catalog.0.is_renewing.store(false, Ordering::Release);
+                drop(catalog.0.statistics.check_if_due());
             }));
         }
         Some(cached)

@@ -8,6 +8,8 @@
 //! it uses. The schema change that ends the epoch deletes that key, and the MVCC tombstone invalidates those guards. A
 //! change that affects neither readers nor writers, such as `COMMENT`, deletes no such key, so all guards stay valid.
 
+use std::ops::RangeInclusive;
+
 use flotilla_types::{Key, KeySpan};
 
 use super::keys;
@@ -25,6 +27,11 @@ impl Guard {
     pub(super) const fn new(relation: &Header, writes: bool) -> Self {
         let epoch = if writes { relation.epochs.writers } else { relation.epochs.readers };
         Self { relation: relation.id, writes, epoch }
+    }
+
+    /// Returns the range of the guards of all writer epochs of `relation`.
+    pub(super) const fn of_writers(relation: Oid) -> RangeInclusive<Self> {
+        Self { relation, writes: true, epoch: 0 }..=Self { relation, writes: true, epoch: u64::MAX }
     }
 
     fn key(self) -> Key {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchRequest};
-use flotilla_types::{Change, Key, Timestamp};
+use flotilla_types::{Change, Key, RequestId, Timestamp};
 
 use super::{Catalog, keys, window};
 use crate::error::Result;
@@ -62,6 +62,11 @@ impl DescriptorHistory {
             let changes = self.watch.next().await?.events.into_iter().map(|event| event.change);
             self.pending.extend(changes.filter(|change| self.ids.contains_key(&change.key)));
         }
+    }
+
+    /// Returns the transaction of the change that [`Self::next_change`] has returned.
+    pub(crate) fn next_writer(&self) -> RequestId {
+        self.pending.front().expect("there is a next change").writer
     }
 
     /// Takes the descriptors that were written at `at`, which [`Self::next_change`] has returned. A dropped one is

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::codec::relation_span;
 use crate::error::{Result, SqlError, error};
-use crate::schema::Oid;
+use crate::schema::{Oid, StorageId};
 
 fn key(kind: u8, suffix: &[u8]) -> Key {
     static PREFIX: LazyLock<Key> = LazyLock::new(|| relation_span(Oid::NONE).start);
@@ -89,6 +89,43 @@ pub(super) fn acknowledgement(window: Timestamp, node: RequestId) -> Key {
 
 pub(super) fn acknowledgements(window: Timestamp) -> KeySpan {
     KeySpan::prefix(in_window(window, b'n', &[]))
+}
+
+/// Returns the key of the record that lists the latest changes of statistics.
+pub(super) fn statistics_head() -> Key {
+    key(b'S', &[])
+}
+
+pub(super) fn statistics(table: Oid) -> Key {
+    key(b'T', &table.0.to_be_bytes())
+}
+
+pub(super) fn all_statistics() -> KeySpan {
+    KeySpan::prefix(key(b'T', &[]))
+}
+
+/// Returns the key of a table's count of changed rows, and of the claim of its automatic `ANALYZE`.
+pub(super) fn statistics_activity(table: Oid) -> Key {
+    key(b'M', &table.0.to_be_bytes())
+}
+
+/// Returns the key of the record that marks storage as unused, until its data has been cleared.
+pub(crate) fn discarded(relation: Oid, storage: StorageId) -> Key {
+    key(b'g', &[relation.0.to_be_bytes(), storage.0.to_be_bytes()].concat())
+}
+
+/// Returns the span of the records of [`discarded`] for one relation, or for all.
+pub(crate) fn all_discarded(relation: Option<Oid>) -> KeySpan {
+    KeySpan::prefix(relation.map_or_else(|| key(b'g', &[]), |relation| key(b'g', &relation.0.to_be_bytes())))
+}
+
+/// Returns the key of the record with the progress of a session's statement.
+pub(crate) fn progress(process_id: i32) -> Key {
+    key(b'p', &process_id.to_be_bytes())
+}
+
+pub(crate) fn all_progress() -> KeySpan {
+    KeySpan::prefix(key(b'p', &[]))
 }
 
 pub(super) fn id_counter() -> Key {

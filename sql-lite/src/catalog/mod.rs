@@ -11,6 +11,7 @@
 //! | `locks` | the table locks that make schema changes and the users of a table wait for each other |
 //! | `guards` | the checks that abort a transaction whose descriptors have become invalid all the same |
 //! | `changes` | uncommitted changes: whom they affect, and how they combine with concurrent ones |
+//! | `staged` | the rows that a transaction has loaded for an existing table |
 //! | `commit` | the writes that commit them |
 //! | `dependencies` | the conflicts between a new view or expression and a change to what it refers to |
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
@@ -18,6 +19,7 @@
 //! | `dependents` | the objects that refer to a role |
 //! | `sequences` | the values of sequences, which are not transactional |
 //! | `lost_ids` | skips the ids that a recovery from a lost quorum may have lost |
+//! | `statistics` | the statistics of tables, and the counts of changed rows |
 //! | `advisory` | advisory locks |
 
 mod advisory;
@@ -33,6 +35,8 @@ mod locks;
 mod lost_ids;
 mod sequences;
 mod size;
+mod staged;
+mod statistics;
 mod transaction;
 mod window;
 
@@ -42,4 +46,6 @@ pub use self::dependents::role_dependents;
 pub(crate) use self::history::DescriptorHistory;
 pub(crate) use self::locks::LockMode;
 pub(crate) use self::sequences::{Sequences, advance_sequence, sequence_state};
+pub(crate) use self::staged::StagedLoad;
+pub(crate) use self::statistics::{Claim, ClaimOutcome, TableChanges};
 pub(crate) use self::transaction::{CatalogSavepoint, LockScope, TxnCatalog};

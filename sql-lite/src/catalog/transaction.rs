@@ -17,16 +17,20 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
 use super::guards::Guard;
 use super::locks::{Access, LockId, LockMode, TxnLocks};
-use super::{commit, keys, window};
+use super::{StagedLoad, commit, keys, window};
 use crate::codec::storage_span;
 use crate::context::{LaterCatalog, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot};
+use crate::schema::{Descriptor, Oid, Snapshot, Statistics, Table, TableStatistics};
+
+/// Time for which a commit tries to store the statistics of one table.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The catalog with a transaction's uncommitted changes. Clones share the state.
 #[derive(Clone)]
@@ -59,6 +63,18 @@ struct View {
     named_roles: BTreeMap<String, Timestamp>,
     /// See [`TxnCatalog::set_awaits_repair`].
     awaits_repair: bool,
+    /// The last table that the current statement has declared to write, if no earlier statement has.
+    first_written: Option<Oid>,
+    staged: Vec<StagedLoad>,
+    /// The descriptors that replace those of `base`, each with whether the transaction may read the table's rows. See
+    /// [`TxnCatalog::adopt_load`].
+    adopted: Vec<(Arc<Table>, bool)>,
+    /// Whether the current statement has added one.
+    has_adopted: bool,
+    /// The tables that the transaction has written, each with the number of rows since it last analyzed the table.
+    changed_rows: SmallVec<[(Oid, u64); 8]>,
+    /// The statistics that are stored if the transaction commits.
+    statistics: Statistics,
 }
 
 /// The catalog state that a rollback to a savepoint restores.
@@ -66,6 +82,8 @@ struct View {
 pub(crate) struct CatalogSavepoint {
     changes: Option<Changes>,
     used: BTreeSet<Guard>,
+    staged: Vec<StagedLoad>,
+    statistics: Statistics,
 }
 
 /// Stands for the table locks that a transaction takes from some point on. The default is its start.
@@ -83,6 +101,10 @@ impl Catalog {
 impl View {
     fn committed(&self) -> Snapshot {
         self.base.as_ref().map(|base| base.snapshot.clone()).unwrap_or_default()
+    }
+
+    fn adopted(&self, id: Oid) -> Option<&(Arc<Table>, bool)> {
+        self.adopted.iter().find(|(table, _)| table.header.id == id)
     }
 
     /// Returns the spans that are guarded because relations were used or scanned.
@@ -116,6 +138,7 @@ impl TxnCatalog {
         let takes_version = {
             let mut view = view.lock();
             view.may_restart = view.base.is_none() || self.is_read_committed();
+            view.first_written = None;
             view.may_restart
         };
         // The snapshot comes first. In a schema change window, a version is known to be valid only up to the time at
@@ -165,16 +188,28 @@ impl TxnCatalog {
         Ok(())
     }
 
-    /// Returns the descriptors with the transaction's own changes.
+    /// Returns the descriptors with the transaction's own changes, and with the storage of its staged loads.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let view = self.0.view.lock();
-        view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone())
+        let mut snapshot = view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone());
+        for (table, _) in &view.adopted {
+            if view.changes.as_ref().is_none_or(|changes| !changes.ids.contains(&table.header.id)) {
+                snapshot.insert(Descriptor::Table(Arc::clone(table)));
+            }
+        }
+        for load in &view.staged {
+            if let Some(table) = snapshot.table(load.original.header.id).map(|current| load.apply_to(current)) {
+                snapshot.insert(Descriptor::Table(Arc::new(table)));
+            }
+        }
+        snapshot
     }
 
     /// Returns the catalog version, for the plan cache. Returns `None` if there are uncommitted schema changes.
     pub(crate) fn version(&self) -> Option<u64> {
         let view = self.0.view.lock();
-        view.base.as_ref().filter(|_| view.changes.is_none()).map(|base| base.number)
+        let is_committed = view.changes.is_none() && view.staged.is_empty() && view.adopted.is_empty();
+        view.base.as_ref().filter(|_| is_committed).map(|base| base.number)
     }
 
     /// Returns the current descriptors, or `None` if the transaction works on them.
@@ -200,30 +235,87 @@ impl TxnCatalog {
 
     /// Returns the committed descriptor on which the transaction works, unless it reads the past and needs no locks.
     fn lockable(&self, id: Oid) -> Option<Descriptor> {
-        self.0.view.lock().base.as_ref().filter(|_| self.0.as_of.is_none())?.snapshot.get(id).cloned()
+        let view = self.0.view.lock();
+        let base = view.base.as_ref().filter(|_| self.0.as_of.is_none())?;
+        view.adopted(id)
+            .map(|(table, _)| Descriptor::Table(Arc::clone(table)))
+            .or_else(|| base.snapshot.get(id).cloned())
     }
 
     /// Declares that the transaction reads or writes the data of a relation. See [`Self::use_in_mode`].
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
-        self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }).await
+        self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }, None).await
+    }
+
+    /// Like [`Self::use_relation`], for a statement that has had no effect yet. `only_inserts` says that this use reads
+    /// no rows. After an error, the statement can start again if [`Self::take_adoption`] says so.
+    pub(crate) fn use_for_statement(
+        &self,
+        id: Oid,
+        mode: LockMode,
+        only_inserts: bool,
+    ) -> impl Future<Output = Result<()>> {
+        self.use_in_mode(id, mode, Some(only_inserts))
+    }
+
+    /// Returns true, once, if the statement has failed only because it was planned for the storage before a load.
+    pub(crate) fn take_adoption(&self) -> bool {
+        std::mem::take(&mut self.0.view.lock().has_adopted)
+    }
+
+    /// Lets a transaction that keeps its descriptors use the storage into which another has since loaded the table
+    /// `old`, so that the load is no schema change for it. Returns whether it does.
+    ///
+    /// The loaded rows were written below the load's commit, so a snapshot between the two must not read them.
+    /// SERIALIZABLE moves above the commit, unless it has only read so far. REPEATABLE READ keeps its snapshot. Unless
+    /// that is older than the rows, it can either read the old storage or insert into the new one.
+    async fn adopt_load(&self, old: &Descriptor, latest: &Version, mode: LockMode, only_inserts: bool) -> Result<bool> {
+        let (txn, new) = (&self.0.txn, latest.snapshot.table(old.header().id));
+        let (Descriptor::Table(old), Some(new)) = (old, new) else { return Ok(false) };
+        let (has_changes, has_written) = {
+            let view = self.0.view.lock();
+            (view.changes.is_some(), !view.changed_rows.is_empty() || !view.adopted.is_empty())
+        };
+        let Some(load) = new.loaded_over.filter(|_| !has_changes && new.is_only_load_of(old)) else { return Ok(false) };
+        let is_serializable = txn.isolation() == Isolation::Serializable;
+        let is_older = txn.read_timestamp().await.is_some_and(|read| read <= load.began);
+        if is_serializable && (mode != LockMode::AccessShare || has_written) {
+            txn.forward_to(latest.valid_from).await?;
+        } else if !is_serializable && (is_older || only_inserts) {
+            txn.commit_at_or_above(latest.valid_from).await?;
+        } else {
+            return Ok(false);
+        }
+        let mut view = self.0.view.lock();
+        view.adopted.retain(|(table, _)| table.header.id != new.header.id);
+        view.adopted.push((Arc::clone(new), is_serializable || is_older));
+        view.has_adopted = true;
+        Ok(true)
     }
 
     /// Locks and guards a relation whose rows the transaction reads, locks or writes. `mode` is at most `RowExclusive`.
     ///
     /// This sends requests only around the time of a schema change, and waits if that concerns the relation. If the
-    /// change has made the statement's plan outdated, the error is a retryable one.
-    pub(crate) async fn use_in_mode(&self, id: Oid, mode: LockMode) -> Result<()> {
+    /// change has made the statement's plan outdated, the error is a retryable one. `only_inserts` is set by
+    /// [`Self::use_for_statement`].
+    async fn use_in_mode(&self, id: Oid, mode: LockMode, only_inserts: Option<bool>) -> Result<()> {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
         let Some(descriptor) = self.lockable(id) else { return Ok(()) };
         let (header, writes) = (descriptor.header(), mode == LockMode::RowExclusive);
         let guard = Guard::new(header, writes);
         let may_restart = {
-            let view = view.lock();
+            let mut view = view.lock();
             if mode != LockMode::AccessShare && view.awaits_repair {
                 return Err(repair_is_unfinished());
             }
+            if only_inserts == Some(false) && view.adopted(id).is_some_and(|(_, may_read)| !may_read) {
+                return Err(descriptor.conflict());
+            }
             if mode != LockMode::RowShare && view.used.contains(&guard) {
                 return Ok(());
+            }
+            if writes && view.used.range(Guard::of_writers(id)).next().is_none() {
+                view.first_written = Some(id);
             }
             view.may_restart
         };
@@ -233,13 +325,23 @@ impl TxnCatalog {
         let needed = mode.locks(id).chain(epoch.map(|epoch| (epoch, Access::Shared)));
         let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
             && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
-        let latest =
-            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.cached() };
+        // A statement that cannot be repeated needs to know of a load before it uses the old storage.
+        let needs_current = has_waited || (!may_restart && only_inserts.is_some() && !catalog.is_quiet());
+        let latest = if needs_current {
+            Some(Box::pin(catalog.current_version(txn.deadline())).await?)
+        } else {
+            catalog.cached()
+        };
         let latest = latest.filter(|latest| latest.number >= header.version);
         let is_outdated = latest.as_ref().is_some_and(|latest| {
             !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
         });
         if is_outdated && may_restart {
+            return Err(descriptor.conflict());
+        }
+        if let (true, Some(latest), Some(only_inserts)) = (is_outdated, &latest, only_inserts)
+            && Box::pin(self.adopt_load(&descriptor, latest, mode, only_inserts)).await?
+        {
             return Err(descriptor.conflict());
         }
         if has_waited && self.is_read_committed() {
@@ -327,16 +429,6 @@ impl TxnCatalog {
         self.0.locks.probe(&LockId::Build(index)).await
     }
 
-    /// Returns an id with which [`Self::wait_for_end_of`] waits for this transaction, whatever it rolls back before.
-    pub(crate) async fn lock_until_end(&self) -> Result<[u8; 16]> {
-        Box::pin(self.0.locks.lock_until_end()).await
-    }
-
-    /// Waits until the transaction for which [`Self::lock_until_end`] has returned `id` has ended.
-    pub(crate) async fn wait_for_end_of(&self, id: [u8; 16]) -> Result<()> {
-        Box::pin(self.0.locks.probe(&LockId::Transaction(id))).await
-    }
-
     /// Returns whether another transaction holds [`LockMode::Share`] on a table.
     pub(crate) async fn is_share_locked(&self, id: Oid) -> Result<bool> {
         Box::pin(self.0.locks.has_other_sharer(id)).await
@@ -401,11 +493,48 @@ impl TxnCatalog {
         changes.unlocked.insert(id);
         change(changes);
         if !std::mem::replace(has_announced, true) {
-            // A new window starts only after a delay, so announce it now to shorten the wait at the commit. Errors can
-            // be ignored, because the commit calls `window::open` again.
-            let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
-            self.router().tasks().spawn(Box::pin(async move { drop(window::open(&router, deadline).await) }));
+            self.announce_change();
         }
+    }
+
+    /// Opens the schema change window in the background. It starts only after a delay, so this shortens the wait of a
+    /// commit that follows within seconds.
+    pub(crate) fn announce_change(&self) {
+        // Errors can be ignored, because the commit calls `window::open` again.
+        let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
+        self.router().tasks().spawn(Box::pin(async move { drop(window::open(&router, deadline).await) }));
+    }
+
+    /// Returns whether this transaction has created, truncated or rewritten `table`, so that no other can use its rows.
+    pub(crate) fn has_new_storage(&self, table: &Table) -> bool {
+        let (id, storage) = (table.header.id, table.primary_index().storage);
+        let committed = self.0.view.lock().committed();
+        self.has_changed(id) && committed.table(id).is_none_or(|old| old.primary_index().storage != storage)
+    }
+
+    /// Returns whether the current statement is the first to write to a table or to change its descriptor.
+    pub(crate) fn is_first_write(&self, id: Oid) -> bool {
+        let is_unchanged = !self.has_changed(id);
+        let view = self.0.view.lock();
+        is_unchanged && view.first_written == Some(id) && view.adopted(id).is_none()
+    }
+
+    /// Makes [`Self::snapshot`] show the rows of `load`. Call [`Self::unstage`] before a statement changes the table,
+    /// and before the commit.
+    pub(crate) fn stage(&self, load: StagedLoad) {
+        self.0.view.lock().staged.push(load);
+    }
+
+    pub(crate) fn has_staged_loads(&self) -> bool {
+        !self.0.view.lock().staged.is_empty()
+    }
+
+    pub(crate) fn staged_loads(&self) -> Vec<StagedLoad> {
+        self.0.view.lock().staged.clone()
+    }
+
+    pub(crate) fn unstage(&self, table: Oid) {
+        self.0.view.lock().staged.retain(|load| load.original.header.id != table);
     }
 
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
@@ -472,7 +601,9 @@ impl TxnCatalog {
 
     pub(crate) fn savepoint(&self) -> CatalogSavepoint {
         let view = self.0.view.lock();
-        CatalogSavepoint { changes: view.changes.clone(), used: view.used.clone() }
+        let View { changes, used, staged, statistics, .. } = &*view;
+        let (changes, used, staged) = (changes.clone(), used.clone(), staged.clone());
+        CatalogSavepoint { changes, used, staged, statistics: statistics.clone() }
     }
 
     /// Undoes the changes since `savepoint`, and keeps the table locks.
@@ -485,6 +616,8 @@ impl TxnCatalog {
             let mut view = self.0.view.lock();
             let guarded = view.guarded_spans();
             view.changes.clone_from(&savepoint.changes);
+            view.staged.clone_from(&savepoint.staged);
+            view.statistics.clone_from(&savepoint.statistics);
             if !self.is_read_committed() {
                 return Ok(());
             }
@@ -515,6 +648,7 @@ impl TxnCatalog {
         self.renew_guards().await?;
         let changes = {
             let view = self.0.view.lock();
+            assert!(view.staged.is_empty(), "a transaction commits without its staged rows");
             view.changes.clone().map(|changes| Box::new((changes, view.named_roles.clone())))
         };
         if let Some(changes) = changes {
@@ -523,7 +657,66 @@ impl TxnCatalog {
         }
         let result = self.0.txn.commit().await;
         self.0.locks.release_all();
-        result
+        let at = result?;
+        let statistics = self.report_changes(at);
+        if !statistics.is_empty() {
+            Box::pin(self.publish_statistics(statistics)).await;
+        }
+        Ok(at)
+    }
+
+    /// Passes the changes that have committed at `at` on to the automatic `ANALYZE`, and returns the statistics that
+    /// the transaction has collected.
+    fn report_changes(&self, at: Timestamp) -> Statistics {
+        let (counts, mut view) = (self.0.catalog.statistics().changed_rows(), self.0.view.lock());
+        view.changed_rows.retain(|(_, rows)| *rows > 0);
+        counts.add(&view.changed_rows, at);
+        if let Some(Changes { snapshot, ids, .. }) = &view.changes {
+            ids.iter().filter(|id| snapshot.table(**id).is_some()).for_each(|id| counts.request_check(*id));
+        }
+        std::mem::take(&mut view.statistics)
+    }
+
+    /// Stores the statistics of a transaction that has committed, which can therefore no longer fail.
+    async fn publish_statistics(&self, statistics: Statistics) {
+        let node = self.0.catalog.statistics();
+        for table in statistics.tables() {
+            let Some(new) = statistics.get(table) else { continue };
+            let deadline = self.router().clock().mono() + PUBLISH_TIMEOUT;
+            if let Err(error) = node.publish(self.router(), table, new, None, deadline).await {
+                tracing::info!(table = table.0, %error, "cannot store the statistics that a transaction has collected");
+                return;
+            }
+        }
+    }
+
+    /// Counts rows of `table` that the transaction has inserted, updated or deleted. A rollback to a savepoint does not
+    /// undo this.
+    pub(crate) fn count_changed_rows(&self, table: Oid, rows: u64) {
+        let counts = &mut self.0.view.lock().changed_rows;
+        match counts.iter_mut().rev().find(|(id, _)| *id == table) {
+            Some((_, count)) => *count += rows,
+            None => counts.push((table, rows)),
+        }
+    }
+
+    /// Returns whether the rows of `table` may differ from its committed ones.
+    pub(crate) fn has_written(&self, table: Oid) -> bool {
+        self.has_changed(table) || self.0.view.lock().changed_rows.iter().any(|(id, _)| *id == table)
+    }
+
+    /// Replaces the statistics of `table`: at once for this transaction, and for others when it has committed. They are
+    /// charged to `budget` until then.
+    pub(crate) fn set_statistics(&self, table: Oid, statistics: TableStatistics, budget: &MemoryBudget) -> Result<()> {
+        let (memory, mut view) = (budget.reserve_bytes(statistics.size_bytes())?, self.0.view.lock());
+        view.changed_rows.iter_mut().filter(|(id, _)| *id == table).for_each(|(_, rows)| *rows = 0);
+        view.statistics.insert(table, Arc::new(statistics), Some(Arc::new(memory)));
+        Ok(())
+    }
+
+    /// Adds the statistics of [`Self::set_statistics`] to those of the node.
+    pub(crate) fn add_own_statistics(&self, statistics: &mut Statistics) {
+        statistics.extend(&self.0.view.lock().statistics);
     }
 
     /// Rolls back the KV transaction, and releases the table locks.

@@ -5,10 +5,11 @@ use flotilla_system::auth::ADMIN;
 use super::Row;
 use super::built_in::DEFAULT_TABLESPACE;
 use super::objects::{BUILT_IN_OWNER, access_list, children};
-use crate::context::{Environment, SessionTable};
+use crate::context::{Environment, Phase, SessionTable};
 use crate::error::Result;
 use crate::functions::definitions::{PG_DATABASE, UTF8};
 use crate::schema::{Descriptor, Oid, role_oid};
+use crate::value::Datum;
 
 /// What PostgreSQL shows instead of any password.
 const HIDDEN_PASSWORD: &str = "********";
@@ -104,4 +105,55 @@ pub(super) fn pg_stat_statements(env: &Environment) -> Result<Vec<Row>> {
     let columns = "userid dbid queryid query calls total_exec_time min_exec_time max_exec_time mean_exec_time rows \
         errors retries round_trips";
     session_rows(SessionTable::StatementStatistics, columns, env)
+}
+
+/// Returns the progress of all statements that work on a whole table. PostgreSQL has no such view.
+pub(super) fn pg_stat_progress_bulk(env: &Environment) -> Result<Vec<Row>> {
+    let columns = "pid datid datname relid index_relid command phase tuples_done tuples_total entries_done \
+        entries_total bytes_processed";
+    session_rows(SessionTable::Progress, columns, env)
+}
+
+/// Computes the columns of one progress view, given a function that returns a column of [`pg_stat_progress_bulk`].
+type ProgressColumns = fn(&dyn Fn(&str) -> Datum) -> Row;
+
+/// Returns the rows of [`pg_stat_progress_bulk`] whose command starts with `command`. Each is reduced to the columns
+/// that all progress views share, and those that `convert` computes.
+fn progress_of(command: &str, env: &Environment, convert: ProgressColumns) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for all in pg_stat_progress_bulk(env)? {
+        let get = |name: &str| all.iter().find(|(column, _)| *column == name).map_or(Datum::Null, |it| it.1.clone());
+        if get("command").as_str()?.starts_with(command) {
+            let shared = ["pid", "datid", "datname", "relid", "command"].map(|name| (name, get(name)));
+            rows.push(shared.into_iter().chain(convert(&get)).collect());
+        }
+    }
+    Ok(rows)
+}
+
+pub(super) fn pg_stat_progress_copy(env: &Environment) -> Result<Vec<Row>> {
+    progress_of("COPY", env, |get| {
+        row! {
+            type: "PIPE", bytes_processed: get("bytes_processed"), bytes_total: 0,
+            tuples_processed: get("tuples_done"), tuples_excluded: 0,
+        }
+    })
+}
+
+pub(super) fn pg_stat_progress_create_index(env: &Environment) -> Result<Vec<Row>> {
+    progress_of("CREATE INDEX", env, |get| {
+        let is_in = |phase: Phase| get("phase") == Datum::from(phase.name());
+        let (phase, done, total) = if is_in(Phase::WaitingForWriters) {
+            ("waiting for writers before build", "tuples_done", "tuples_total")
+        } else if is_in(Phase::Reading) {
+            ("building index: scanning table", "tuples_done", "tuples_total")
+        } else {
+            ("building index: loading tuples in tree", "entries_done", "entries_total")
+        };
+        row! {
+            index_relid: get("index_relid"), phase: phase, lockers_total: 0, lockers_done: 0, current_locker_pid: 0,
+            blocks_total: 0, blocks_done: 0, tuples_total: get(total), tuples_done: get(done), partitions_total: 0,
+            partitions_done: 0,
+        }
+    })
 }

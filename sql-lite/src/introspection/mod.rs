@@ -19,6 +19,7 @@ mod objects;
 mod oid_aliases;
 mod relations;
 mod sizes;
+mod statistics;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -62,6 +63,9 @@ impl VirtualTable {
 
     /// Returns all rows, with one value for each column.
     pub(crate) async fn read(&self, env: &Environment, txn: &Transaction) -> Result<Vec<Vec<Datum>>> {
+        if self.name.starts_with("pg_stat_progress_") {
+            env.session.fetch_progress().await;
+        }
         let mut rows = self.rows(env)?;
         if self.name == "pg_sequences" {
             let position = self.position("last_value")?;

@@ -50,6 +50,7 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
         }
         Relation::Index(_, index) => row! { relam: BTREE, relfilenode: index.storage.0 },
     });
+    row.extend(super::statistics::class_size(relation, env).unwrap_or_default());
     Ok(row)
 }
 

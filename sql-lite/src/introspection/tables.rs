@@ -3,7 +3,7 @@
 //! They are those of PostgreSQL 15, except for the types that Flotilla lacks: `pg_node_tree`, `aclitem`, `inet` and
 //! `anyarray` are `text`, `xid` is `oid`, and the domains of `information_schema` are their base types.
 
-use super::{Row, VirtualTable, built_in, cluster, information_schema, relations};
+use super::{Row, VirtualTable, built_in, cluster, information_schema, relations, statistics};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::schema::Oid;
@@ -82,6 +82,25 @@ const POPULATED: &[VirtualTable] = tables! {
         relid: OID, schemaname: NAME, relname: NAME, heap_blks_read: INT8, heap_blks_hit: INT8, idx_blks_read: INT8,
         idx_blks_hit: INT8, toast_blks_read: INT8, toast_blks_hit: INT8, tidx_blks_read: INT8, tidx_blks_hit: INT8,
     }
+    12053 pg_stats = statistics::pg_stats {
+        schemaname: NAME, tablename: NAME, attname: NAME, inherited: BOOL, null_frac: FLOAT4, avg_width: INT4,
+        n_distinct: FLOAT4, most_common_vals: TEXT, most_common_freqs: [FLOAT4], histogram_bounds: TEXT,
+        correlation: FLOAT4, most_common_elems: TEXT, most_common_elem_freqs: [FLOAT4], elem_count_histogram: [FLOAT4],
+    }
+    12142 pg_stat_all_tables = statistics::pg_stat_user_tables {
+        relid: OID, schemaname: NAME, relname: NAME, seq_scan: INT8, seq_tup_read: INT8, idx_scan: INT8,
+        idx_tup_fetch: INT8, n_tup_ins: INT8, n_tup_upd: INT8, n_tup_del: INT8, n_tup_hot_upd: INT8, n_live_tup: INT8,
+        n_dead_tup: INT8, n_mod_since_analyze: INT8, n_ins_since_vacuum: INT8, last_vacuum: TIMESTAMPTZ,
+        last_autovacuum: TIMESTAMPTZ, last_analyze: TIMESTAMPTZ, last_autoanalyze: TIMESTAMPTZ, vacuum_count: INT8,
+        autovacuum_count: INT8, analyze_count: INT8, autoanalyze_count: INT8,
+    }
+    12161 pg_stat_user_tables = statistics::pg_stat_user_tables {
+        relid: OID, schemaname: NAME, relname: NAME, seq_scan: INT8, seq_tup_read: INT8, idx_scan: INT8,
+        idx_tup_fetch: INT8, n_tup_ins: INT8, n_tup_upd: INT8, n_tup_del: INT8, n_tup_hot_upd: INT8, n_live_tup: INT8,
+        n_dead_tup: INT8, n_mod_since_analyze: INT8, n_ins_since_vacuum: INT8, last_vacuum: TIMESTAMPTZ,
+        last_autovacuum: TIMESTAMPTZ, last_analyze: TIMESTAMPTZ, last_autoanalyze: TIMESTAMPTZ, vacuum_count: INT8,
+        autovacuum_count: INT8, analyze_count: INT8, autoanalyze_count: INT8,
+    }
     2605 pg_cast = built_in::pg_cast {
         oid: OID, castsource: OID, casttarget: OID, castfunc: OID, castcontext: CHAR, castmethod: CHAR,
     }
@@ -141,6 +160,19 @@ const POPULATED: &[VirtualTable] = tables! {
     12900 pg_stat_statements = cluster::pg_stat_statements {
         userid: OID, dbid: OID, queryid: INT8, query: TEXT, calls: INT8, total_exec_time: FLOAT8, min_exec_time: FLOAT8,
         max_exec_time: FLOAT8, mean_exec_time: FLOAT8, rows: INT8, errors: INT8, retries: INT8, round_trips: INT8,
+    }
+    12901 pg_stat_progress_bulk = cluster::pg_stat_progress_bulk {
+        pid: INT4, datid: OID, datname: NAME, relid: OID, index_relid: OID, command: TEXT, phase: TEXT,
+        tuples_done: INT8, tuples_total: INT8, entries_done: INT8, entries_total: INT8, bytes_processed: INT8,
+    }
+    12309 pg_stat_progress_create_index = cluster::pg_stat_progress_create_index {
+        pid: INT4, datid: OID, datname: NAME, relid: OID, index_relid: OID, command: TEXT, phase: TEXT,
+        lockers_total: INT8, lockers_done: INT8, current_locker_pid: INT8, blocks_total: INT8, blocks_done: INT8,
+        tuples_total: INT8, tuples_done: INT8, partitions_total: INT8, partitions_done: INT8,
+    }
+    12319 pg_stat_progress_copy = cluster::pg_stat_progress_copy {
+        pid: INT4, datid: OID, datname: NAME, relid: OID, command: TEXT, type: TEXT, bytes_processed: INT8,
+        bytes_total: INT8, tuples_processed: INT8, tuples_excluded: INT8,
     }
     1247 pg_type = built_in::pg_type {
         oid: OID, typname: NAME, typnamespace: OID, typowner: OID, typlen: INT2, typbyval: BOOL, typtype: CHAR,

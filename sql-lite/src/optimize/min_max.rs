@@ -1,8 +1,8 @@
 //! Computes `min` and `max` from the first entry of an index, instead of from all rows of the table.
 
-use super::access::{self, Order};
+use super::access::Order;
 use super::joins::cross_join;
-use super::physical::{Planner, as_scan};
+use super::physical::{Needs, Planner, as_scan};
 use super::{as_var, has_subquery, is_volatile};
 use crate::error::Result;
 use crate::plan::{AggregateCall, Expr, ExprKind, Plan, Scan, SortKey};
@@ -40,9 +40,9 @@ impl Planner<'_> {
         let conditions = [conditions, &[is_not_null]].concat();
         for nulls_first in [false, true] {
             let keys = [SortKey { var, descending: name == "max", nulls_first }];
-            let path = access::choose(scan, &conditions, Order { keys: &keys, is_limited: true }, self.env)?;
-            if path.is_ordered {
-                let input = Box::new(self.filtered_scan(path.scan, conditions)?);
+            let path = self.access_path(scan, &conditions, Order { keys: &keys, limit: Some(1.0) })?;
+            if path.is_ordered() {
+                let input = Box::new(self.filtered_scan(scan, path, conditions, Needs::default())?);
                 let count = Some(Expr::constant(1_i64, Type::INT8));
                 return Ok(Some(Plan::Limit { input, offset: None, count, ties: Vec::new() }));
             }

@@ -148,6 +148,7 @@ impl<'a> Printer<'a> {
                 }
                 self.enclosed(" ELSE ", otherwise, " END")
             }
+            ExprKind::Folded { value, .. } | ExprKind::Decorrelated { value, .. } => self.expr(value),
             ExprKind::Coalesce(args) => self.function("COALESCE", args),
             ExprKind::Let { var, value, body } => self.substitute(*var, value, body),
             ExprKind::Extreme { greatest, args } => self.function(if *greatest { "GREATEST" } else { "LEAST" }, args),

@@ -94,6 +94,18 @@ pub(crate) enum ExprKind {
         position: usize,
     },
     Subquery(Box<Subquery>),
+    /// Has the value of `value`, which is the same throughout an execution. It is computed when it is first needed, so
+    /// an error in it occurs only if it is. `slot` is unique in the statement, and less than `InLists::FOLDED_MAX`.
+    Folded {
+        slot: usize,
+        value: Box<Expr>,
+    },
+    /// The whole predicate of a filter below a `Lock`, whose subqueries have become joins. It means `value`. A recheck
+    /// evaluates `original` instead, because the joins have found their rows for the old version of the row.
+    Decorrelated {
+        value: Box<Expr>,
+        original: Box<Expr>,
+    },
 }
 
 impl ExprKind {
@@ -215,6 +227,11 @@ impl Expr {
 
     pub(crate) fn compare(op: Comparison, left: Self, right: Self) -> Self {
         Self::new(ExprKind::Compare { op, left: Box::new(left), right: Box::new(right) }, Type::BOOL)
+    }
+
+    /// Returns the operands that an execution evaluates if no row has to be checked again.
+    pub(crate) fn usual_operands(&self) -> Vec<&Self> {
+        if let ExprKind::Decorrelated { value, .. } = &self.kind { vec![&**value] } else { self.operands() }
     }
 
     pub(crate) fn negate(self) -> Self {

@@ -2,7 +2,8 @@
 //!
 //! The binder and the optimizer make the same decisions as for constants. They can learn about a value only by
 //! [`Expr::constant_value`] or by comparing expressions, and a [`LiteralLog`] records both. The plan is therefore
-//! right, and is the one that planning would yield, for all literals that give the same answers.
+//! right for all literals that give the same answers. Estimates see the values too, but `optimize::Assumptions` records
+//! their results instead.
 //!
 //! A *token* is the position of a literal in `Shape::literals`. A *slot* is a token's value as one type.
 
@@ -112,6 +113,11 @@ impl LiteralLog {
     /// Sets [`LiteralUses::has_current_time`].
     pub(crate) fn note_current_time(&self) {
         self.0.lock().uses.has_current_time = true;
+    }
+
+    /// Returns the values of the slots, without tying the plan to them. They may be used only for estimates.
+    pub(crate) fn values(&self) -> Vec<Datum> {
+        self.0.lock().values.clone()
     }
 
     /// Ends the planning, and returns the record and the values of the slots. The plan keeps none of the values.

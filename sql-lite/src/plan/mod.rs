@@ -9,25 +9,32 @@
 //!
 //! The binder's plan can be executed as it is. The optimizer only makes it faster, so the two can be compared in tests.
 
+mod branches;
 mod display;
 mod eval;
 mod expr;
+mod grouping;
 mod implied;
 mod in_list;
+mod leading_scan;
 mod literal;
 mod modify;
 mod node;
+mod values;
 mod visit;
 
 use std::sync::Arc;
 
+pub(crate) use self::branches::INDEXED_BRANCHES_MIN;
 pub(crate) use self::display::*;
 pub(crate) use self::eval::*;
 pub(crate) use self::expr::*;
 pub(crate) use self::in_list::InLists;
+pub(crate) use self::leading_scan::{LeadingScan, Wanted};
 pub(crate) use self::literal::{Literal, LiteralLog, LiteralUses};
 pub(crate) use self::modify::*;
 pub(crate) use self::node::*;
+pub(crate) use self::values::{Cell, ValueRows};
 pub(crate) use self::visit::Node;
 use crate::context::Reservation;
 use crate::schema::{Oid, Privilege};
@@ -124,6 +131,10 @@ impl Vars {
     pub(crate) fn add(&mut self, name: impl Into<String>, ty: Type) -> Var {
         self.0.push(VarInfo { name: name.into(), ty });
         Var(self.0.len() - 1)
+    }
+
+    pub(crate) fn rename(&mut self, var: Var, name: String) {
+        self.0[var.0].name = name;
     }
 
     pub(crate) fn get(&self, var: Var) -> &VarInfo {

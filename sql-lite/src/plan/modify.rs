@@ -6,8 +6,7 @@ use super::{Expr, Plan, Var};
 use crate::context::Reservation;
 use crate::schema::Table;
 
-/// Changes one table row for each input row. The changes are written when the whole statement has been evaluated, so no
-/// part of a statement sees them, as in PostgreSQL.
+/// Changes one table row for each input row. No part of the statement sees the changes, as in PostgreSQL.
 ///
 /// Yields one row for each affected row, with `result` and the variables of the input. `RETURNING` is computed above.
 /// All lists of variables have one entry for each position of the table.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_types::{Isolation, Strength, Wait};
 
-use super::{Call, Expr, Modify, Var};
+use super::{Call, Expr, Modify, ValueRows, Var};
 use crate::schema::{Oid, Table};
 
 /// A tree that yields rows. Unless stated otherwise, a node yields the variables of its input and keeps its order.
@@ -14,7 +14,7 @@ pub(crate) enum Plan {
     /// Literal rows. A `SELECT` without `FROM` reads one row that has no columns.
     Values {
         vars: Vec<Var>,
-        rows: Vec<Vec<Expr>>,
+        rows: ValueRows,
     },
     Scan(Box<Scan>),
     /// Reads a table of `pg_catalog` or `information_schema`. `columns` has the position of each variable's column.
@@ -92,6 +92,14 @@ pub(crate) enum Plan {
         input: Box<Plan>,
         view: Oid,
     },
+    /// Runs `input` on the leaseholders' nodes, separately for each part of its scan, and yields the results in the
+    /// order of the scan. `input` is a chain of filters and computations over a scan, optionally below an aggregation
+    /// or a sort with a limit. Any division into parts, including none, gives the statement the same result. Yields
+    /// only `columns`, which are variables of `input`.
+    Gather {
+        input: Box<Plan>,
+        columns: Vec<Var>,
+    },
     /// Locks the table rows from which each input row was read. With `Wait::Skip`, drops the row if one is locked.
     /// Under READ COMMITTED, yields the newest version of a changed row if that still satisfies the input's conditions.
     Lock {
@@ -104,7 +112,24 @@ pub(crate) enum Plan {
 impl Plan {
     /// Returns a plan that yields one row without columns.
     pub(crate) fn one_row() -> Self {
-        Self::Values { vars: Vec::new(), rows: vec![Vec::new()] }
+        Self::Values { vars: Vec::new(), rows: vec![Vec::new()].into() }
+    }
+
+    /// Returns the input of the `row_number() OVER ()` that this node is, or by whose result it groups the rows of a
+    /// left join. Each row of the node then continues one row of that input. Decorrelated subqueries have these forms.
+    pub(crate) fn numbered_input(&self) -> Option<&Self> {
+        match self {
+            Self::Window(window) if window.partition_by.is_empty() && window.order_by.is_empty() => {
+                matches!(&window.calls[..], [(_, it)] if it.call.function.name == "row_number").then_some(&window.input)
+            }
+            Self::Aggregate { input, group_by, .. } => match &**input {
+                Self::Join(join) if join.kind == JoinKind::Left && matches!(join.left, Self::Window(_)) => {
+                    join.left.numbered_input().filter(|_| group_by.starts_with(&join.left.produced_vars()))
+                }
+                _ => None,
+            },
+            _ => None,
+        }
     }
 
     /// Adds a filter on top of the plan, unless `predicate` is `None`.
@@ -155,9 +180,12 @@ impl Scan {
         }
     }
 
-    /// Returns the lock that the scan takes at an isolation level.
+    /// Returns the lock that the scan takes at an isolation level. It takes no early lock with several lists of values,
+    /// because it reads spans instead of keys if those have too many combinations.
     pub(crate) fn lock_at(&self, isolation: Isolation) -> Option<Strength> {
-        self.lock.or(self.early_lock.filter(|_| isolation != Isolation::ReadCommitted))
+        let lists = |range: &KeyRange| range.prefix.iter().filter(|it| matches!(it, KeyValues::AnyOf(_))).count();
+        let is_early = || isolation != Isolation::ReadCommitted && self.ranges.iter().all(|range| lists(range) <= 1);
+        self.lock.or_else(|| self.early_lock.filter(|_| is_early()))
     }
 
     /// Returns whether the index has all columns that the scan reads.
@@ -179,6 +207,28 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyRange {
+    /// Returns whether the range is the whole index.
+    pub(crate) fn is_full(&self) -> bool {
+        self.prefix.is_empty() && !self.has_bounds()
+    }
+
+    pub(crate) const fn has_bounds(&self) -> bool {
+        !matches!((&self.lower, &self.upper), (Bound::Unbounded, Bound::Unbounded))
+    }
+
+    /// Returns the expressions of the values and the bounds.
+    pub(crate) fn exprs(&self) -> impl Iterator<Item = &Expr> {
+        let prefix = self.prefix.iter().filter_map(|values| match values {
+            KeyValues::Equal(expr) | KeyValues::AnyOf(expr) => Some(expr),
+            KeyValues::Null => None,
+        });
+        let bounds = [&self.lower, &self.upper].into_iter().filter_map(|bound| match bound {
+            Bound::Included(expr) | Bound::Excluded(expr) => Some(expr),
+            Bound::Unbounded => None,
+        });
+        prefix.chain(bounds)
+    }
+
     /// Returns whether a key can have one of several values.
     pub(crate) fn has_list(&self) -> bool {
         self.prefix.iter().any(|values| matches!(values, KeyValues::AnyOf(_)))
@@ -223,9 +273,10 @@ pub(crate) enum JoinMethod {
     /// (`LATERAL`), it runs once for each left row. Otherwise it runs once and is materialised.
     NestedLoop,
     /// Matches the rows whose keys are equal and not NULL. The sides are independent, and the order is unspecified.
-    Hash { left_keys: Vec<Expr>, right_keys: Vec<Expr> },
-    /// Like `NestedLoop`, but the right side is a `Scan` whose ranges use variables of the left side. It is read for a
-    /// batch of left rows at a time. Not for full joins.
+    /// The table is built on the right side, unless a left, semi or anti join has `builds_left`.
+    Hash { left_keys: Vec<Expr>, right_keys: Vec<Expr>, builds_left: bool },
+    /// Like `NestedLoop`, but the ranges of the right side's [`Plan::leading_scan`] use variables of the left side, and
+    /// are read for a batch of left rows at a time. The right side is usually just that scan. Not for full joins.
     Lookup,
 }
 

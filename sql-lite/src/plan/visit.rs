@@ -24,11 +24,13 @@ macro_rules! children {
                     ExprKind::Cast { input, .. }
                     | ExprKind::IsNull(input)
                     | ExprKind::Not(input)
+                    | ExprKind::Folded { value: input, .. }
                     | ExprKind::Field { record: input, .. } => vec![input],
                     ExprKind::Compare { left, right, .. }
                     | ExprKind::IsDistinct { left, right }
                     | ExprKind::Quantified { left, array: right, .. }
                     | ExprKind::Let { value: left, body: right, .. }
+                    | ExprKind::Decorrelated { value: left, original: right }
                     | ExprKind::Subscript { array: left, index: right } => vec![left, right],
                     ExprKind::And(args)
                     | ExprKind::Or(args)
@@ -64,6 +66,7 @@ macro_rules! children {
                     | Self::Sort { input, .. }
                     | Self::Limit { input, .. }
                     | Self::Barrier { input, .. }
+                    | Self::Gather { input, .. }
                     | Self::Lock { input, .. } => vec![input],
                     Self::Join(join) => vec![&$($mut)? join.left, &$($mut)? join.right],
                     Self::Window(window) => vec![&$($mut)? window.input],
@@ -80,7 +83,10 @@ macro_rules! children {
             pub(crate) fn $exprs(&$($mut)? self) -> Vec<&$($mut)? Expr> {
                 let mut exprs = Vec::new();
                 match self {
-                    Self::Values { rows, .. } => exprs.extend(rows.$iter().flatten()),
+                    Self::Values { rows, .. } => {
+                        exprs.extend(rows.plain.$iter().flatten());
+                        exprs.extend(rows.packed.$iter().flat_map(|packed| &$($mut)? packed.exprs));
+                    }
                     Self::Scan(scan) => {
                         for range in &$($mut)? scan.ranges {
                             for values in &$($mut)? range.prefix {
@@ -102,7 +108,7 @@ macro_rules! children {
                     }
                     Self::Join(join) => {
                         exprs.extend(&$($mut)? join.condition);
-                        if let JoinMethod::Hash { left_keys, right_keys } = &$($mut)? join.method {
+                        if let JoinMethod::Hash { left_keys, right_keys, .. } = &$($mut)? join.method {
                             exprs.extend(left_keys.$iter().chain(right_keys));
                         }
                     }
@@ -144,6 +150,7 @@ macro_rules! children {
                     | Self::With { .. }
                     | Self::CteScan { .. }
                     | Self::Recursive(_)
+                    | Self::Gather { .. }
                     | Self::Barrier { .. } => {}
                 }
                 exprs
@@ -187,6 +194,7 @@ impl<'a> Node<'a> {
     /// Estimates the memory of this node and all below it, in bytes.
     pub(crate) fn size_bytes(self) -> usize {
         let bytes = |node| match node {
+            Self::Plan(Plan::Values { rows, .. }) => size_of::<Plan>() + rows.packed_bytes(),
             Self::Plan(_) => size_of::<Plan>(),
             Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
             Self::Expr(_) => size_of::<Expr>(),
@@ -228,7 +236,12 @@ impl<'a> Node<'a> {
 
     /// Returns the highest volatility at or below this node. Reading rows is stable. Locking or writing is volatile.
     pub(crate) fn volatility(self) -> Volatility {
-        let of_node = |node| match node {
+        self.descendants().map(Self::own_volatility).fold(Volatility::Immutable, Ord::max)
+    }
+
+    /// Returns the volatility of this node without those below it.
+    pub(crate) fn own_volatility(self) -> Volatility {
+        match self {
             Self::Plan(Plan::Modify(_) | Plan::Lock { .. }) => Volatility::Volatile,
             Self::Plan(Plan::Scan(scan)) if scan.lock.is_some() => Volatility::Volatile,
             Self::Plan(Plan::ProjectSet { calls, .. }) => {
@@ -248,8 +261,7 @@ impl<'a> Node<'a> {
                 ExprKind::Parameter(_) => Volatility::Stable,
                 _ => Volatility::Immutable,
             },
-        };
-        self.descendants().map(of_node).fold(Volatility::Immutable, Ord::max)
+        }
     }
 }
 
@@ -277,7 +289,7 @@ impl Plan {
     fn append_output_vars(&self, vars: &mut Vec<Var>) {
         match self {
             Self::Join(join) if join.kind == JoinKind::Anti => join.left.append_output_vars(vars),
-            Self::Aggregate { group_by, .. } => vars.extend_from_slice(group_by),
+            Self::Aggregate { group_by: kept, .. } | Self::Gather { columns: kept, .. } => vars.extend_from_slice(kept),
             Self::SetOperation { .. } | Self::Recursive(_) => {}
             Self::With { input, .. } => input.append_output_vars(vars),
             _ => self.inputs().into_iter().for_each(|input| input.append_output_vars(vars)),
@@ -313,6 +325,7 @@ impl Plan {
             | Self::Limit { .. }
             | Self::With { .. }
             | Self::Barrier { .. }
+            | Self::Gather { .. }
             | Self::Lock { .. } => Vec::new(),
         }
     }
@@ -346,6 +359,7 @@ impl Plan {
             | Self::ProjectSet { .. }
             | Self::Join(_)
             | Self::Barrier { .. }
+            | Self::Gather { .. }
             | Self::CteScan { .. } => Vec::new(),
         }
     }

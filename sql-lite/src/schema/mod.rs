@@ -8,6 +8,7 @@ mod names;
 mod objects;
 mod size;
 mod snapshot;
+mod statistics;
 mod table;
 
 pub(crate) use self::expression::{Fragment, StoredExpr};
@@ -17,7 +18,10 @@ pub(crate) use self::objects::{
     View, ViewColumn, ViewLiterals, ViewOptions, ViewSource,
 };
 pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
+pub(crate) use self::statistics::{
+    ColumnStatistics, IndexStatistics, Origin, Runs, Statistics, StatisticsVersion, TableStatistics,
+};
 pub(crate) use self::table::{
-    Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart,
+    Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart, LoadedOver,
     ReferentialAction, Table,
 };

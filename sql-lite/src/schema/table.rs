@@ -1,5 +1,6 @@
 //! The descriptor of a table: its columns, indexes and constraints.
 
+use flotilla_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Header, Oid, StorageId, StoredExpr};
@@ -30,6 +31,17 @@ pub(crate) struct Table {
     /// The lowest row id for new rows. It is zero unless the table was restored, with row ids from another counter.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) row_id_offset: i64,
+    /// Describes the last load into the empty table, which tells a load from `TRUNCATE` or a rewrite.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) loaded_over: Option<LoadedOver>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LoadedOver {
+    /// The empty primary storage that the load has replaced.
+    pub(crate) storage: StorageId,
+    /// All entries of the load were written more than the maximum clock offset above this timestamp.
+    pub(crate) began: Timestamp,
 }
 
 const fn is_zero(number: &i64) -> bool {
@@ -158,6 +170,24 @@ impl Table {
     /// Returns whether a primary key was declared. If not, the first column is [`ColumnId::ROW_ID`].
     pub(crate) fn has_primary_key(&self) -> bool {
         self.primary_index().constraint.is_some()
+    }
+
+    /// Returns whether a load has turned `old` into this descriptor, which for users is an insertion of all rows.
+    pub(crate) fn is_load_of(&self, old: &Self) -> bool {
+        self.loaded_over.is_some_and(|load| load.storage == old.primary_index().storage)
+    }
+
+    /// Like [`Self::is_load_of`], if nothing else has changed.
+    pub(crate) fn is_only_load_of(&self, old: &Self) -> bool {
+        // A later `TRUNCATE` shows only in the epochs.
+        if !self.is_load_of(old) || self.header.epochs.definition > old.header.epochs.definition + 1 {
+            return false;
+        }
+        let mut rest = self.clone();
+        (rest.header.version, rest.header.epochs) = (old.header.version, old.header.epochs);
+        rest.loaded_over = old.loaded_over;
+        rest.indexes.iter_mut().zip(&old.indexes).for_each(|(index, old)| index.storage = old.storage);
+        rest == *old
     }
 
     /// Returns the row id for a new row, given a number from `Catalog::allocate_row_ids`.

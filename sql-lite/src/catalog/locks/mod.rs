@@ -79,8 +79,6 @@ pub(super) enum LockId {
     WaitingWriters(Oid),
     /// Shared by the transactions that build this index online, while they may wait for other locks.
     Build(Oid),
-    /// Held until its end by the transaction with this unique id, even after a rollback to a savepoint.
-    Transaction([u8; 16]),
 }
 
 /// What the exclusive holder of a [`LockId::Object`] keeps other transactions from doing.

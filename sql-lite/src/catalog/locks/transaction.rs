@@ -67,8 +67,6 @@ struct State {
     requests: Vec<Weak<Request>>,
     /// The id in the transaction's [`LockId::Sharer`] locks, once it needs one.
     sharer_id: Option<[u8; 16]>,
-    /// The id and the holder of the transaction's [`LockId::Transaction`], once it has one.
-    own_lock: Option<([u8; 16], Arc<Holder>)>,
     /// Whether [`maintain`] is running.
     is_maintained: bool,
 }
@@ -214,18 +212,6 @@ impl TxnLocks {
     /// fails with 40P01.
     pub(in crate::catalog) async fn probe(&self, id: &LockId) -> Result<()> {
         self.queue(id, Access::Exclusive, None).await?.map_or(Ok(()), Err)
-    }
-
-    /// Takes the transaction's [`LockId::Transaction`] unless it has that, and returns its id.
-    pub(in crate::catalog) async fn lock_until_end(&self) -> Result<[u8; 16]> {
-        let known = self.0.state.lock().own_lock.as_ref().map(|(id, _)| *id);
-        if let Some(id) = known {
-            return Ok(id);
-        }
-        let id = self.0.txn.router().request_id()?.0;
-        let holder = self.lock_alone(&LockId::Transaction(id), Access::Exclusive, self.0.txn.limits()).await?;
-        self.0.state.lock().own_lock = Some((id, holder));
-        Ok(id)
     }
 
     /// Returns whether another transaction holds the mode `SHARE` on a relation.
@@ -530,7 +516,7 @@ impl TxnLocks {
         self.release(0, false);
         let registration = {
             let mut state = self.0.state.lock();
-            (state.memory, state.own_lock) = (None, None);
+            state.memory = None;
             state.registration.take()
         };
         if let Some(number) = registration {

@@ -1,18 +1,16 @@
 //! Removes the columns and expressions that nothing uses. Variables are unique in a statement, so one set of all used
 //! variables is enough.
 
-use std::collections::BTreeMap;
-
-use super::{VarSet, for_each_subquery, take};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::Volatility;
-use crate::plan::{Cte, CteId, ExprKind, Node, Plan, SubqueryKind, Var};
+use crate::optimize::{VarSet, for_each_subquery, take};
+use crate::plan::{ExprKind, Node, Plan, SubqueryKind, Var};
 
 /// Maximum number of rounds. Removing an expression can make its inputs unused, which the next round finds.
 const ROUNDS_MAX: usize = 4;
 
-pub(super) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone, env: &Environment) -> Result<()> {
+pub(crate) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone, env: &Environment) -> Result<()> {
     let mut previous = None;
     for _ in 0..ROUNDS_MAX {
         env.check_canceled()?;
@@ -20,8 +18,7 @@ pub(super) fn prune(plan: &mut Plan, output: impl Iterator<Item = Var> + Clone, 
         if previous.replace(used.len()) == Some(used.len()) {
             break;
         }
-        let ctes = used_cte_columns(plan, &used);
-        remove_unused(plan, &used, &ctes)?;
+        remove_unused(plan, &used)?;
     }
     Ok(())
 }
@@ -40,53 +37,21 @@ fn used_vars(plan: &Plan) -> impl Iterator<Item = Var> {
     })
 }
 
-/// Whether each column of a CTE is used.
-type CteColumns = BTreeMap<CteId, Vec<bool>>;
-
-/// Returns the used columns of the CTEs that PostgreSQL plans like subqueries: those that are referenced once, have no
-/// effects, and are not marked `MATERIALIZED`.
-fn used_cte_columns(plan: &Plan, used: &VarSet) -> CteColumns {
-    let (mut definitions, mut references) = (Vec::<&Cte>::new(), BTreeMap::<CteId, Vec<&[Var]>>::new());
-    for node in Node::Plan(plan).descendants() {
-        match node {
-            Node::Plan(Plan::With { ctes, .. }) => definitions.extend(ctes),
-            Node::Plan(Plan::CteScan { cte, vars }) => references.entry(*cte).or_default().push(vars),
-            _ => {}
-        }
-    }
-    let mut columns = CteColumns::new();
-    for cte in definitions {
-        if let Some([vars]) = references.get(&cte.id).map(Vec::as_slice)
-            && !cte.is_marked_materialized
-            && Node::Plan(&cte.body.plan).volatility() != Volatility::Volatile
-        {
-            columns.insert(cte.id, vars.iter().map(|var| used.contains(var)).collect());
-        }
-    }
-    columns
-}
-
-fn remove_unused(plan: &mut Plan, used: &VarSet, cte_columns: &CteColumns) -> Result<()> {
-    let retain_columns = |cte: CteId, vars: &mut Vec<Var>| {
-        let mut is_used = cte_columns.get(&cte).into_iter().flatten();
-        vars.retain(|_| is_used.next() != Some(&false));
-    };
+fn remove_unused(plan: &mut Plan, used: &VarSet) -> Result<()> {
     match plan {
-        Plan::With { ctes, .. } => ctes.iter_mut().for_each(|cte| retain_columns(cte.id, &mut cte.body.columns)),
-        Plan::CteScan { cte, vars } => retain_columns(*cte, vars),
         Plan::Scan(scan) => scan.columns.retain(|(_, var)| used.contains(var)),
         Plan::VirtualScan { columns, .. } => columns.retain(|(_, var)| used.contains(var)),
         Plan::Compute { input, exprs } => {
             exprs.retain(|(var, expr)| used.contains(var) || Node::Expr(expr).volatility() == Volatility::Volatile);
             if exprs.is_empty() {
                 *plan = take(input);
-                return remove_unused(plan, used, cte_columns);
+                return remove_unused(plan, used);
             }
         }
         _ => {}
     }
-    for_each_subquery(plan, &mut |subquery| remove_unused(subquery, used, cte_columns))?;
-    plan.inputs_mut().into_iter().try_for_each(|input| remove_unused(input, used, cte_columns))
+    for_each_subquery(plan, &mut |subquery| remove_unused(subquery, used))?;
+    plan.inputs_mut().into_iter().try_for_each(|input| remove_unused(input, used))
 }
 
 #[cfg(test)]

@@ -3,7 +3,10 @@
 //! A condition is *leakproof* if nothing but its result depends on the row. PostgreSQL requires that only of the
 //! functions that receive a column. Here no part may be able to fail, because in `secret = 'x' AND 1 / $1 = 0` the mere
 //! occurrence of the error reveals the value.
+//!
+//! A weaker property lets other rewrites evaluate an expression on more rows than the query does: see [`is_safe`].
 
+use crate::optimize::is_invariant;
 use crate::plan::{Expr, ExprKind, QuantifiedOp};
 use crate::value::{BaseType, Datum, Type, is_noop_cast};
 
@@ -14,7 +17,33 @@ const LIST_BYTES_MAX: usize = 256 << 10;
 
 /// Returns whether `expr` has no side effect, and cannot fail for any row or parameter.
 pub(super) fn is_leakproof(expr: &Expr) -> bool {
-    let is_safe = match &expr.kind {
+    cannot_fail(expr) && expr.operands().into_iter().all(is_leakproof)
+}
+
+/// Returns whether `expr` has no side effect, and in practice fails either for all rows or for none.
+pub(crate) fn is_safe(expr: &Expr) -> bool {
+    if is_invariant(expr) {
+        return true;
+    }
+    let is_safe_node = match &expr.kind {
+        ExprKind::Cast { input, .. } if input.ty == Type::DATE => {
+            [Type::TIMESTAMP, Type::TIMESTAMPTZ].contains(&expr.ty)
+        }
+        ExprKind::Call(call) => match (call.function.name, &call.args[..]) {
+            ("~~" | "!~~" | "~~*" | "!~~*", [_, pattern]) => is_invariant(pattern),
+            ("lower" | "upper" | "length", [text]) => text.ty.without_modifier() == Type::TEXT,
+            ("+" | "-" | "*", _) => expr.ty.without_modifier() == Type::NUMERIC,
+            _ => false,
+        },
+        ExprKind::Case { .. } | ExprKind::Coalesce(_) => true,
+        _ => cannot_fail(expr),
+    };
+    is_safe_node && expr.operands().into_iter().all(is_safe)
+}
+
+/// Returns whether `expr` can fail only if one of its operands does.
+fn cannot_fail(expr: &Expr) -> bool {
+    match &expr.kind {
         ExprKind::Constant(_)
         | ExprKind::Literal(_)
         | ExprKind::Parameter(_)
@@ -33,8 +62,7 @@ pub(super) fn is_leakproof(expr: &Expr) -> bool {
             elements.iter().map(size_max).sum::<Option<usize>>().is_some_and(|bytes| bytes <= LIST_BYTES_MAX)
         }
         _ => false,
-    };
-    is_safe && expr.operands().into_iter().all(is_leakproof)
+    }
 }
 
 fn widens_integer(from: Type, to: Type) -> bool {
