@@ -166,7 +166,7 @@ pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeS
 }
 
 /// Returns whether two expressions are interchangeable. Unlike `==`, this distinguishes 1.0 from 1.00.
-pub(super) fn is_same(left: &Expr, right: &Expr) -> bool {
+pub(crate) fn is_same(left: &Expr, right: &Expr) -> bool {
     let numerals = |expr| {
         Node::Expr(expr).descendants().filter_map(|node| match node {
             Node::Expr(expr) if expr.ty.base == BaseType::Numeric => match expr.constant_value()? {

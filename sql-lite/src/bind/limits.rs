@@ -39,6 +39,16 @@ impl Limits {
         self.memory
     }
 
+    /// Returns the amount of that memory, in bytes.
+    pub(super) const fn bytes(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Corrects that amount after expressions have been replaced with another form.
+    pub(super) fn resize(&mut self, bytes: usize) -> Result<()> {
+        self.memory.resize(bytes)
+    }
+
     /// Counts a node of the syntax tree, and enters it.
     pub(super) fn descend(&mut self) -> Result<()> {
         charge(&mut self.depth, 1, DEPTH_MAX, "levels of nesting")?;
@@ -63,6 +73,15 @@ impl Limits {
     /// Counts something that makes the plan deeper although it is not nested in the text.
     pub(super) fn add_operator(&mut self) -> Result<()> {
         charge(&mut self.operators, 1, DEPTH_MAX, "FROM items, CTEs, windows and set-returning functions")
+    }
+
+    pub(super) const fn operators(&self) -> usize {
+        self.operators
+    }
+
+    /// Corrects that count for parts of the plan that lie side by side.
+    pub(super) const fn set_operators(&mut self, count: usize) {
+        self.operators = count;
     }
 
     pub(super) fn add_view(&mut self, bytes: usize) -> Result<()> {

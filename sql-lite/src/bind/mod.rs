@@ -26,6 +26,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::Node as TreeNode;
 
 use self::columns::Variables;
+pub(crate) use self::columns::is_same;
 use self::limits::Limits;
 pub(crate) use self::literals::Literals;
 use self::parameters::Parameters;
@@ -33,9 +34,9 @@ use self::query::{Ctes, Relations};
 use self::scope::Scope;
 pub(crate) use self::stored::{bind_standalone, bind_table, parse_stored};
 use crate::context::Environment;
-use crate::error::{Result, error};
+use crate::error::{Result, SqlError, error};
 use crate::parse::LongLists;
-use crate::plan::{Command, Node, OutputColumn, Plan, Statement};
+use crate::plan::{Command, Expr, Node, OutputColumn, Plan, Statement, ValueRows};
 use crate::schema::{ViewColumn, ViewLiterals, ViewSource};
 use crate::value::Type;
 
@@ -86,28 +87,54 @@ impl<'a> Binder<'a> {
         self.env.check_canceled().map(|()| bound)
     }
 
-    /// Binds each item of a list, which may be the placeholder for a long one.
+    /// Binds each item of a list, in which a placeholder may stand for many.
     fn items<T>(
         &mut self,
         items: &[TreeNode],
         mut bind: impl FnMut(&mut Self, &TreeNode) -> Result<T>,
     ) -> Result<Vec<T>> {
-        let Some(parts) = self.lists.and_then(|lists| lists.parts_of(items)) else {
-            return items.iter().map(|item| bind(self, item)).collect();
-        };
-        // The locations in a part are relative to it, so a bit string there could be mistaken for a placeholder.
-        let (env, lists, mut bound) = (self.env, self.lists.take(), Vec::new());
-        let result = parts.iter().try_for_each(|part| {
-            part.with_items(&env.memory, |items| {
-                for item in items {
-                    bound.push(bind(self, item)?);
-                }
-                Ok(())
-            })
-        });
-        self.lists = lists;
-        result.map(|()| bound)
+        let mut bound = Vec::with_capacity(items.len());
+        self.for_each_item(items, &mut |binder, item| bind(binder, item).map(|item| bound.push(item)))?;
+        Ok(bound)
     }
+
+    /// Calls `visit` for each item of a list, in which a placeholder may stand for many.
+    fn for_each_item(
+        &mut self,
+        items: &[TreeNode],
+        visit: &mut dyn FnMut(&mut Self, &TreeNode) -> Result<()>,
+    ) -> Result<()> {
+        for item in items {
+            let Some(parts) = self.lists.and_then(|lists| lists.parts_of(item)) else {
+                visit(self, item)?;
+                continue;
+            };
+            // The locations in a part are relative to it, so a bit string there could be mistaken for a placeholder.
+            let (env, lists) = (self.env, self.lists.take());
+            let visited = parts.iter().try_for_each(|part| {
+                part.with_items(&env.memory, |items| items.iter().try_for_each(|item| visit(self, item)))
+            });
+            self.lists = lists;
+            visited?;
+        }
+        Ok(())
+    }
+
+    /// Appends the row that `bind` returns to `rows`. If it is packed, only that form stays charged to the session.
+    fn add_row(&mut self, rows: &mut ValueRows, bind: impl FnOnce(&mut Self) -> Result<Vec<Expr>>) -> Result<()> {
+        let (bytes, variables) = (self.limits.bytes(), self.vars.count());
+        let row = bind(self)?;
+        if !rows.is_empty() && row.len() != rows.width() {
+            return Err(uneven_values());
+        }
+        let Some(packed_bytes) = rows.push(row, is_same, self.env) else { return Ok(()) };
+        let kept_bytes = if variables == self.vars.count() { bytes } else { self.limits.bytes() };
+        self.limits.resize(kept_bytes + packed_bytes)
+    }
+}
+
+fn uneven_values() -> SqlError {
+    error!(SYNTAX_ERROR, "VALUES lists must all be the same length")
 }
 
 /// Binds a `SELECT`, `INSERT`, `UPDATE` or `DELETE`. `parameters` has the declared types, which may be too few or

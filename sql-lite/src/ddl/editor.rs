@@ -7,7 +7,7 @@ use flotilla_system::auth::ADMIN;
 use flotilla_system::auth::audit::Details;
 use pg_query::protobuf::{ObjectType, RangeVar};
 
-use super::jobs::{Allocations, garbage};
+use super::jobs::Allocations;
 use super::{DdlResult, DdlServices, TxnPosition, names, tree};
 use crate::catalog::LockMode;
 use crate::context::{Environment, Transaction};
@@ -110,12 +110,6 @@ impl<'a> Editor<'a> {
         let storage = StorageId(self.allocate_oid().await?.0);
         self.allocations.insert((relation, storage));
         Ok(storage)
-    }
-
-    /// Allows writes to the new storage of `indexes` outside the transaction, by making sure that they are deleted if
-    /// the statement does not commit.
-    pub(super) async fn reserve_storage(&self, table: &Table, indexes: &[Index]) -> Result<()> {
-        garbage::delete_on_rollback(self.services, &self.context, table, indexes).await
     }
 
     /// Returns the header of a new object that the user owns.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{Member, Policy};
+use flotilla_system::auth::{ADMIN, MONITOR};
 use flotilla_system::nodes::Memberships;
 use flotilla_system::policies::{self, SetError};
 use flotilla_types::{Key, RangeDescriptor, StoreId};
@@ -15,7 +16,7 @@ use pg_query::protobuf::RangeVar;
 use serde_json::{Map, Value};
 
 use super::editor::Editor;
-use super::{scan, table};
+use super::{analyze, scan, table};
 use crate::bind::bind_table;
 use crate::codec::{IndexCodec, display_key, relation_span, storage_span};
 use crate::error::{Notice, Result, Severity, SqlError, error};
@@ -27,6 +28,8 @@ use crate::value::{Datum, Type, cast};
 /// Maximum number of ranges whose leaseholders `SHOW RANGES` looks up at a time, and the time limit for each.
 const LOOKUPS_MAX: usize = 64;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of finished jobs that `SHOW JOBS` reads.
+const FINISHED_JOBS_MAX: usize = 1000;
 
 /// Returns the result columns of a statement such as `SHOW RANGES`, or `None` if it returns no rows.
 pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
@@ -44,6 +47,21 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
             ("missing", Type::INT8),
             ("dangling", Type::INT8),
         ]),
+        // The names are CockroachDB's.
+        Ast::Extension(Extension::ShowJobs) => Some(vec![
+            ("job_id", Type::INT8),
+            ("job_type", Type::TEXT),
+            ("description", Type::TEXT),
+            ("user_name", Type::TEXT),
+            ("status", Type::TEXT),
+            ("running_status", Type::TEXT),
+            ("created", Type::TIMESTAMPTZ),
+            ("started", Type::TIMESTAMPTZ),
+            ("finished", Type::TIMESTAMPTZ),
+            ("fraction_completed", Type::FLOAT8),
+            ("error", Type::TEXT),
+            ("coordinator_id", Type::INT8),
+        ]),
         _ => None,
     }
 }
@@ -59,7 +77,11 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> R
             }
             Ok("ALTER TABLE")
         }
+        Extension::InjectStatistics { table, json } => {
+            analyze::inject(editor, table, json).await.map(|()| "ALTER TABLE")
+        }
         Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
+        Extension::ShowJobs => show_jobs(editor).await.map(|()| "SHOW"),
     }
 }
 
@@ -179,12 +201,37 @@ async fn check_table(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     editor.check_privilege(table.header.id, Privilege::Select)?;
     editor.context.catalog.use_relation(table.header.id, false).await?;
     let target = bind_table(&table, editor.env())?;
-    for (position, index) in table.indexes.iter().enumerate() {
-        if index.state == IndexState::Public && !index.name.is_empty() {
-            let found = scan::compare_index(editor.txn(), &target, position, editor.env()).await?;
-            let counts = [found.entries, found.missing, found.dangling].map(Datum::from);
-            editor.result.rows.push([Datum::text(&*index.name)].into_iter().chain(counts).collect());
-        }
+    let is_checked = |at: &usize| table.indexes[*at].state == IndexState::Public && !table.indexes[*at].name.is_empty();
+    let positions: Vec<usize> = (0..table.indexes.len()).filter(is_checked).collect();
+    let results = scan::compare_indexes(editor.txn(), &target, &positions, editor.env()).await?;
+    for position in positions {
+        let counts = [results[position].entries, results[position].missing, results[position].dangling];
+        let name = Datum::text(&*table.indexes[position].name);
+        editor.result.rows.push([name].into_iter().chain(counts.map(Datum::from)).collect());
+    }
+    Ok(())
+}
+
+/// Lists the unfinished jobs and the latest finished ones. A user who may not monitor the cluster sees only their own.
+async fn show_jobs(editor: &mut Editor<'_>) -> Result<()> {
+    let (user, sees_all) = (Arc::clone(&editor.env().user), editor.is_member(ADMIN) || editor.is_member(MONITOR));
+    let jobs = editor.services.jobs.list(FINISHED_JOBS_MAX, editor.txn().deadline()).await?;
+    let time = |nanos: Option<u64>| nanos.map_or(Datum::Null, |nanos| Datum::Timestamp((nanos / 1000) as i64));
+    for job in jobs.into_iter().filter(|job| sees_all || job.user.as_deref() == Some(&*user)) {
+        editor.result.rows.push(vec![
+            (job.id.0 as i64).into(),
+            job.kind.into(),
+            job.description.into(),
+            job.user.into(),
+            job.state.as_str().into(),
+            job.progress.status.into(),
+            time(Some(job.created)),
+            time(job.started),
+            time(job.finished),
+            job.progress.fraction.into(),
+            job.error.into(),
+            job.lease.map(|lease| lease.node.0 as i64).into(),
+        ]);
     }
     Ok(())
 }

@@ -9,6 +9,7 @@
 //! a conflicting change. `ALTER TABLE` and `CREATE INDEX` lock their table first, as does every scan of a table. A
 //! `CREATE INDEX` that is a transaction by itself leaves the scan to a job, and does not block writers.
 
+mod analyze;
 mod audit;
 mod comment;
 mod database;
@@ -22,6 +23,7 @@ mod privileges;
 mod rename;
 mod roles;
 mod scan;
+mod scatter;
 mod sequence;
 mod table;
 mod tree;
@@ -35,17 +37,21 @@ use flotilla_system::jobs::Jobs;
 use flotilla_types::{Locality, StoreId};
 use pg_query::NodeEnum;
 
+pub(crate) use self::analyze::analyze_automatically;
 pub(crate) use self::audit::audit_commit;
 use self::editor::Editor;
 pub(crate) use self::extensions::result_columns;
+pub(crate) use self::jobs::garbage::reserve_storage;
 use self::jobs::{Allocations, garbage, index_build};
 pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};
 pub(crate) use self::scan::decode_rows;
+pub(crate) use self::scatter::split_and_scatter;
 use crate::context::Login;
 use crate::error::{Notice, Result, SqlError, SqlState};
 use crate::exec::ExecContext;
+use crate::exec::write::publish_staged_loads;
 use crate::parse::{Ast, Extension};
-use crate::schema::{Descriptor, Table};
+use crate::schema::Descriptor;
 use crate::value::Datum;
 
 /// Counts a user's change to their own account, and fails if there were too many.
@@ -69,6 +75,8 @@ pub(crate) struct SchemaChanges {
     allocations: Allocations,
     /// The online index builds that `before_commit` has created.
     builds: Vec<index_build::StartedBuild>,
+    /// Whether the transaction is a `CREATE INDEX CONCURRENTLY`.
+    is_concurrent: bool,
     /// The events to record if the transaction commits, each with its user.
     events: Vec<(Arc<str>, Event)>,
 }
@@ -103,7 +111,7 @@ pub(crate) const fn is_read_only(ast: &Ast) -> bool {
     matches!(
         ast,
         Ast::Postgres(NodeEnum::VacuumStmt(_) | NodeEnum::LockStmt(_))
-            | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_))
+            | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_) | Extension::ShowJobs)
     )
 }
 
@@ -123,7 +131,7 @@ fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
 
 impl SchemaChanges {
     pub(crate) fn new(services: DdlServices) -> Self {
-        Self { services, allocations: Allocations::new(), builds: Vec::new(), events: Vec::new() }
+        Self { services, allocations: Allocations::new(), builds: Vec::new(), is_concurrent: false, events: Vec::new() }
     }
 
     /// Runs a statement, or fails with 0A000. `context.env.snapshot` is outdated afterwards. `text` is the statement
@@ -141,6 +149,7 @@ impl SchemaChanges {
             return Err(SqlError::unsupported("a fence on a statement that is not transactional")
                 .with_hint("Run RESET flotilla.fence first."));
         }
+        self.is_concurrent = matches!(ast, Ast::Postgres(NodeEnum::IndexStmt(create)) if create.concurrent);
         let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
         let action = action.map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
         editor.audit = action.as_ref().map(|action| action.details().clone()).unwrap_or_default();
@@ -160,31 +169,20 @@ impl SchemaChanges {
             None => {}
         }
         let tag = tag?;
+        if matches!(ast, Ast::Postgres(NodeEnum::AlterTableStmt(_))) {
+            analyze::keep_after_rewrite(context)?;
+        }
         context.catalog.charge_changes(&context.env.memory)?;
         Box::pin(context.catalog.lock_changes()).await?;
         Ok(DdlResult { tag, ..editor.result })
     }
 
-    /// Prepares a bulk load, if the transaction has created or truncated `table` and it is still empty: gives its
-    /// indexes new, reserved storage and returns the new descriptor.
-    pub(crate) async fn begin_bulk_load(
-        &mut self,
-        table: &Arc<Table>,
-        context: &ExecContext,
-    ) -> Result<Option<Arc<Table>>> {
-        let is_new = self.allocations.contains(&(table.header.id, table.primary_index().storage));
-        if !is_new || !scan::is_empty(context.txn(), table).await? {
-            return Ok(None);
-        }
-        let mut editor = Editor::new(context, &self.services, &mut self.allocations, TxnPosition::InBlock);
-        let table = table::replace_storage(&mut editor, Table::clone(table)).await?;
-        editor.reserve_storage(&table, &table.indexes).await?;
-        Ok(Some(table))
-    }
-
     /// Records the jobs and events of the changes in the transaction. Called right before `TxnCatalog::commit`. Costs
     /// nothing if the transaction changed no descriptor.
     pub(crate) async fn before_commit(&mut self, context: &ExecContext) -> Result<()> {
+        if context.catalog.has_staged_loads() {
+            Box::pin(publish_staged_loads(context)).await?;
+        }
         let changes = context.catalog.changes();
         if changes.is_empty() && self.allocations.is_empty() {
             return Ok(());
@@ -193,7 +191,8 @@ impl SchemaChanges {
         Box::pin(garbage::delete_on_commit(&self.services, context, &changes, &self.allocations)).await?;
         for (before, after) in &changes {
             if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
-                self.builds.extend(Box::pin(index_build::start(&self.services, context, before, after)).await?);
+                let builds = index_build::start(&self.services, context, before, after, self.is_concurrent);
+                self.builds.extend(Box::pin(builds).await?);
             }
             self.events.extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.user.clone(), event)));
         }
@@ -227,11 +226,14 @@ impl SchemaChanges {
     }
 }
 
-/// Describes the change of a descriptor. Returns `None` for one that was only touched.
+/// Describes the change of a descriptor. Returns `None` for one that was only touched or loaded.
 fn event(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Option<Event> {
     let (verb, descriptor) = match (before, after) {
         (None, Some(created)) => ("created", created),
         (Some(dropped), None) => ("dropped", dropped),
+        (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) if after.is_only_load_of(before) => {
+            return None;
+        }
         (Some(before), Some(after)) if before != after => ("altered", after),
         _ => return None,
     };
@@ -262,7 +264,7 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::DropStmt(drop) => drop::execute(editor, drop).await,
         NodeEnum::TruncateStmt(truncate) => table::truncate(editor, truncate).await.map(tagged("TRUNCATE TABLE")),
         NodeEnum::LockStmt(lock) => lock::execute(editor, lock).await.map(tagged("LOCK TABLE")),
-        NodeEnum::VacuumStmt(vacuum) => table::vacuum(editor, vacuum),
+        NodeEnum::VacuumStmt(vacuum) => Box::pin(analyze::execute(editor, vacuum)).await,
         NodeEnum::CommentStmt(comment) => comment::set(editor, comment).map(tagged("COMMENT")),
         NodeEnum::GrantStmt(grant) => privileges::grant(editor, grant).await,
         NodeEnum::DropOwnedStmt(drop) => privileges::drop_owned(editor, drop).await.map(tagged("DROP OWNED")),

@@ -1,61 +1,138 @@
 //! Reads whole tables and indexes in chunks.
 
-use flotilla_types::{Key, KeySpan, Row, Wait};
+use std::collections::VecDeque;
 
-use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, MemoryBudget, Reservation, Transaction, yield_now};
-use crate::error::{Result, SqlError};
-use crate::exec::write::index_entry;
+use bytes::Bytes;
+use flotilla_kv::{ChunkLimits, SpanScan};
+use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
+
+use crate::codec::{IndexCodec, RowDecoder, storage_span};
+use crate::context::{Environment, Phase, Progress, Reservation, Transaction};
+use crate::error::Result;
+use crate::exec::write::EntryBuffer;
 use crate::plan::BoundTable;
-use crate::schema::{Index, Table};
+use crate::schema::{Column, Index, Table};
+use crate::spill::Sorter;
 use crate::value::Datum;
 
-/// Maximum number of entries in a chunk. It bounds the time between two yields.
-const CHUNK_ROWS: u64 = 2048;
+/// Bounds of the size of a chunk of entries, in bytes.
+const CHUNK_BYTES_MIN: u64 = 64 << 10;
+const CHUNK_BYTES_MAX: u64 = 512 << 10;
+/// Maximum size of the chunks that are read ahead, in bytes.
+const AHEAD_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of values in a chunk of decoded rows. A NULL takes no space until it is decoded.
 const CHUNK_VALUES: u64 = 128 << 10;
+/// The work of reading an entry, besides that for its bytes, and the work of decoding a value.
+const ENTRY_STEPS: usize = 256;
+const VALUE_STEPS: usize = 32;
 
-/// A scan of one index.
+/// Decodes some columns of one row at a time. The others are NULL.
+pub(super) struct RowBuffer {
+    decoder: RowDecoder,
+    positions: Vec<usize>,
+    row: Vec<Datum>,
+}
+
+impl RowBuffer {
+    pub(super) fn new(table: &Table, is_needed: &dyn Fn(&Column) -> bool) -> Result<Self> {
+        let positions: Vec<usize> = (0..table.columns.len()).filter(|at| is_needed(&table.columns[*at])).collect();
+        let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions)?;
+        Ok(Self { decoder, positions, row: vec![Datum::Null; table.columns.len()] })
+    }
+
+    /// Creates a buffer for the columns from which the entries of `index` are computed.
+    pub(super) fn for_index(table: &Table, index: &Index) -> Result<Self> {
+        let computed: Vec<_> = index.expressions().flat_map(|expr| expr.columns()).collect();
+        Self::new(table, &|column| table.covers(index, column.id) || computed.contains(&column.id))
+    }
+
+    /// Decodes an entry of the primary index.
+    pub(super) fn decode(&mut self, key: &Key, value: &[u8], env: &Environment) -> Result<&[Datum]> {
+        let Self { decoder, positions, row } = self;
+        env.work.add(ENTRY_STEPS + value.len() + VALUE_STEPS * positions.len());
+        decoder.decode(key, value, |output, datum| row[positions[output]] = datum)?;
+        Ok(&row[..])
+    }
+}
+
+/// A scan of the entries of one index. It reads ahead, from several ranges at a time.
+struct Entries<'a> {
+    txn: &'a Transaction,
+    env: &'a Environment,
+    scan: SpanScan,
+    chunk: std::vec::IntoIter<(Key, Bytes)>,
+    memory: Reservation,
+    /// The counter to which the entries that were read are added.
+    counter: fn(&mut Progress) -> &mut u64,
+}
+
+impl<'a> Entries<'a> {
+    fn new(txn: &'a Transaction, span: KeySpan, counter: fn(&mut Progress) -> &mut u64, env: &'a Environment) -> Self {
+        let (scan, memory) = (SpanScan::new(VecDeque::from([span]), false, None), env.statement_memory.reserve());
+        Self { txn, env, scan, chunk: Vec::new().into_iter(), memory, counter }
+    }
+
+    async fn next(&mut self) -> Result<Option<(Key, Bytes)>> {
+        while self.chunk.as_slice().is_empty() && !self.scan.is_done() {
+            Box::pin(self.read_chunk()).await?;
+        }
+        self.env.work.yield_if_due().await;
+        Ok(self.chunk.next())
+    }
+
+    async fn read_chunk(&mut self) -> Result<()> {
+        self.env.work.yield_after_batch().await;
+        let spare = (self.env.statement_memory.spare_bytes() + self.memory.bytes()) as u64;
+        let limits = ChunkLimits {
+            rows_max: 0,
+            span_rows_max: 0,
+            bytes_max: (spare / 16).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX),
+            ahead_bytes: (spare / 8).min(AHEAD_BYTES_MAX),
+            is_restartable: false,
+        };
+        let Some(ScanOutput::Rows(rows)) = self.txn.next_chunk(&mut self.scan, limits, Wait::Block).await? else {
+            return Ok(());
+        };
+        let chunk: Vec<(Key, Bytes)> = rows.entries().collect();
+        self.memory.resize(rows.size_bytes() + size_of_val(&chunk[..]) + self.scan.memory_bytes() as usize)?;
+        let (count, counter) = (chunk.len() as u64, self.counter);
+        self.env.report_progress(&|progress| *counter(progress) += count);
+        self.chunk = chunk.into_iter();
+        Ok(())
+    }
+}
+
+/// A scan of the rows of a table.
 pub(super) struct Scan<'a> {
-    txn: Transaction,
-    table: &'a Table,
-    /// What has not been read yet.
-    rest: Option<KeySpan>,
-    /// The memory of the last chunk of rows, if the scan decodes rows.
-    memory: Option<Reservation>,
+    entries: Entries<'a>,
+    buffer: RowBuffer,
 }
 
 impl<'a> Scan<'a> {
-    /// Starts a scan of the primary index.
-    pub(super) fn new(txn: &Transaction, table: &'a Table, budget: &MemoryBudget) -> Self {
-        Self { memory: Some(budget.reserve()), ..Self::of_index(txn, table, table.primary_index()) }
+    /// Starts a scan, and shows `progress` for it.
+    pub(super) fn new(
+        txn: &'a Transaction,
+        table: &Table,
+        buffer: RowBuffer,
+        progress: Progress,
+        env: &'a Environment,
+    ) -> Self {
+        env.begin_progress(Progress { rows_total: estimated_rows(table, env), ..progress });
+        let span = storage_span(table.header.id, table.primary_index().storage);
+        Self { entries: Entries::new(txn, span, |progress| &mut progress.rows_done, env), buffer }
     }
 
-    fn of_index(txn: &Transaction, table: &'a Table, index: &Index) -> Self {
-        Self { txn: txn.clone(), table, rest: Some(storage_span(table.header.id, index.storage)), memory: None }
+    /// Returns the next row with its key, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<(Key, &[Datum])>> {
+        let Some((key, value)) = self.entries.next().await? else { return Ok(None) };
+        let row = self.buffer.decode(&key, &value, self.entries.env)?;
+        Ok(Some((key, row)))
     }
+}
 
-    /// Returns between 1 and `count_max` more entries, or `None` at the end.
-    async fn next_entries(&mut self, count_max: u64) -> Result<Option<Vec<Row>>> {
-        while let Some(span) = self.rest.take() {
-            yield_now().await;
-            let chunk = self.txn.scan(span.clone(), false, count_max, Wait::Block).await?;
-            self.rest = chunk.resume.map(|start| KeySpan { start, ..span });
-            if !chunk.rows.is_empty() {
-                return Ok(Some(chunk.rows));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns at least one more row of the primary index, or `None` at the end.
-    pub(super) async fn next_rows(&mut self) -> Result<Option<Vec<Vec<Datum>>>> {
-        let count_max = CHUNK_ROWS.min(rows_max(self.table));
-        let Some(entries) = self.next_entries(count_max).await? else { return Ok(None) };
-        let memory = self.memory.as_mut().ok_or_else(|| SqlError::internal("a scan of entries cannot decode rows"))?;
-        memory.clear();
-        decode_rows(self.table, entries.iter().map(|entry| (&entry.key, &*entry.value)), memory).map(Some)
-    }
+/// Returns the number of rows in the last statistics of `table`, or 0 if it has none.
+pub(super) fn estimated_rows(table: &Table, env: &Environment) -> u64 {
+    env.statistics.of(table).map_or(0, |statistics| statistics.rows as u64)
 }
 
 /// Returns the number of rows of `table` that may be decoded at a time.
@@ -82,11 +159,8 @@ pub(crate) fn decode_rows<'a>(
     Ok(rows)
 }
 
-pub(super) async fn is_empty(txn: &Transaction, table: &Table) -> Result<bool> {
-    Ok(Scan::of_index(txn, table, table.primary_index()).next_entries(1).await?.is_none())
-}
-
 /// The result of comparing an index with the rows of its table.
+#[derive(Clone, Copy, Default)]
 pub(super) struct Comparison {
     pub(super) entries: i64,
     /// The number of rows whose entry is absent or wrong.
@@ -95,35 +169,52 @@ pub(super) struct Comparison {
     pub(super) dangling: i64,
 }
 
-/// Compares the index at `position` with the rows.
-pub(super) async fn compare_index(
+/// Compares the indexes at `positions` with the rows, which it reads once. The result has an element for each index of
+/// the table. The entries that the rows need are sorted, and merged with those that exist.
+pub(super) async fn compare_indexes(
     txn: &Transaction,
     target: &BoundTable,
-    position: usize,
+    positions: &[usize],
     env: &Environment,
-) -> Result<Comparison> {
+) -> Result<Vec<Comparison>> {
     let table = &*target.table;
-    let (mut entries, mut matching, mut missing) = (0, 0, 0);
-    let mut scan = Scan::of_index(txn, table, &table.indexes[position]);
-    while let Some(chunk) = scan.next_entries(CHUNK_ROWS).await? {
-        entries += chunk.len() as i64;
+    let (mut results, mut sorter) = (vec![Comparison::default(); table.indexes.len()], Sorter::new(env));
+    let mut secondary: Vec<usize> = positions.iter().copied().filter(|position| *position > 0).collect();
+    secondary.sort_by_key(|position| table.indexes[*position].storage);
+    let (progress, mut entry) = (Progress::new("CHECK TABLE", table.header.id), EntryBuffer::default());
+    let mut scan = Scan::new(txn, table, RowBuffer::new(table, &|_| true)?, progress, env);
+    while let Some((key, row)) = scan.next().await? {
+        // The encoding of a row depends on the columns that the table had when it was written, but not its key.
+        let is_wrong = i64::from(IndexCodec::new(table, table.primary_index()).row_key(row)? != key);
+        let Comparison { entries, missing, dangling } = results[0];
+        results[0] = Comparison { entries: entries + 1, missing: missing + is_wrong, dangling: dangling + is_wrong };
+        for position in &secondary {
+            entry.sort(&mut sorter, target, *position, row, env)?;
+        }
+        sorter.flush().await?;
     }
-    let mut scan = Scan::new(txn, table, &env.statement_memory);
-    while let Some(rows) = scan.next_rows().await? {
-        let (mut expected, mut memory) = (Vec::new(), env.statement_memory.reserve());
-        for row in &rows {
-            env.work.yield_if_due().await;
-            if let Some((key, value)) = index_entry(target, position, row, env)? {
-                memory.grow(key.as_bytes().len() + value.len())?;
-                expected.push((key, value));
+    drop(scan);
+    let total = sorter.len();
+    env.report_progress(&|progress| (progress.phase, progress.entries_total) = (Phase::Comparing, total));
+    let mut expected = sorter.finish().await?;
+    for position in secondary {
+        let (span, result) = (storage_span(table.header.id, table.indexes[position].storage), &mut results[position]);
+        let mut entries = Entries::new(txn, span.clone(), |progress| &mut progress.entries_done, env);
+        while let Some((key, value)) = entries.next().await? {
+            let mut has_row = false;
+            while let Some(entry) = expected.peek().filter(|(other, _)| *other <= key.as_bytes()) {
+                let matches = !has_row && entry == (key.as_bytes(), &value[..]);
+                result.missing += i64::from(!matches);
+                has_row |= matches;
+                expected.advance().await?;
             }
+            result.entries += 1;
+            result.dangling += i64::from(!has_row);
         }
-        let (keys, values): (Vec<_>, Vec<_>) = expected.into_iter().unzip();
-        for (found, expected) in txn.get_many(keys, None, Wait::Block).await?.into_iter().zip(values) {
-            // The encoding of a row depends on the columns that the table had when it was written.
-            let matches = found.is_some_and(|found| position == 0 || found == expected);
-            *(if matches { &mut matching } else { &mut missing }) += 1;
+        while expected.peek().is_some_and(|(key, _)| key < span.end.as_bytes()) {
+            result.missing += 1;
+            expected.advance().await?;
         }
     }
-    Ok(Comparison { entries, missing, dangling: entries - matching })
+    Ok(results)
 }

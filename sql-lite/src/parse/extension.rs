@@ -149,6 +149,8 @@ impl<'a> Parser<'a> {
             Extension::SetPolicy { table: self.relation(name)?, policy: Some(self.string()?) }
         } else if is_table && self.accept(&["reset", "placement", "policy"]) {
             Extension::SetPolicy { table: self.relation(name)?, policy: None }
+        } else if is_table && self.accept(&["inject", "statistics"]) {
+            Extension::InjectStatistics { table: self.relation(name)?, json: self.string()? }
         } else {
             return Ok(None);
         }))

@@ -15,7 +15,7 @@ use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, error};
 
 /// Maximum size of a query string, in bytes.
-const QUERY_BYTES_MAX: usize = 16 << 20;
+const QUERY_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of tokens that are parsed at once, which bounds the time of the parser.
 const TOKENS_MAX: usize = 300_000;
 /// A string that cannot have more tokens than this is not worth scanning for a better estimate.
@@ -32,9 +32,14 @@ const TEXT_COPIES: usize = 3;
 /// Reserves the memory for parsing `sql`. Fails with SQLSTATE 54000 if it is too long, with 54001 if scanning it would
 /// take too long, and like [`Reservation::grow`].
 pub(crate) fn reserve_memory(sql: &str, budget: &MemoryBudget) -> Result<Reservation> {
+    reserve_with_lists(sql, 0, budget)
+}
+
+/// Like [`reserve_memory`], for a string in which `list_bytes` have been blanked out. Those count once.
+pub(super) fn reserve_with_lists(sql: &str, list_bytes: usize, budget: &MemoryBudget) -> Result<Reservation> {
     check_length(sql)?;
     rescans::check(sql)?;
-    budget.reserve_bytes(tree_bytes(sql, budget)?.saturating_add(TEXT_COPIES * sql.len()))
+    budget.reserve_bytes(tree_bytes(sql, budget)?.saturating_add(TEXT_COPIES * sql.len() - 2 * list_bytes))
 }
 
 pub(super) fn check_length(sql: &str) -> Result<()> {

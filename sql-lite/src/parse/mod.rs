@@ -5,6 +5,7 @@
 
 mod extension;
 mod lists;
+mod long_query;
 mod memory;
 mod rescans;
 mod script;
@@ -18,6 +19,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{RangeVar, RawStmt};
 
 pub(crate) use self::lists::LongLists;
+pub(crate) use self::long_query::split_statements;
 pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
 pub(crate) use self::shape::{LiteralToken, Shape};
@@ -60,8 +62,12 @@ pub(crate) enum Extension {
     Split { relation: RangeVar, rows: NodeEnum },
     /// `ALTER TABLE t SET PLACEMENT POLICY 'text'`, or `ALTER TABLE t RESET PLACEMENT POLICY` for `None`.
     SetPolicy { table: RangeVar, policy: Option<String> },
+    /// `ALTER TABLE t INJECT STATISTICS 'json'`.
+    InjectStatistics { table: RangeVar, json: String },
     /// `CHECK TABLE t`, which compares every index with the rows.
     CheckTable(RangeVar),
+    /// `SHOW JOBS`.
+    ShowJobs,
 }
 
 /// Parses a query string. It has no statements if it consists of spaces, comments and semicolons. The caller
@@ -75,18 +81,27 @@ pub(crate) fn parse(sql: &str) -> Result<Vec<Parsed>> {
 pub(crate) fn reserve_query(sql: &str, budget: &MemoryBudget) -> Result<(LongLists, Reservation)> {
     memory::check_length(sql)?;
     let lists = LongLists::find(sql, budget)?;
-    let memory = reserve_memory(&lists.hide(sql), budget)?;
+    let memory = memory::reserve_with_lists(&lists.hide(sql), lists.text_bytes(), budget)?;
     Ok((lists, memory))
 }
 
 /// Like [`parse`], but the trees have placeholders for `lists`, which [`reserve_query`] has returned.
 pub(crate) fn parse_query(sql: &str, lists: &LongLists, budget: &MemoryBudget) -> Result<Vec<Parsed>> {
+    // The blanks and the parser's copy of them are not part of the reservation that the trees keep.
+    let blanks = budget.reserve_bytes(2 * lists.text_bytes())?;
     let statements = parse_blanked(&lists.hide(sql), sql)?;
+    drop(blanks);
     // No statement may run if a later one has a syntax error.
     if statements.len() > 1 {
         lists.check_syntax(budget)?;
     }
     Ok(statements)
+}
+
+/// Fails if a client's query string has a syntax error, and like [`reserve_query`].
+pub(crate) fn check_syntax(sql: &str, budget: &MemoryBudget) -> Result<()> {
+    let (lists, _memory) = reserve_query(sql, budget)?;
+    if parse_query(sql, &lists, budget)?.len() == 1 { lists.check_syntax(budget) } else { Ok(()) }
 }
 
 /// Parses `sql`, which is a copy of `original` in which some parts may have been blanked out.
@@ -132,7 +147,12 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
         let (start, text) = original.get(start..end).map_or((0, original), |text| (start, text));
         let offset = start + text.len() - text.trim_ascii_start().len();
         let text = text.trim_ascii().to_owned();
-        Some((end, Parsed { text, offset, ast: Ast::Postgres(raw.stmt?.node?), as_of: None }))
+        let ast = match raw.stmt?.node? {
+            // The grammar takes this for a setting, which PostgreSQL does not have.
+            NodeEnum::VariableShowStmt(show) if show.name == "jobs" => Ast::Extension(Extension::ShowJobs),
+            node => Ast::Postgres(node),
+        };
+        Some((end, Parsed { text, offset, ast, as_of: None }))
     };
     Ok(result.protobuf.stmts.into_iter().filter_map(convert).collect())
 }

@@ -34,16 +34,18 @@ pub(super) fn tokens_max(sql: &str) -> usize {
     scan(sql, usize::MAX).tokens
 }
 
-/// Returns `sql` up to the first comma that follows about `tokens` tokens, or all of it.
+/// Returns `sql` up to the first comma, semicolon or opening parenthesis after about `tokens` tokens, or all of it.
 pub(super) fn prefix(sql: &str, tokens: usize) -> &str {
     if sql.len() <= tokens { sql } else { sql.get(..scan(sql, tokens).at).unwrap_or(sql) }
 }
 
-/// Scans `sql` up to its end, or up to the first comma after `tokens` tokens.
+/// Scans `sql` up to its end, or up to the first comma, semicolon or opening parenthesis after `tokens` tokens.
 fn scan(sql: &str, tokens: usize) -> Scanner<'_> {
     let mut scanner = Scanner::new(sql);
     let mut is_in_number = false;
-    while let Some(byte) = scanner.rest().first().copied().filter(|byte| *byte != b',' || scanner.tokens < tokens) {
+    while let Some(byte) = scanner.rest().first().copied()
+        && (scanner.tokens < tokens || !matches!(byte, b',' | b';' | b'('))
+    {
         let was_in_number = std::mem::replace(&mut is_in_number, byte.is_ascii_digit());
         scanner.tokens += usize::from(!(byte.is_ascii_whitespace() || (is_in_number && was_in_number)));
         match (byte, scanner.rest().get(1).copied()) {

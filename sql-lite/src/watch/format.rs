@@ -4,10 +4,90 @@ use flotilla_kv::WatchEvent;
 use flotilla_types::Key;
 
 use crate::codec::{IndexCodec, RowDecoder};
-use crate::error::Result;
+use crate::error::{Result, error};
 use crate::functions::{write_json, write_json_string};
 use crate::schema::{Column, ColumnId, Table};
-use crate::value::{Datum, DefaultFormat};
+use crate::value::{BaseType, Datum, DefaultFormat, Type};
+
+/// Maximum size of the text in one batch, in bytes. A longer line is divided into parts.
+pub(super) const PART_BYTES: usize = 16 << 20;
+/// Maximum size of a line, in bytes. The largest row needs less, before and after a change, even if each character has
+/// to be escaped. Only arrays of numbers with huge exponents need more.
+const LINE_BYTES_MAX: usize = 16 * PART_BYTES;
+/// A longer text is escaped in steps of this many bytes.
+const ESCAPE_BYTES: usize = 64 << 10;
+
+/// One part of a line. The line is generated again for each part, so that only this much of it is ever in memory.
+#[derive(Default)]
+pub(super) struct LinePart {
+    pub(super) text: String,
+    /// Whether the line continues after `text`.
+    pub(super) is_incomplete: bool,
+    /// The bytes that have yet to be passed over, because they were in earlier parts.
+    skip: usize,
+    /// Holds the JSON of one value.
+    scratch: String,
+}
+
+/// Divides `text` at the last character boundary at or below `bytes`.
+fn split_at_most(text: &str, bytes: usize) -> (&str, &str) {
+    let end = (0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
+    text.split_at(end.unwrap_or(0))
+}
+
+impl LinePart {
+    fn push(&mut self, text: &str) {
+        let skipped = self.skip.min(text.len());
+        self.skip -= skipped;
+        if !self.is_incomplete {
+            let (fitting, rest) = split_at_most(&text[skipped..], PART_BYTES - self.text.len());
+            self.text.push_str(fitting);
+            self.is_incomplete = !rest.is_empty();
+        }
+    }
+
+    /// Appends what `write` produces, without `trimmed` bytes at either end.
+    fn push_written(&mut self, trimmed: usize, write: impl FnOnce(&mut String) -> Result<()>) -> Result<()> {
+        if !self.is_incomplete {
+            let mut json = std::mem::take(&mut self.scratch);
+            json.clear();
+            write(&mut json)?;
+            self.push(&json[trimmed..json.len() - trimmed]);
+            self.scratch = json;
+        }
+        Ok(())
+    }
+
+    fn push_string(&mut self, mut text: &str) -> Result<()> {
+        self.push("\"");
+        while !text.is_empty() {
+            let (step, rest) = split_at_most(text, ESCAPE_BYTES);
+            self.push_written(1, |out| write_json_string(step, out))?;
+            text = rest;
+        }
+        self.push("\"");
+        Ok(())
+    }
+
+    /// Appends the result of `to_json`, which may be larger than a SQL value can be.
+    fn push_value(&mut self, value: &Datum, ty: Type) -> Result<()> {
+        match value {
+            // A `json` value keeps its whitespace. Line breaks within its strings are always escaped.
+            Datum::Text(text) if ty.base == BaseType::Json => self.push(&text.replace(['\n', '\r'], " ")),
+            Datum::Text(text) if text.len() > ESCAPE_BYTES => self.push_string(text)?,
+            Datum::Array(array) => {
+                self.push("[");
+                for (position, element) in array.elements.iter().enumerate() {
+                    self.push(if position == 0 { "" } else { "," });
+                    self.push_value(element, ty.element().unwrap_or(ty))?;
+                }
+                self.push("]");
+            }
+            _ => self.push_written(0, |out| write_json(value, ty, &DefaultFormat, out))?,
+        }
+        Ok(())
+    }
+}
 
 /// The format of the lines for one version of a table's descriptor.
 pub(super) struct LineFormat<'a> {
@@ -27,34 +107,39 @@ impl<'a> LineFormat<'a> {
         Ok(Self { name, decoder: codec.decoder(&positions)?, codec, key_columns, columns, previous_values })
     }
 
-    /// Returns the line for `event`. Fails with SQLSTATE 54000 if it exceeds the size limit of a `json` value.
-    pub(super) fn line(&self, WatchEvent { change, previous }: &WatchEvent) -> Result<String> {
+    /// Returns the part of the line for `event` that follows its first `offset` bytes. Fails with SQLSTATE 54000 once
+    /// those have reached `LINE_BYTES_MAX`.
+    pub(super) fn line(&self, WatchEvent { change, previous }: &WatchEvent, offset: usize) -> Result<LinePart> {
+        if offset >= LINE_BYTES_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "its line exceeds the limit of {LINE_BYTES_MAX} bytes"));
+        }
         let op = match (&change.value, previous) {
             (None, _) => "delete",
             (Some(_), Some(_)) => "update",
             (Some(_), None) if self.previous_values => "insert",
             (Some(_), None) => "upsert",
         };
-        let mut line = String::from(r#"{"table":"#);
-        write_json_string(self.name, &mut line)?;
-        line.extend([r#","op":""#, op, r#"","key":"#]);
+        let mut line = LinePart { skip: offset, ..LinePart::default() };
+        line.push(r#"{"table":"#);
+        line.push_string(self.name)?;
+        [r#","op":""#, op, r#"","key":"#].into_iter().for_each(|text| line.push(text));
         // A deletion has only its key. Using the key for all changes gives 1.0 and 1.00, which are one row, one form.
         write_object(&self.key_columns, &self.codec.key_values(&change.key)?, &mut line)?;
         if self.previous_values {
-            line.push_str(r#","before":"#);
+            line.push(r#","before":"#);
             self.write_row(&change.key, previous.as_deref(), &mut line)?;
         }
-        line.push_str(r#","after":"#);
+        line.push(r#","after":"#);
         self.write_row(&change.key, change.value.as_deref(), &mut line)?;
         let (timestamp, txn_id) = (change.timestamp.to_string(), change.writer.to_string());
-        line.extend([r#","timestamp":""#, &timestamp, r#"","txn_id":""#, &txn_id, r#""}"#]);
-        // A `json` column keeps its whitespace. Line breaks within strings are always escaped.
-        Ok(line.replace(['\n', '\r'], " "))
+        let end = [r#","timestamp":""#, &timestamp, r#"","txn_id":""#, &txn_id, r#""}"#];
+        end.into_iter().for_each(|text| line.push(text));
+        Ok(line)
     }
 
-    fn write_row(&self, key: &Key, value: Option<&[u8]>, out: &mut String) -> Result<()> {
+    fn write_row(&self, key: &Key, value: Option<&[u8]>, out: &mut LinePart) -> Result<()> {
         let Some(value) = value else {
-            out.push_str("null");
+            out.push("null");
             return Ok(());
         };
         let mut row = vec![Datum::Null; self.columns.len()];
@@ -63,14 +148,14 @@ impl<'a> LineFormat<'a> {
     }
 }
 
-fn write_object(columns: &[&Column], values: &[Datum], out: &mut String) -> Result<()> {
-    out.push('{');
+fn write_object(columns: &[&Column], values: &[Datum], out: &mut LinePart) -> Result<()> {
+    out.push("{");
     for (position, (column, value)) in columns.iter().zip(values).enumerate() {
-        out.push_str(if position == 0 { "" } else { "," });
-        write_json_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name }, out)?;
-        out.push(':');
-        write_json(value, column.ty, &DefaultFormat, out)?;
+        out.push(if position == 0 { "" } else { "," });
+        out.push_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name })?;
+        out.push(":");
+        out.push_value(value, column.ty)?;
     }
-    out.push('}');
+    out.push("}");
     Ok(())
 }

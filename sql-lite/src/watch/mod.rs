@@ -7,16 +7,18 @@
 //! | schema change at timestamp T | effect |
 //! |---|---|
 //! | keeps the storage and the name | the rows from T on are decoded with the new descriptor |
+//! | a load into the empty table | the rows of the new storage are changes at T, and the watch moves there |
 //! | `DROP`, `TRUNCATE`, a rewrite, or `REVOKE` | the watch ends after the rows below T |
 //! | renames the table, its schema or its database | the watch ends after the rows at T |
 //!
-//! A watch cannot follow a table to new storage, because bulk loads fill that below T. It does not follow a rename,
-//! because the client resumes by name, and the old name may belong to another table by then.
+//! A watch does not follow a rename, because the client resumes by name, and the old name may belong to another table
+//! by then.
 //!
 //! A name is looked up at the cursor's resolved timestamp, and the last cursor never resolves T. A client that resumes
 //! from that cursor therefore gets the same error again.
 
 mod format;
+mod load;
 mod target;
 
 use std::collections::VecDeque;
@@ -24,20 +26,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchEvent, WatchRequest};
-use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
+use flotilla_types::{KeySpan, Timestamp};
 use futures::future::BoxFuture;
 use thiserror::Error;
 
-use self::format::LineFormat;
+use self::format::{LineFormat, PART_BYTES};
+use self::load::LoadedRows;
 use self::target::{End, Target};
 use crate::catalog::{Catalog, DescriptorHistory};
+use crate::codec::storage_span;
 use crate::error::{SqlError, error};
 use crate::session::{Engine, Roles};
 
 /// The size of the lines at which a batch ends, in bytes. JSON can be far larger than the stored rows.
 const BATCH_BYTES: usize = 1 << 20;
-/// Time limit for reading the current privileges.
+/// Time limit for reading the current privileges, and for moving to new storage.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Describes which table to watch, and for whom.
@@ -60,8 +64,12 @@ pub struct TableWatchRequest {
 pub struct TableBatch {
     /// One JSON object for each changed row, without line breaks. Empty if only the cursor has advanced.
     pub changes: Vec<String>,
-    /// The position after these changes.
+    /// The position after the complete lines.
     pub cursor: WatchCursor,
+    /// The bytes of the first line that were in earlier batches. Zero unless that line exceeds 16 MiB.
+    pub line_offset: usize,
+    /// Whether `changes` is a part of one line, which the next batch continues.
+    pub is_incomplete: bool,
 }
 
 /// The reason why a table watch could not start, or has ended.
@@ -80,13 +88,20 @@ pub enum TableWatchError {
 pub struct TableWatch {
     catalog: Catalog,
     roles: Arc<dyn Roles>,
-    rows: Watch,
+    /// `None` from a load on, until its rows have been received.
+    rows: Option<Watch>,
+    load: Option<LoadedRows>,
+    /// Whom the memory of `rows` is charged to.
+    consumer: Consumer,
     history: DescriptorHistory,
     /// The descriptors that apply between `cursor` and `ready_until`.
     target: Target,
     previous_values: bool,
-    /// The events between `cursor` and the cursor of `rows`: at most one KV batch.
+    /// The events between `cursor` and `received`: at most one KV batch.
     pending: VecDeque<WatchEvent>,
+    received: WatchCursor,
+    /// The bytes of the first pending event's line that have been returned.
+    line_offset: usize,
     cursor: WatchCursor,
     /// The position up to which the schema and the privileges have been checked.
     ready_until: WatchCursor,
@@ -136,13 +151,22 @@ impl TableWatch {
         target.check_current_privileges(&current, &roles.current())?;
         target.check_owner_if_dropped(&current, &roles.current())?;
         let span = target.span();
-        if cursor.is_partial() && !(&span.start..=&span.end).contains(&&cursor.key) {
-            return Err(error!(INVALID_PARAMETER_VALUE, "the cursor is not from a watch of {}", target.name()).into());
+        let has_cursor = |span: &KeySpan| (&span.start..=&span.end).contains(&&cursor.key);
+        let mut after = cursor.clone();
+        if cursor.is_partial() && !has_cursor(&span) {
+            // The cursor may lie within a load, which the watch then reaches again from just below its timestamp.
+            let (snapshot, id) = (catalog.snapshot_at(cursor.timestamp, deadline).await?, target.table().header.id);
+            let loaded = snapshot.table(id).filter(|table| table.is_load_of(target.table()));
+            if !loaded.is_some_and(|table| has_cursor(&storage_span(id, table.primary_index().storage))) {
+                let name = target.name();
+                return Err(error!(INVALID_PARAMETER_VALUE, "the cursor is not from a watch of {name}").into());
+            }
+            after = WatchCursor::after(start);
         }
         let history = catalog.history(&target.ids(), start, deadline).await?;
-        let mut rows =
-            router.watch(WatchRequest { span, after: Some(cursor.clone()), previous_values }, deadline).await?;
-        rows.charge_to(Consumer::user(&request.user, false));
+        let mut rows = router.watch(WatchRequest { span, after: Some(after), previous_values }, deadline).await?;
+        let consumer = Consumer::user(&request.user, false);
+        rows.charge_to(consumer.clone());
         let mut pending = VecDeque::new();
         if request.after.is_none() {
             // Until the start is resolved, a node with a slower clock could still commit a new write below it.
@@ -152,8 +176,22 @@ impl TableWatch {
             };
             pending = router.before(deadline, rows.next()).await.ok_or_else(timed_out)??.events.into();
         }
-        let ready_until = cursor.clone();
-        Ok(Self { catalog, roles, rows, history, target, previous_values, pending, cursor, ready_until, end: None })
+        Ok(Self {
+            received: rows.cursor().clone(),
+            ready_until: cursor.clone(),
+            rows: Some(rows),
+            load: None,
+            line_offset: 0,
+            end: None,
+            catalog,
+            roles,
+            consumer,
+            history,
+            target,
+            previous_values,
+            pending,
+            cursor,
+        })
     }
 
     /// Returns the position after the last batch, or the start position.
@@ -185,20 +223,63 @@ impl TableWatch {
             if let Some(end) = self.end.as_ref().filter(|end| end.cursor <= self.cursor) {
                 return Err(end.error.clone().into());
             }
-            if self.cursor == *self.rows.cursor() {
+            if self.cursor >= self.received {
                 assert!(self.pending.is_empty(), "{} events before {:?} were skipped", self.pending.len(), self.cursor);
-                self.pending = self.rows.next().await?.events.into();
+                self.receive().await?;
+                continue;
             }
-            let received = self.rows.cursor().clone();
+            let received = self.received.clone();
             if let Some(end) = &self.end {
                 return Ok(received.min(end.cursor.clone()));
             }
             match self.history.next_change(received.timestamp).await? {
                 None => return Ok(received),
                 Some(at) if self.cursor.resolved() < at.prev() => return Ok(WatchCursor::after(at.prev())),
-                Some(at) => self.end = self.target.apply(at, self.history.take(at)?),
+                Some(at) => self.follow_change(at)?,
             }
         }
+    }
+
+    /// Fills `pending`, which must be empty.
+    async fn receive(&mut self) -> Result<(), KvError> {
+        let router = self.catalog.router();
+        if let Some(load) = &mut self.load {
+            if let Some(events) = load.next(router).await? {
+                self.received = events.last().map_or(self.received.clone(), |it| WatchCursor::after_change(&it.change));
+                self.pending = events.into();
+            } else {
+                (self.received, self.load) = (WatchCursor::after(load.timestamp), None);
+            }
+            return Ok(());
+        }
+        if self.rows.is_none() {
+            let (span, after, previous_values) = (self.target.span(), Some(self.cursor.clone()), self.previous_values);
+            let deadline = router.clock().mono() + CATALOG_TIMEOUT;
+            let rows = router.watch(WatchRequest { span, after, previous_values }, deadline).await?;
+            self.rows.insert(rows).charge_to(self.consumer.clone());
+        }
+        if let Some(rows) = &mut self.rows {
+            self.pending = rows.next().await?.events.into();
+            self.received = rows.cursor().clone();
+        }
+        Ok(())
+    }
+
+    /// Applies the schema change at `at`, below which all changes have been delivered.
+    fn follow_change(&mut self, at: Timestamp) -> Result<(), SqlError> {
+        let (writer, before) = (self.history.next_writer(), self.target.span());
+        self.end = self.target.apply(at, self.history.take(at)?);
+        let mut rest = self.target.span();
+        if rest != before {
+            if self.cursor.timestamp == at {
+                rest.start = self.cursor.key.next();
+            }
+            // No transaction can have written to the old storage since.
+            self.pending.clear();
+            (self.rows, self.received) = (None, self.cursor.clone());
+            self.load = Some(LoadedRows { timestamp: at, writer, rest });
+        }
+        Ok(())
     }
 
     fn next_position(&self) -> Option<WatchCursor> {
@@ -210,6 +291,7 @@ impl TableWatch {
     pub fn take_batch(&mut self) -> Result<TableBatch, TableWatchError> {
         let format = LineFormat::new(self.target.name(), self.target.table(), self.previous_values)?;
         let (mut changes, mut batch_bytes, mut timestamp_bytes) = (Vec::new(), 0, 0);
+        let line_offset = self.line_offset;
         loop {
             let Some(next) = self.next_position().filter(|next| *next <= self.ready_until) else {
                 self.cursor = self.ready_until.clone();
@@ -223,19 +305,26 @@ impl TableWatch {
             if timestamp_bytes >= BATCH_BYTES || (starts_timestamp && batch_bytes >= BATCH_BYTES) {
                 break;
             }
-            let line = match format.line(&self.pending[0]) {
+            let line = match format.line(&self.pending[0], self.line_offset) {
                 Ok(line) => line,
                 Err(error) if changes.is_empty() => return Err(self.explain(&error, next.timestamp).into()),
                 // The next call reports the error, after the earlier rows have been delivered.
                 Err(_) => break,
             };
-            batch_bytes += line.len();
-            timestamp_bytes += line.len();
-            changes.push(line);
+            let bytes = line.text.len();
+            if !changes.is_empty() && (line.is_incomplete || batch_bytes + bytes > PART_BYTES) {
+                break;
+            }
+            changes.push(line.text);
+            if line.is_incomplete {
+                self.line_offset += bytes;
+                break;
+            }
+            (batch_bytes, timestamp_bytes, self.line_offset) = (batch_bytes + bytes, timestamp_bytes + bytes, 0);
             self.pending.pop_front();
             self.cursor = next;
         }
-        Ok(TableBatch { changes, cursor: self.cursor.clone() })
+        Ok(TableBatch { changes, cursor: self.cursor.clone(), line_offset, is_incomplete: self.line_offset > 0 })
     }
 
     fn explain(&self, cause: &SqlError, at: Timestamp) -> SqlError {

@@ -134,7 +134,9 @@ impl Target {
         let before = WatchCursor::after(at.prev());
         match changed.remove(&self.table.header.id) {
             None => {}
-            Some(Some(Descriptor::Table(new))) if new.primary_index().storage == self.table.primary_index().storage => {
+            Some(Some(Descriptor::Table(new)))
+                if new.primary_index().storage == self.table.primary_index().storage || new.is_load_of(&self.table) =>
+            {
                 self.table = new;
             }
             Some(Some(_)) => return Some(self.end(before, "was truncated or rewritten", at, reload_hint(at))),

@@ -159,9 +159,8 @@ impl Binder<'_> {
     }
 
     fn connective(&mut self, expr: &BoolExpr) -> Result<Expr> {
-        let mut operands = |keyword| -> Result<Vec<Expr>> {
-            expr.args.iter().map(|arg| self.boolean(ast::content(arg)?, keyword)).collect()
-        };
+        let mut operands =
+            |keyword: &str| self.items(&expr.args, |binder, arg| binder.boolean(ast::content(arg)?, keyword));
         Ok(match expr.boolop() {
             BoolExprType::AndExpr => all(operands("AND")?),
             BoolExprType::OrExpr => any(operands("OR")?),
@@ -220,18 +219,19 @@ impl Binder<'_> {
             operand = Some(self.share(value, &mut lets));
         }
         let (mut conditions, mut results) = (Vec::new(), Vec::new());
-        for branch in &case.args {
+        self.for_each_item(&case.args, &mut |binder, branch| {
             let branch = expect_node!(branch, CaseWhen)?;
             let when = ast::child(&branch.expr)?;
             conditions.push(match &operand {
                 Some(operand) => {
-                    let value = self.expr(when)?;
-                    self.binary("=", operand.clone(), value).map_err(|error| error.at(branch.location))?
+                    let value = binder.expr(when)?;
+                    binder.binary("=", operand.clone(), value).map_err(|error| error.at(branch.location))?
                 }
-                None => self.boolean(when, "CASE/WHEN")?,
+                None => binder.boolean(when, "CASE/WHEN")?,
             });
-            results.push(self.expr(ast::child(&branch.result)?)?);
-        }
+            results.push(binder.expr(ast::child(&branch.result)?)?);
+            Ok(())
+        })?;
         // PostgreSQL considers the type of the ELSE branch first.
         let otherwise = ast::optional(&case.defresult).map(|node| self.expr(node)).transpose()?;
         results.insert(0, otherwise.unwrap_or_else(|| Expr::constant(Datum::Null, Type::UNKNOWN)));

@@ -124,8 +124,12 @@ impl Binder<'_> {
         }
         let mut lets = Lets::default();
         let left = self.share_operand(left, &mut lets);
+        // Only an `OR` of equalities is evaluated through a hash table.
+        let negates = op == Comparison::NotEqual && items.len() >= plan::INDEXED_BRANCHES_MIN;
+        let name = if negates { "=" } else { name };
         let tests = items.into_iter().map(|item| self.apply(name, left.clone(), item)).collect::<Result<_>>()?;
-        Ok(lets.around(if op == Comparison::Equal { any(tests) } else { all(tests) }))
+        let test = if negates || op == Comparison::Equal { any(tests) } else { all(tests) };
+        Ok(lets.around(if negates { test.negate() } else { test }))
     }
 
     fn quantified(&mut self, name: &str, all: bool, left: Expr, array: Expr) -> Result<Expr> {

@@ -8,13 +8,13 @@ use pg_query::protobuf::{InsertStmt, Node, OverridingKind, SelectStmt};
 
 use super::TargetTable;
 use super::assign::{Value, column_position, generated_always};
-use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::{compute, vars_of};
 use crate::bind::query::{Query, Target};
 use crate::bind::scope::Clause;
+use crate::bind::{Binder, uneven_values};
 use crate::error::{Result, error};
-use crate::plan::{Action, Expr, Plan, Var};
+use crate::plan::{Action, Expr, Plan, ValueRows, Var};
 use crate::schema::{ColumnDefault, Privilege, Table};
 
 /// The columns for which an `INSERT` gives values.
@@ -65,16 +65,20 @@ impl Binder<'_> {
     fn inserted_values(&mut self, destination: &Destination<'_>, lists: &[Node]) -> Result<(Plan, Vec<Var>)> {
         self.scope.enter();
         self.scope.current().clause = Clause::Scalar("VALUES");
-        let mut width = None;
-        let rows = self.items(lists, |binder, list| {
-            let values = binder.value_list(&expect_node!(list, List)?.items)?;
-            if *width.get_or_insert(values.len()) != values.len() {
-                return Err(error!(SYNTAX_ERROR, "VALUES lists must all be the same length"));
-            }
-            binder.inserted_row(destination, values)
+        let mut rows = ValueRows::default();
+        self.for_each_item(lists, &mut |binder, list| {
+            let width = (!rows.is_empty()).then(|| rows.width());
+            binder.add_row(&mut rows, |binder| {
+                let values = binder.value_list(&expect_node!(list, List)?.items)?;
+                if width.is_some_and(|width| width != values.len()) {
+                    return Err(uneven_values());
+                }
+                binder.inserted_row(destination, values)
+            })
         })?;
+        rows.shrink_to_fit();
         self.scope.leave();
-        let given = destination.positions.iter().take(rows.first().map_or(0, Vec::len));
+        let given = destination.positions.iter().take(rows.width());
         let columns = given.map(|position| &destination.target.table().columns[*position]);
         let vars: Vec<_> = columns.map(|column| self.vars.add(&column.name, column.ty)).collect();
         Ok((Plan::Values { vars: vars.clone(), rows }, vars))

@@ -1,6 +1,7 @@
 //! `UNION`, `INTERSECT`, `EXCEPT` and `VALUES`, whose columns take the common type of their inputs (PostgreSQL manual,
 //! section 10.5).
 
+use pg_query::NodeEnum;
 use pg_query::protobuf::{Node, SelectStmt, SetOperation};
 
 use super::{Query, Target};
@@ -10,7 +11,7 @@ use crate::bind::columns::{Column, vars_of};
 use crate::bind::expr::check_comparable;
 use crate::bind::scope::Clause;
 use crate::error::{Result, error};
-use crate::plan::{Branch, Plan, SetOperator};
+use crate::plan::{Branch, Plan, SetOperator, ValueRows};
 use crate::value::{Type, common_type};
 
 /// The inputs of a set operation, converted to the types of its columns.
@@ -21,9 +22,50 @@ pub(super) struct Operands {
 }
 
 impl Binder<'_> {
+    /// Binds a chain of set operations in a loop, because one of unions can be much longer than the limit on nesting.
     pub(super) fn set_operation(&mut self, select: &SelectStmt) -> Result<(Plan, Vec<Column>)> {
-        let (left, right) = (self.set_input(&select.larg)?, self.set_input(&select.rarg)?);
-        Ok(combine(select, self.operands(select, left, right)?))
+        let steps = chain_of(select);
+        let first = self.set_input(&steps[0].larg)?;
+        let query = self.set_steps(first, &steps, self.limits.operators())?;
+        self.finish(query)
+    }
+
+    /// Applies set operations with their right inputs to `left`. Those inputs do not make each other deeper, so each
+    /// one counts its operators from `operators`.
+    fn set_steps(&mut self, mut left: Query, steps: &[&SelectStmt], operators: usize) -> Result<Query> {
+        for step in steps {
+            let Some(placeholder) = self.union_placeholder(step) else {
+                left = self.set_step(left, step, operators)?;
+                continue;
+            };
+            let mut result = Some(left);
+            self.for_each_item(std::slice::from_ref(placeholder), &mut |binder, part| {
+                let steps = chain_of(expect_node!(part, SelectStmt)?);
+                result = result.take().map(|left| binder.set_steps(left, &steps, operators)).transpose()?;
+                Ok(())
+            })?;
+            left = result.ok_or_else(ast::malformed)?;
+        }
+        Ok(left)
+    }
+
+    fn set_step(&mut self, left: Query, step: &SelectStmt, operators: usize) -> Result<Query> {
+        let left_operators = self.limits.operators();
+        self.limits.set_operators(operators);
+        let right = self.set_input(&step.rarg)?;
+        self.limits.set_operators(left_operators.max(self.limits.operators()));
+        let operands = self.operands(step, left, right)?;
+        if !absorbs(step, &operands.left) {
+            self.limits.add_operator()?;
+        }
+        let (plan, columns) = combine(step, operands);
+        Ok(Query::new(plan, self.targets_for(&columns)))
+    }
+
+    /// Returns the placeholder in the right input of `step`, if it stands for many unions.
+    fn union_placeholder<'n>(&self, step: &'n SelectStmt) -> Option<&'n Node> {
+        let NodeEnum::ResTarget(target) = step.rarg.as_ref()?.target_list.first()?.node.as_ref()? else { return None };
+        target.val.as_deref().filter(|value| self.lists.is_some_and(|lists| lists.parts_of(value).is_some()))
     }
 
     pub(super) fn set_input(&mut self, select: &Option<Box<SelectStmt>>) -> Result<Query> {
@@ -62,19 +104,19 @@ impl Binder<'_> {
 
     pub(super) fn values(&mut self, lists: &[Node]) -> Result<(Plan, Vec<Column>)> {
         self.scope.current().clause = Clause::Scalar("VALUES");
-        let rows =
-            self.items(lists, |binder, list| binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists"))?;
-        let width = rows.first().map_or(0, Vec::len);
-        if rows.iter().any(|row| row.len() != width) {
-            return Err(error!(SYNTAX_ERROR, "VALUES lists must all be the same length"));
+        let mut untyped = ValueRows::default();
+        self.for_each_item(lists, &mut |binder, list| {
+            binder.add_row(&mut untyped, |binder| binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists"))
+        })?;
+        let column_type = |position: usize| common_type(&untyped.types(position), "VALUES");
+        let types: Vec<Type> = (0..untyped.width()).map(column_type).collect::<Result<_>>()?;
+        let mut rows = ValueRows::default();
+        for row in untyped.into_rows() {
+            self.add_row(&mut rows, |binder| {
+                row?.into_iter().zip(&types).map(|(value, ty)| binder.alternative(value, *ty, "VALUES")).collect()
+            })?;
         }
-        let column_type =
-            |position: usize| common_type(&rows.iter().map(|row| row[position].ty).collect::<Vec<_>>(), "VALUES");
-        let types: Vec<Type> = (0..width).map(column_type).collect::<Result<_>>()?;
-        let rows = rows
-            .into_iter()
-            .map(|row| row.into_iter().zip(&types).map(|(value, ty)| self.alternative(value, *ty, "VALUES")).collect());
-        let rows = rows.collect::<Result<_>>()?;
+        rows.shrink_to_fit();
         let columns: Vec<_> =
             types.iter().zip(1..).map(|(ty, n)| self.vars.add_column(&format!("column{n}"), *ty)).collect();
         Ok((Plan::Values { vars: vars_of(&columns), rows }, columns))
@@ -89,20 +131,40 @@ fn operator(select: &SelectStmt) -> (SetOperator, &'static str) {
     }
 }
 
-/// Builds the node for a set operation. A union absorbs the unions among its inputs, unless they remove duplicates that
-/// it would keep.
+/// Returns the set operation `last` after those on its left that have no clauses of their own.
+fn chain_of(last: &SelectStmt) -> Vec<&SelectStmt> {
+    let mut steps = vec![last];
+    while let Some(left) = steps[steps.len() - 1].larg.as_deref()
+        && left.larg.is_some()
+        && left.with_clause.is_none()
+        && left.sort_clause.is_empty()
+        && left.limit_count.is_none()
+        && left.limit_offset.is_none()
+        && left.locking_clause.is_empty()
+    {
+        steps.push(left);
+    }
+    steps.reverse();
+    steps
+}
+
+/// A union absorbs the unions among its inputs, unless they remove duplicates that it would keep.
+fn absorbs(select: &SelectStmt, input: &Branch) -> bool {
+    let Plan::SetOperation { op: SetOperator::Union, all, vars, .. } = &input.plan else { return false };
+    operator(select).0 == SetOperator::Union && (*all || !select.all) && *vars == input.columns
+}
+
+/// Builds the node for a set operation.
 pub(super) fn combine(select: &SelectStmt, Operands { left, right, columns }: Operands) -> (Plan, Vec<Column>) {
     let (op, _) = operator(select);
-    let mut inputs = Vec::new();
-    for branch in [left, right] {
+    let flatten = |branch: Branch| {
+        let is_absorbed = absorbs(select, &branch);
         match branch.plan {
-            Plan::SetOperation { op: SetOperator::Union, all, inputs: nested, vars }
-                if op == SetOperator::Union && (all || !select.all) && vars == branch.columns =>
-            {
-                inputs.extend(nested);
-            }
-            plan => inputs.push(Branch { plan, columns: branch.columns }),
+            Plan::SetOperation { inputs, .. } if is_absorbed => inputs,
+            plan => vec![Branch { plan, columns: branch.columns }],
         }
-    }
+    };
+    let mut inputs = flatten(left);
+    inputs.extend(flatten(right));
     (Plan::SetOperation { op, all: select.all, inputs, vars: vars_of(&columns) }, columns)
 }

@@ -13,7 +13,7 @@ use crate::catalog::TxnCatalog;
 use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, TIME_SLICE, Turns, WorkMeter};
 use crate::error::Result;
 use crate::introspection;
-use crate::schema::{Header, Oid};
+use crate::schema::{Header, Oid, Statistics};
 use crate::value::{BaseType, Datum};
 
 /// Returns the environment for one step of a job on the table with the header `table`. The step has the memory of a
@@ -30,6 +30,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
     Environment {
         database: snapshot.get(table.parent).map_or(Oid::NONE, |schema| schema.header().parent),
         snapshot,
+        statistics: Statistics::default(),
         later: None,
         awaits_repair: false,
         user: auth::ROOT.into(),
@@ -42,6 +43,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
         rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
         memory: job.budget.clone(),
         statement_memory: memory,
+        spill: catalog.catalog().memory().spill.account(&job.budget.consumer()),
         session: Arc::new(JobSession { memory: job, clock: Arc::clone(clock), turns, slice_start }),
         work,
     }

@@ -1,44 +1,40 @@
-//! The job that deletes the data of dropped, truncated and rewritten relations, and of bulk loads that did not commit.
+//! The jobs that dispose of the data of dropped, truncated and rewritten relations, and of loads that did not commit.
 //!
-//! Storage ids are never reused, so storage that has become unused stays unused, and deleting it twice is harmless.
-//!
-//! A bulk load may still be running after its transaction was aborted. Each of its batches guards a *fence* key, which
-//! the job writes first, so no batch commits above that write. After the deletion, the job reads the storage at a later
-//! timestamp, which finds the batches that were in flight or forces them above the fence.
+//! Storage ids are never reused, so storage that has become unused stays unused, and disposing of it twice is harmless.
+//! A few keys are deleted at once. More are discarded, and `clear` removes them when nothing can read them any more.
+//! The storage of a load is always discarded, because that also fences the batches that are still on their way.
 
-use flotilla_kv::{KvError, Router, ScanRequest, TxnOptions};
+use flotilla_kv::ScanRequest;
+use flotilla_system::SystemError;
 use flotilla_system::jobs::{Job, JobContext, JobKind};
-use flotilla_system::{SystemError, policies};
-use flotilla_types::{Isolation, Key, KeySpan, Timestamp, Write};
+use flotilla_types::{Key, KeySpan};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, Payload, begin, create, deadline};
+use super::{Allocations, Payload, begin, clear, create, deadline, is_used, unavailable};
 use crate::catalog::Catalog;
-use crate::codec::{load_fence, relation_span, storage_span};
-use crate::context::Transaction;
-use crate::ddl::DdlServices;
-use crate::error::{Result, SqlError};
+use crate::codec::storage_span;
+use crate::ddl::{DdlServices, split_and_scatter};
+use crate::error::Result;
 use crate::exec::ExecContext;
-use crate::schema::{Descriptor, Index, Oid, StorageId, Table};
+use crate::schema::{Descriptor, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_delete_storage";
 /// The job of a bulk load waits for as long as the load's transaction is open. It has a kind of its own, because a node
 /// limits the running jobs of each kind, and open loads must not delay the deletion of dropped data.
 pub(super) const LOAD_KIND: &str = "sql_clean_up_load";
-/// Maximum number of keys that are deleted between two checkpoints.
-const STEP_KEYS: u64 = 100_000;
+/// Maximum size of the storage that is deleted at once, in bytes.
+const SMALL_BYTES: u64 = 1 << 20;
+/// The number of storage ids between two checkpoints.
+const CHECKPOINT_INTERVAL: usize = 64;
 
 #[derive(Serialize, Deserialize)]
 struct Work {
-    /// The outcome of the transaction with which the storage is unused.
-    if_committed: bool,
     storage: Vec<(Oid, StorageId)>,
-    /// The dropped tables, whose placement policies are removed.
+    /// The dropped tables, whose statistics and policies are removed.
     tables: Vec<Oid>,
-    /// A SERIALIZABLE transaction that must have ended first. It may have read the storage before it rolled back to a
-    /// savepoint, and the deletion would then fail the refresh of its reads.
-    reader: Option<[u8; 16]>,
+    /// Maximum number of keys of a storage that is deleted at once. `None` if a load writes to the storage.
+    small_keys: Option<u64>,
 }
 
 /// Returns the storage that `job` may delete, if it is of this kind.
@@ -66,41 +62,65 @@ pub(in crate::ddl) async fn delete_on_commit(
         return Ok(());
     }
     let description = format!("delete the data of {} dropped or replaced indexes and sequences", storage.len());
-    let work = Work { if_committed: true, storage: storage.into_iter().collect(), tables, reader: None };
+    let small_keys = Some(context.env.settings.bulk_batch_rows as u64);
+    let work = Work { storage: storage.into_iter().collect(), tables, small_keys };
     create(services, context, KIND, description, work).await.map(drop)
 }
 
-/// Arranges that the storage of `indexes` is deleted unless the current statement commits.
-pub(in crate::ddl) async fn delete_on_rollback(
+/// Implements `Effects::reserve_storage`.
+pub(crate) async fn reserve_storage(
     services: &DdlServices,
     context: &ExecContext,
     table: &Table,
-    indexes: &[Index],
+    positions: &[usize],
+    split_like: Option<&Table>,
 ) -> Result<()> {
-    let storage = indexes.iter().map(|index| (table.header.id, index.storage)).collect();
+    let (id, txn) = (table.header.id, context.txn());
+    let storage = positions.iter().map(|position| (id, table.indexes[*position].storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
-    let is_serializable = context.txn().isolation() == Isolation::Serializable;
-    let reader = if is_serializable { Some(context.catalog.lock_until_end().await?) } else { None };
-    let work = Work { if_committed: false, storage, tables: Vec::new(), reader };
-    create(services, context, LOAD_KIND, description, work).await.map(drop)
+    create(services, context, LOAD_KIND, description, Work { storage, tables: Vec::new(), small_keys: None }).await?;
+    // Ranges are never merged, so only an administrator may split them.
+    let Some(earlier) = split_like.filter(|_| context.env.roles.is_admin(&context.env.user)) else { return Ok(()) };
+    for position in positions {
+        let (old, new) = (earlier.indexes[*position].storage, table.indexes[*position].storage);
+        let (old, new) = (storage_span(id, old), storage_span(id, new));
+        let mut keys = Vec::new();
+        for part in txn.router().divide_by_range(&old, txn.deadline()).await?.into_iter().skip(1) {
+            let columns = &part.start.as_bytes()[old.start.as_bytes().len()..];
+            keys.push(Key::new([new.start.as_bytes(), columns].concat()));
+        }
+        split_and_scatter(services, txn.router(), &keys).await;
+    }
+    Ok(())
 }
 
-/// Deletes some of the keys of `span`, and returns the key at which to continue.
-pub(super) async fn delete_step(context: &JobContext, span: KeySpan) -> Result<Option<Key>, SystemError> {
-    let (router, end) = (context.router(), span.end.clone());
+/// Deletes or discards `storage`, unless it is in use. See [`Work::small_keys`].
+pub(super) async fn dispose(
+    catalog: &Catalog,
+    context: &JobContext,
+    storage: (Oid, StorageId),
+    small_keys: Option<u64>,
+) -> Result<(), SystemError> {
+    // Apart from a load that has committed, a recovery from a lost quorum can have undone the schema change.
+    if is_used(catalog, storage).await? {
+        return Ok(());
+    }
+    let Some(keys_max) = small_keys else { return clear::discard(catalog, context, storage).await };
+    let (router, span) = (context.router(), storage_span(storage.0, storage.1));
+    let request =
+        ScanRequest { span: span.clone(), reverse: false, rows_max: keys_max + 1, bytes_max: SMALL_BYTES, at: None };
+    let chunk = router.scan(request, deadline(router)).await?;
+    if chunk.rows.len() as u64 > keys_max || chunk.resume.is_some_and(|resume| resume < span.end) {
+        return clear::discard(catalog, context, storage).await;
+    }
     // On a nearly full disk, a deletion counts against a quota that all jobs share, even if it finds nothing.
     // Truncating an empty table again and again must not use that up.
-    let Some(start) = first_key(router, span, None).await? else { return Ok(None) };
-    let span = KeySpan { start, end: end.clone() };
-    let deleted = router.delete_range(router.request_id()?, span, STEP_KEYS, deadline(router)).await?;
-    Ok(deleted.resume.filter(|resume| *resume < end))
-}
-
-#[derive(Default, Serialize, Deserialize)]
-struct Progress {
-    /// The number of entries of `Work::storage` that are done.
-    done: usize,
-    resume: Option<Key>,
+    let mut next = chunk.rows.first().map(|row| row.key.clone());
+    while let Some(start) = next.filter(|start| *start < span.end) {
+        let rest = KeySpan { start, end: span.end.clone() };
+        next = router.delete_range(router.request_id()?, rest, 0, deadline(router)).await?.resume;
+    }
+    Ok(())
 }
 
 pub(super) struct DeleteStorage(pub(super) Catalog);
@@ -117,68 +137,24 @@ impl JobKind for DeleteStorage {
 }
 
 async fn run(catalog: &Catalog, context: &JobContext) -> Result<(), SystemError> {
-    let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
-    if checkpoint.committed != work.if_committed {
+    // The progress is the number of elements of `Work::storage` that are done.
+    let (work, mut checkpoint) = begin::<Work, usize>(context).await?;
+    // A transaction that commits may still have left the storage of a load unused.
+    if !checkpoint.committed && work.small_keys.is_some() {
         return Ok(());
     }
-    let router = context.router();
-    // A recovery from a lost quorum can undo the schema change, or this job's record of its outcome. The rows are then
-    // still in use.
-    let unavailable = |error: SqlError| KvError::Unavailable { range: None, message: error.to_string() };
-    if let Some(reader) = work.reader {
-        let waiter = catalog.attach(Transaction::begin(router, TxnOptions::default()).map_err(unavailable)?, None);
-        waiter.wait_for_end_of(reader).await.map_err(unavailable)?;
-    }
-    let current = catalog.current(deadline(router)).await.map_err(unavailable)?;
-    let is_used = |pair: &(Oid, StorageId)| current.get(pair.0).is_some_and(|it| it.storage().contains(pair));
-    let fenced_at = if work.if_committed { None } else { Some(write_fences(router, &work).await?) };
-    while let Some(&(relation, storage)) = work.storage.get(checkpoint.progress.done) {
-        if is_used(&(relation, storage)) {
-            checkpoint.progress = Progress { done: checkpoint.progress.done + 1, resume: None };
-            continue;
-        }
-        let mut span = storage_span(relation, storage);
-        span.start = checkpoint.progress.resume.take().unwrap_or(span.start);
-        checkpoint.progress.resume = delete_step(context, span).await?;
-        if let (None, Some(fenced_at)) = (&checkpoint.progress.resume, fenced_at) {
-            let at = Some(router.clock().now().map_err(KvError::from)?.max(fenced_at));
-            checkpoint.progress.resume = first_key(router, storage_span(relation, storage), at).await?;
-        }
-        match checkpoint.progress.resume {
-            Some(_) => checkpoint.store(context).await?,
-            None => checkpoint.progress.done += 1,
+    while let Some(storage) = work.storage.get(checkpoint.progress) {
+        dispose(catalog, context, *storage, work.small_keys).await?;
+        checkpoint.progress += 1;
+        if checkpoint.progress.is_multiple_of(CHECKPOINT_INTERVAL) {
+            checkpoint.store(context).await?;
         }
     }
-    let policies = policies::read(router, deadline(router)).await?;
-    for table in work.tables {
-        let span = relation_span(table);
-        if current.get(table).is_none() && policies.spans().iter().any(|policy| policy.span == span) {
-            policies::remove(router, context.events(), &span, deadline(router)).await?;
-        }
+    let current = catalog.current(deadline(context.router())).await.map_err(unavailable)?;
+    let mut dropped = work.tables;
+    dropped.retain(|table| current.get(*table).is_none());
+    for table in &dropped {
+        catalog.statistics().remove(*table, deadline(context.router())).await?;
     }
-    Ok(())
-}
-
-/// Ends the bulk loads into the storage, and returns a timestamp above all batches that can still commit.
-async fn write_fences(router: &Router, work: &Work) -> Result<Timestamp, KvError> {
-    let mut fenced_at = Timestamp::ZERO;
-    for &(table, storage) in &work.storage {
-        let fence = Write::Delete { key: load_fence(table, storage) };
-        fenced_at = fenced_at.max(router.write(router.request_id()?, fence, deadline(router)).await?.1);
-    }
-    Ok(fenced_at)
-}
-
-/// Returns the first key of `span` at `at`, or else at the present. If there is none, none can be written at or below
-/// `at` afterwards.
-async fn first_key(router: &Router, mut span: KeySpan, at: Option<Timestamp>) -> Result<Option<Key>, KvError> {
-    while span.start < span.end {
-        let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 1, bytes_max: 1 << 20, at };
-        let chunk = router.scan(request, deadline(router)).await?;
-        if let Some(row) = chunk.rows.first() {
-            return Ok(Some(row.key.clone()));
-        }
-        span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
-    }
-    Ok(None)
+    clear::remove_policies(context, &dropped).await
 }

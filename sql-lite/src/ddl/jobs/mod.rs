@@ -10,6 +10,7 @@
 //!
 //! The marker exists exactly if the statement that wrote it committed, also with savepoints and after a crash.
 
+mod clear;
 mod environment;
 pub(super) mod garbage;
 pub(super) mod index_build;
@@ -43,10 +44,11 @@ const BACKLOG_MAX: usize = 2000;
 pub(super) type Allocations = BTreeSet<(Oid, StorageId)>;
 
 /// Registers the kinds of job that schema changes create.
-pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, _: DdlServices) {
+pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, services: DdlServices) {
     runner.register(garbage::KIND, garbage::DeleteStorage(catalog.clone()));
     runner.register(garbage::LOAD_KIND, garbage::DeleteStorage(catalog.clone()));
-    runner.register(index_build::KIND, index_build::BuildIndex { catalog });
+    runner.register(clear::KIND, clear::ClearStorage(catalog.clone()));
+    runner.register(index_build::KIND, index_build::BuildIndex { catalog, services });
 }
 
 /// Returns the storage that any of `jobs` fills or deletes.
@@ -81,6 +83,17 @@ fn marker_key(marker: u32) -> Key {
 
 fn deadline(router: &Router) -> Duration {
     router.clock().mono() + REQUEST_TIMEOUT
+}
+
+/// Converts an error of the catalog into one after which the job runner resumes the job.
+fn unavailable(error: SqlError) -> SystemError {
+    KvError::Unavailable { range: None, message: error.to_string() }.into()
+}
+
+/// Returns whether a descriptor has the storage now.
+async fn is_used(catalog: &Catalog, storage: (Oid, StorageId)) -> Result<bool, SystemError> {
+    let current = catalog.current(deadline(catalog.router())).await.map_err(unavailable)?;
+    Ok(current.get(storage.0).is_some_and(|descriptor| descriptor.storage().contains(&storage)))
 }
 
 /// Creates a job that starts its work when the transaction of `context` has ended.

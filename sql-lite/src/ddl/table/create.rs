@@ -7,6 +7,7 @@ use pg_query::protobuf::{CreateStmt, CreateTableAsStmt, IntoClause, ObjectType, 
 
 use super::{column, constraint, index};
 use crate::bind::bind_statement;
+use crate::context::Progress;
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, required};
 use crate::error::{Result, SqlError, error};
@@ -65,7 +66,9 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header) -> Result<Oid> {
     let indexes = vec![index::row_id_index(editor.allocate_oid().await?, editor.allocate_storage(id).await?)];
     let (columns, next_column_id) = (vec![column::row_id_column()], ColumnId(1));
     let (checks, foreign_keys) = (Vec::new(), Vec::new());
-    editor.put_table(Table { header, columns, next_column_id, indexes, checks, foreign_keys, row_id_offset: 0 });
+    let (row_id_offset, loaded_over) = (0, None);
+    let table = Table { header, columns, next_column_id, indexes, checks, foreign_keys, row_id_offset, loaded_over };
+    editor.put_table(table);
     editor.new_table = Some(id);
     Ok(id)
 }
@@ -117,14 +120,17 @@ async fn create_from_query(
     }
 
     let table = editor.table(id)?;
-    editor.reserve_storage(&table, &table.indexes).await?;
+    editor.env().begin_progress(Progress::new("CREATE TABLE AS", id));
     let positions = table.visible_columns().map(|(position, _)| position).collect();
-    let mut inserter = RowInserter::new(table, positions, true, editor.context.clone()).await?;
+    let mut inserter = RowInserter::new(table, positions, editor.context.clone()).await?;
     let mut execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
+    let mut count = 0;
     while let Some(rows) = execution.next_batch(BATCH_ROWS).await? {
+        count += rows.len() as u64;
         for row in rows {
             inserter.add(row).await?;
         }
+        editor.env().report_progress(&|progress| progress.rows_done = count);
     }
     Ok(format!("SELECT {}", inserter.finish().await?))
 }

@@ -11,8 +11,9 @@ use crate::codec::check_key_type;
 use crate::context::{Environment, Transaction};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
-use crate::ddl::{TxnPosition, names, scan};
+use crate::ddl::{TxnPosition, names};
 use crate::error::{Result, SqlError, error};
+use crate::exec::write::is_empty;
 use crate::functions::Volatility;
 use crate::introspection::check_collation;
 use crate::plan::{Expr, ExprKind, to_stored};
@@ -107,15 +108,16 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
 /// Returns whether an online build would spare the writers a wait. If another transaction has locked them out in the
 /// mode `SHARE`, it would not, and its job would have to wait for that transaction.
 async fn needs_job(editor: &Editor<'_>, table: &Table) -> Result<bool> {
-    Ok(has_committed_rows(editor, table).await? && !editor.context.catalog.is_share_locked(table.header.id).await?)
+    Ok(may_have_rows(editor, table).await? && !editor.context.catalog.is_share_locked(table.header.id).await?)
 }
 
-/// Reads in a transaction of its own, so that writes to the first row do not restart the statement.
-async fn has_committed_rows(editor: &Editor<'_>, table: &Table) -> Result<bool> {
+/// Returns false if `table` is known to have no committed rows. Reads in a transaction of its own, so that writes to
+/// the first row do not restart the statement.
+async fn may_have_rows(editor: &Editor<'_>, table: &Table) -> Result<bool> {
     let txn = Transaction::begin(editor.txn().router(), TxnOptions::default())?;
     txn.set_limits(editor.txn().limits());
     txn.begin_statement().await?;
-    Ok(!scan::is_empty(&txn, table).await?)
+    Ok(!is_empty(&txn, table).await?)
 }
 
 /// Completes `index` from the statement.

@@ -1,15 +1,14 @@
-//! `TRUNCATE`, `VACUUM` and `ANALYZE`.
+//! `TRUNCATE`.
 
 use std::sync::Arc;
 
-use pg_query::protobuf::{TruncateStmt, VacuumStmt};
+use pg_query::protobuf::TruncateStmt;
 
-use super::{column, rewrite};
+use super::rewrite;
 use crate::ddl::editor::Editor;
 use crate::ddl::sequence;
-use crate::ddl::tree::{self, nodes, required};
+use crate::ddl::tree::{self, nodes};
 use crate::error::{Result, error};
-use crate::introspection::resolve_relation;
 use crate::schema::{Oid, Privilege};
 
 /// Gives the tables new storage, which takes the same time for any number of rows.
@@ -58,17 +57,4 @@ fn truncated_tables(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result
         }
     }
     Ok(tables)
-}
-
-/// Only checks the names. Old versions are removed in the background, and the optimizer uses no statistics.
-pub(in crate::ddl) fn vacuum(editor: &mut Editor<'_>, statement: &VacuumStmt) -> Result<String> {
-    if statement.is_vacuumcmd {
-        editor.require_own_transaction("VACUUM")?;
-    }
-    for target in nodes!(statement.rels, VacuumRelation)? {
-        if let Some(table) = editor.snapshot().table(resolve_relation(required(&target.relation)?, editor.env())?) {
-            tree::strings(&target.va_cols).into_iter().try_for_each(|name| column::position(table, name).map(drop))?;
-        }
-    }
-    Ok(if statement.is_vacuumcmd { "VACUUM" } else { "ANALYZE" }.to_owned())
 }

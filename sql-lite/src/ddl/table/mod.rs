@@ -16,5 +16,4 @@ pub(super) use self::column::{check_column_name, position};
 pub(super) use self::constraint::drop_primary_key;
 pub(super) use self::create::{bind_query, create, create_as, select_into};
 pub(super) use self::index::{create_index, uses_column};
-pub(super) use self::maintenance::{truncate, vacuum};
-pub(super) use self::rewrite::replace_storage;
+pub(super) use self::maintenance::truncate;

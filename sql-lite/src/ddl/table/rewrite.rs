@@ -4,35 +4,46 @@
 //! the commit. The exception is [`validate_constraint`]. Online index builds are in `ddl::jobs::index_build`.
 //!
 //! The *storage* of an index is the key span under its storage id, which is like PostgreSQL's `relfilenode`. New
-//! storage is filled by [`BulkLoader`] in separate transactions, and becomes visible when the descriptor commits.
+//! storage is filled by [`BulkLoader`] outside the transaction, and becomes visible when the descriptor commits.
 
 use std::sync::Arc;
 
 use crate::bind::bind_table;
 use crate::catalog::LockMode;
+use crate::context::Progress;
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::index_build::as_build_error;
-use crate::ddl::scan::Scan;
+use crate::ddl::scan::{RowBuffer, Scan};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
-use crate::exec::write::{BulkLoader, check_references};
+use crate::exec::write::{BulkLoader, ParentCheck};
 use crate::plan::{BoundTable, Expr};
-use crate::schema::{ColumnId, ForeignKey, Index, IndexState, Oid, Table};
+use crate::schema::{Column, ColumnId, ForeignKey, Index, IndexState, Oid, Table};
 use crate::value::Datum;
 
-/// Locks a table and starts a scan. Returns `None` if this statement is creating the table, which then has no rows.
-async fn locked_scan<'a>(editor: &Editor<'_>, table: &'a Table, mode: LockMode) -> Result<Option<Scan<'a>>> {
+/// Maximum number of row ids that a rewrite allocates at once.
+const ROW_IDS_MAX: u64 = 16_384;
+
+/// Locks a table for a scan. Returns false if this statement is creating the table, which then has no rows.
+async fn lock_for_scan(editor: &Editor<'_>, table: &Table, mode: LockMode) -> Result<bool> {
     if editor.new_table == Some(table.header.id) {
-        return Ok(None);
+        return Ok(false);
     }
-    editor.context.catalog.lock_for_scan(table.header.id, mode).await?;
-    Ok(Some(Scan::new(editor.txn(), table, &editor.context.memory)))
+    editor.context.catalog.lock_for_scan(table.header.id, mode).await.map(|()| true)
+}
+
+/// Starts a scan for `ALTER TABLE` that decodes the columns that `is_needed` selects.
+fn scan_columns<'a>(editor: &'a Editor<'_>, table: &Table, is_needed: &dyn Fn(&Column) -> bool) -> Result<Scan<'a>> {
+    let progress = Progress::new("ALTER TABLE", table.header.id);
+    Ok(Scan::new(editor.txn(), table, RowBuffer::new(table, is_needed)?, progress, editor.env()))
 }
 
 /// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.
 pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
-    let Some(scan) = locked_scan(editor, table, LockMode::ShareRowExclusive).await? else { return Ok(()) };
-    check_rows(editor, table, scan).await
+    if !lock_for_scan(editor, table, LockMode::ShareRowExclusive).await? {
+        return Ok(());
+    }
+    check_rows(editor, table).await
 }
 
 /// Checks the rows against the check or foreign key `id`.
@@ -45,22 +56,20 @@ pub(super) async fn validate_constraint(
     id: Oid,
     is_enforced: bool,
 ) -> Result<()> {
-    let scan = || Scan::new(editor.txn(), table, &editor.context.memory);
     match table.foreign_keys.iter().find(|key| key.id == id) {
-        Some(key) if is_enforced => check_parents(editor, table, key, scan()).await,
+        Some(key) if is_enforced => check_parents(editor, table, key).await,
         Some(key) => validate_foreign_key(editor, table, key).await,
-        None if is_enforced => check_rows(editor, table, scan()).await,
+        None if is_enforced => check_rows(editor, table).await,
         None => validate_rows(editor, table).await,
     }
 }
 
-async fn check_rows(editor: &Editor<'_>, table: &Arc<Table>, mut scan: Scan<'_>) -> Result<()> {
+async fn check_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
     let target = bind_table(table, editor.env())?;
-    while let Some(rows) = scan.next_rows().await? {
-        for row in &rows {
-            editor.env().work.yield_if_due().await;
-            validate_row(&target, row, &editor.context)?;
-        }
+    let checked: Vec<ColumnId> = table.checks.iter().flat_map(|check| check.expr.columns()).collect();
+    let mut scan = scan_columns(editor, table, &|column| column.not_null || checked.contains(&column.id))?;
+    while let Some((_, row)) = scan.next().await? {
+        validate_row(&target, row, &editor.context)?;
     }
     Ok(())
 }
@@ -86,41 +95,46 @@ fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Re
 }
 
 pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
-    let Some(scan) = locked_scan(editor, table, LockMode::ShareRowExclusive).await? else { return Ok(()) };
+    if !lock_for_scan(editor, table, LockMode::ShareRowExclusive).await? {
+        return Ok(());
+    }
     // Other transactions may not enforce the foreign key until we commit, and could delete a referenced row.
     editor.context.catalog.lock_for_scan(key.referenced_table, LockMode::ShareRowExclusive).await?;
-    check_parents(editor, table, key, scan).await
+    check_parents(editor, table, key).await
 }
 
-async fn check_parents(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey, mut scan: Scan<'_>) -> Result<()> {
+async fn check_parents(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
     // A wait for the parent's lock moves the snapshot, which is harmless only before the first row.
     editor.context.catalog.use_relation(key.referenced_table, false).await?;
-    while let Some(rows) = scan.next_rows().await? {
-        check_references(table, key, &rows, &editor.context).await?;
+    let mut check = ParentCheck::new(table, key, &editor.context)?;
+    let mut scan = scan_columns(editor, table, &|column| key.columns.contains(&column.id))?;
+    while let Some((_, row)) = scan.next().await? {
+        check.add(row).await?;
     }
-    Ok(())
+    drop(scan);
+    check.finish().await
 }
 
 /// Adds a secondary index to table `id` and backfills it. `index` must have a newly allocated storage id.
 pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) -> Result<()> {
+    let progress = Progress { index: index.id, ..Progress::new("CREATE INDEX", id) };
     let table = editor.edit_table(id, |table| table.indexes.push(index))?;
-    let Some(mut scan) = locked_scan(editor, &table, LockMode::Share).await? else { return Ok(()) };
-    let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
-    let position = table.indexes.len() - 1;
-    editor.reserve_storage(&table, &table.indexes[position..]).await?;
-    let mut loader =
-        BulkLoader::new(Arc::new(bind_table(&table, editor.env())?), vec![position], editor.context.clone());
-    while !rows.is_empty() {
-        for row in rows {
-            loader.add(row).await.map_err(as_build_error)?;
-        }
-        rows = scan.next_rows().await?.unwrap_or_default();
+    if !lock_for_scan(editor, &table, LockMode::Share).await? {
+        return Ok(());
     }
+    let (position, context) = (table.indexes.len() - 1, &editor.context);
+    let buffer = RowBuffer::for_index(&table, &table.indexes[position])?;
+    let mut scan = Scan::new(context.txn(), &table, buffer, progress, &context.env);
+    let mut loader = BulkLoader::new(Arc::new(bind_table(&table, &context.env)?), vec![position], context.clone());
+    while let Some((_, row)) = scan.next().await? {
+        loader.add(row).await.map_err(as_build_error)?;
+    }
+    drop(scan);
     loader.finish().await.map_err(as_build_error)
 }
 
 /// Gives every index of `table` new, empty storage, and records the descriptor as an uncommitted change.
-pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
+pub(super) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
     for index in &mut table.indexes {
         index.storage = editor.allocate_storage(table.header.id).await?;
         // An index that was being built online needs no more backfill, because the table is now empty.
@@ -139,37 +153,33 @@ pub(super) async fn rewrite(
     new: Table,
     conversions: &[(ColumnId, Expr)],
 ) -> Result<()> {
-    let Some(mut scan) = locked_scan(editor, old, LockMode::ShareRowExclusive).await? else {
+    if !lock_for_scan(editor, old, LockMode::ShareRowExclusive).await? {
         editor.put_table(new);
         return Ok(());
-    };
-    let new = replace_storage(editor, new).await?;
-    let target = Arc::new(bind_table(&new, editor.env())?);
-    let Some(mut rows) = scan.next_rows().await? else { return Ok(()) };
-    editor.reserve_storage(&new, &new.indexes).await?;
-    let context = &editor.context;
-    let sources = sources(old, &target, conversions);
-    let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
-    let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
-    while !rows.is_empty() {
-        let mut row_ids = match needs_row_ids {
-            true => context.catalog.catalog().allocate_row_ids(rows.len() as u64, context.txn().deadline()).await?,
-            false => 0..0,
-        };
-        for old_row in rows {
-            let mut row = convert(&sources, &old_row, context).await?;
-            if let Some(allocated) = row_ids.next() {
-                // `drop_primary_key` has inserted the hidden row id as the first column.
-                row[0] = new.row_id(allocated).into();
-            }
-            for (position, expr) in &target.generated {
-                row[*position] = expr.evaluate_on_row(&row, &context.env)?;
-            }
-            validate_row(&target, &row, context)?;
-            loader.add(row).await.map_err(as_build_error)?;
-        }
-        rows = scan.next_rows().await?.unwrap_or_default();
     }
+    let new = replace_storage(editor, new).await?;
+    let (target, context) = (Arc::new(bind_table(&new, editor.env())?), &editor.context);
+    let (sources, mut scan) = (sources(old, &target, conversions), scan_columns(editor, old, &|_| true)?);
+    let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
+    let (mut row_ids, mut block_size) = (0..0_i64, 1);
+    let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
+    while let Some((_, old_row)) = scan.next().await? {
+        let mut row = convert(&sources, old_row, context).await?;
+        if needs_row_ids && row_ids.is_empty() {
+            block_size = ROW_IDS_MAX.min(block_size * 8);
+            row_ids = context.catalog.catalog().allocate_row_ids(block_size, context.txn().deadline()).await?;
+        }
+        if let Some(allocated) = row_ids.next() {
+            // `drop_primary_key` has inserted the hidden row id as the first column.
+            row[0] = new.row_id(allocated).into();
+        }
+        for (position, expr) in &target.generated {
+            row[*position] = expr.evaluate_on_row(&row, &context.env)?;
+        }
+        validate_row(&target, &row, context)?;
+        loader.add(&row).await.map_err(as_build_error)?;
+    }
+    drop(scan);
     loader.finish().await.map_err(as_build_error)
 }
 

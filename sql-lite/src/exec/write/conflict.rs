@@ -6,20 +6,25 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use flotilla_types::{Key, Strength, Wait};
+use flotilla_types::{Key, Row, Strength, Wait};
+use futures::future::BoxFuture;
+use smallvec::SmallVec;
 
 use super::ELEMENT_BYTES;
 use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
 use crate::codec::existence;
-use crate::context::{Environment, InOrder, KeyLock, Reservation};
+use crate::context::{Environment, InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
+use crate::spill::KeySet;
 use crate::value::Datum;
 
 /// Maximum number of times that keys are read. Each further read needs a concurrent change to one of the rows.
 const ATTEMPTS_MAX: usize = 100;
+/// The size of the rows that were read, in bytes, above which they are forgotten before a single further one is read.
+const KEPT_BYTES_MAX: usize = 4 << 20;
 
 /// The key of a row in an arbiter index, with the position of that index.
 pub(super) type ArbiterKey = (usize, Key);
@@ -49,34 +54,55 @@ pub(super) struct Conflicts {
     /// The lock on the rows in `stored`. It can differ between the clauses of a statement.
     stored_lock: Option<Strength>,
     stored_memory: Reservation,
-    /// Whether each key that the statement writes will exist. It is filled on demand, so other statements pay nothing.
-    pending: HashMap<Key, bool>,
-    pending_memory: Reservation,
-    /// The numbers of the batch's deletions and insertions that `pending` reflects.
+    /// The locked keys that the statement writes. They are added on demand, so other statements pay nothing.
+    inserted: KeySet,
+    deleted: KeySet,
+    /// The numbers of the batch's deletions and insertions that the two sets reflect.
     seen: (usize, usize),
 }
 
+/// The result of reading arbiter keys.
+enum Read {
+    /// The row that has each key.
+    Found(Vec<Option<StoredRow>>),
+    /// A row has lost its key before it was locked.
+    Changed,
+    /// The rows do not fit in one batch.
+    TooLarge,
+}
+
 impl Conflicts {
-    pub(super) fn new(context: &ExecContext) -> Self {
-        Self {
+    pub(super) fn new(context: &ExecContext) -> Box<Self> {
+        Box::new(Self {
             stored: HashMap::new(),
             stored_lock: None,
             stored_memory: context.memory.reserve(),
-            pending: HashMap::new(),
-            pending_memory: context.memory.reserve(),
+            inserted: KeySet::new(&context.env),
+            deleted: KeySet::new(&context.env),
             seen: (0, 0),
-        }
+        })
     }
 
-    /// Reads the arbiter keys of several rows in few round trips, in place of those read earlier.
-    pub(super) async fn prefetch(&mut self, clause: Clause<'_>, rows: &[Vec<ArbiterKey>], batch: &Batch) -> Result<()> {
+    /// Reads the arbiter keys of the first of `rows` in few round trips, in place of those read earlier. Stops when
+    /// it has read `bytes_max`, and returns the number of rows up to there.
+    pub(super) async fn prefetch(
+        &mut self,
+        clause: Clause<'_>,
+        rows: &[Vec<ArbiterKey>],
+        bytes_max: usize,
+        batch: &Batch,
+    ) -> Result<usize> {
         self.forget(clause.lock);
-        self.catch_up(batch)?;
+        self.catch_up(batch).await?;
         let mut order = InOrder::new(rows.len());
         while let Some((part, wait)) = order.part() {
-            order.attempt(Box::pin(self.claim(clause, &rows[part], wait)), clause.context.txn()).await?;
+            let end = part.end;
+            let claimed = order.attempt(self.claim(clause, &rows[part], wait), clause.context.txn()).await?;
+            if claimed.is_some() && self.stored_memory.bytes() >= bytes_max {
+                return Ok(end);
+            }
         }
-        Ok(())
+        Ok(rows.len())
     }
 
     /// Returns a row that has one of the `keys` of a new row, if `batch` were written.
@@ -86,12 +112,24 @@ impl Conflicts {
         keys: Vec<ArbiterKey>,
         batch: &Batch,
     ) -> Result<Option<Holder>> {
-        if clause.lock != self.stored_lock {
+        self.catch_up(batch).await?;
+        if clause.lock == self.stored_lock
+            && let Some(known) = self.known_holder(&keys).await?
+        {
+            return Ok(known);
+        }
+        if clause.lock != self.stored_lock || self.stored_memory.bytes() > KEPT_BYTES_MAX {
             self.forget(clause.lock);
         }
-        self.catch_up(batch)?;
         self.claim(clause, std::slice::from_ref(&keys), Wait::Block).await?;
-        Ok(keys.iter().find_map(|(_, key)| self.known(key).flatten()))
+        Ok(self.known_holder(&keys).await?.flatten())
+    }
+
+    /// Records the rest of a batch that is about to be replaced with an empty one.
+    pub(super) async fn end_batch(&mut self, batch: &Batch) -> Result<()> {
+        self.catch_up(batch).await?;
+        self.seen = (0, 0);
+        Ok(())
     }
 
     fn forget(&mut self, lock: Option<Strength>) {
@@ -100,65 +138,111 @@ impl Conflicts {
         self.stored_lock = lock;
     }
 
-    fn catch_up(&mut self, batch: &Batch) -> Result<()> {
-        let (deletions, insertions) = (batch.deletions(), batch.insertions());
-        for write in deletions[self.seen.0..].iter().chain(&insertions[self.seen.1..]) {
-            self.pending_memory.grow(ELEMENT_BYTES)?;
-            // Insertions are written last, so they take precedence.
-            *self.pending.entry(write.key.clone()).or_default() |= write.value.is_some();
+    async fn catch_up(&mut self, batch: &Batch) -> Result<()> {
+        for write in batch.deletions[self.seen.0..].iter().chain(&batch.insertions[self.seen.1..]) {
+            let keys = if write.value.is_some() { &mut self.inserted } else { &mut self.deleted };
+            keys.insert(write.key.as_bytes()).await?;
         }
-        self.seen = (deletions.len(), insertions.len());
+        self.seen = (batch.deletions.len(), batch.insertions.len());
         Ok(())
     }
 
-    /// Returns the row that has `key`, if any, or `None` if the key has to be read.
-    fn known(&self, key: &Key) -> Option<Option<Holder>> {
-        if let Some(exists) = self.pending.get(key) {
-            return Some(exists.then_some(Holder::Pending));
+    /// Returns whether `key` will exist, if the statement writes it. Insertions take effect last.
+    async fn pending(&mut self, key: &Key) -> Result<Option<bool>> {
+        if self.inserted.contains(key.as_bytes()).await? {
+            return Ok(Some(true));
         }
-        let holder = |(row_key, value): &StoredRow| match self.pending.contains_key(row_key) {
-            true => Holder::Pending,
-            false => Holder::Stored(row_key.clone(), value.clone()),
-        };
-        self.stored.get(key).map(|row| row.as_ref().map(holder))
+        Ok(self.deleted.contains(key.as_bytes()).await?.then_some(false))
+    }
+
+    /// Returns the row that has `key`, if any, or `None` if the key has to be read.
+    async fn known(&mut self, key: &Key) -> Result<Option<Option<Holder>>> {
+        if let Some(exists) = self.pending(key).await? {
+            return Ok(Some(exists.then_some(Holder::Pending)));
+        }
+        let Some(stored) = self.stored.get(key).cloned() else { return Ok(None) };
+        let Some((row_key, value)) = stored else { return Ok(Some(None)) };
+        let is_changed = row_key != *key && self.pending(&row_key).await?.is_some();
+        Ok(Some(Some(if is_changed { Holder::Pending } else { Holder::Stored(row_key, value) })))
+    }
+
+    /// Returns the first row that is known to have one of `keys`, if any, or `None` if some of them have to be read.
+    async fn known_holder(&mut self, keys: &[ArbiterKey]) -> Result<Option<Option<Holder>>> {
+        let mut are_free = true;
+        for (_, key) in keys {
+            match self.known(key).await? {
+                Some(None) => {}
+                None => are_free = false,
+                holder => return Ok(holder),
+            }
+        }
+        Ok(are_free.then_some(None))
     }
 
     /// Returns the keys that have to be read for those of `rows` that have no known conflict.
-    fn unknown_keys(&self, rows: &[Vec<ArbiterKey>]) -> Vec<ArbiterKey> {
-        let open = rows.iter().filter(|keys| keys.iter().all(|(_, key)| self.known(key).flatten().is_none()));
-        open.flatten().filter(|(_, key)| self.known(key).is_none()).cloned().collect()
+    async fn unknown_keys(&mut self, rows: &[Vec<ArbiterKey>]) -> Result<Vec<ArbiterKey>> {
+        let mut unknown = Vec::new();
+        for keys in rows {
+            let before = unknown.len();
+            for arbiter in keys {
+                match self.known(&arbiter.1).await? {
+                    None => unknown.push(arbiter.clone()),
+                    Some(None) => {}
+                    Some(Some(_)) => {
+                        unknown.truncate(before);
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(unknown)
     }
 
-    /// Finds a conflict for each of `rows`, or else locks all its keys.
-    async fn claim(&mut self, clause: Clause<'_>, rows: &[Vec<ArbiterKey>], wait: Wait) -> Result<()> {
-        let txn = clause.context.txn();
-        for _ in 0..ATTEMPTS_MAX {
-            let keys = self.unknown_keys(rows);
-            if keys.is_empty() {
-                return Ok(());
+    /// Finds a conflict for each of `rows`, or else locks all its keys. Returns `None` if there are several, and the
+    /// rows that they conflict with are too large for one batch.
+    fn claim<'a>(
+        &'a mut self,
+        clause: Clause<'a>,
+        rows: &'a [Vec<ArbiterKey>],
+        wait: Wait,
+    ) -> BoxFuture<'a, Result<Option<()>>> {
+        Box::pin(async move {
+            let txn = clause.context.txn();
+            for _ in 0..ATTEMPTS_MAX {
+                let keys = self.unknown_keys(rows).await?;
+                if keys.is_empty() {
+                    return Ok(Some(()));
+                }
+                let savepoint = txn.savepoint().await?;
+                let is_done = match self.read(clause, &keys, rows.len() > 1, wait).await? {
+                    Read::Found(found) => self.remember(keys, found, rows).await?,
+                    Read::Changed => false,
+                    Read::TooLarge => {
+                        txn.release(savepoint).await;
+                        return Ok(None);
+                    }
+                };
+                if !is_done {
+                    txn.rollback_and_unlock(savepoint).await?;
+                }
+                txn.release(savepoint).await;
+                if is_done {
+                    return Ok(Some(()));
+                }
             }
-            let savepoint = txn.savepoint().await?;
-            let is_done = match clause.read(&keys, wait).await? {
-                Some(found) => self.remember(keys, found, rows)?,
-                None => false,
-            };
-            if !is_done {
-                txn.rollback_and_unlock(savepoint).await?;
-            }
-            txn.release(savepoint).await;
-        }
-        Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent update"))
+            Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent update"))
+        })
     }
 
     /// Records the rows that were `found` for `keys`. Returns false if the locks on the free keys must be released,
     /// because one of `rows` has both a free key and a conflict. With `DO UPDATE`, all arbiters have the same columns.
-    fn remember(
+    async fn remember(
         &mut self,
         keys: Vec<ArbiterKey>,
         found: Vec<Option<StoredRow>>,
         rows: &[Vec<ArbiterKey>],
     ) -> Result<bool> {
-        let mut free = Vec::new();
+        let (count, mut free) = (keys.len(), Vec::new());
         for ((_, key), row) in keys.into_iter().zip(found) {
             let row_bytes = row.as_ref().map_or(0, |(key, value)| key.as_bytes().len() + value.len());
             self.stored_memory.grow(ELEMENT_BYTES + key.as_bytes().len() + row_bytes)?;
@@ -168,46 +252,74 @@ impl Conflicts {
                 free.push(key);
             }
         }
-        let are_needed = self.stored_lock.is_some() || self.unknown_keys(rows).len() == free.len();
+        let are_needed =
+            self.stored_lock.is_some() || free.len() == count || self.unknown_keys(rows).await?.len() == free.len();
         if are_needed {
             self.stored.extend(free.into_iter().map(|key| (key, None)));
         }
         Ok(are_needed)
     }
-}
 
-impl Clause<'_> {
-    /// Returns the row that has each of `keys`, and locks it or else the key. Returns `None` if a row has lost its key
-    /// before it was locked.
-    async fn read(self, keys: &[ArbiterKey], wait: Wait) -> Result<Option<Vec<Option<StoredRow>>>> {
-        let Self { target, lock, context } = self;
+    /// Finds the row that has each of `keys`, and locks it or else the key. Only if `may_divide` is set can the result
+    /// be [`Read::TooLarge`].
+    async fn read(&mut self, clause: Clause<'_>, keys: &[ArbiterKey], may_divide: bool, wait: Wait) -> Result<Read> {
+        let Clause { target, lock, context } = clause;
         let entry_keys = keys.iter().map(|(_, key)| key.clone()).collect();
         // Only the row that an entry belongs to is used, so an update of its columns must not invalidate this read.
         let txn = context.txn().projected(Some(existence()));
-        let entries = txn.lock_in_order(entry_keys, KeyLock::Absent, wait).await?;
+        let Some(entries) = lock_all(&txn, entry_keys, KeyLock::Absent, may_divide, wait).await? else {
+            return Ok(Read::TooLarge);
+        };
         let mut found: Vec<Option<StoredRow>> = Vec::with_capacity(keys.len());
         for ((position, key), entry) in keys.iter().zip(entries) {
             let row_key = entry.map(|entry| index_codec(&target.table, *position).primary_key(key, &entry.value));
             found.push(row_key.transpose()?.map(|key| (key.detached(), Bytes::new())));
         }
-        let Some(strength) = lock else { return Ok(Some(found)) };
+        let Some(strength) = lock else { return Ok(Read::Found(found)) };
 
-        let row_keys = found.iter().flatten().map(|(key, _)| key.clone()).collect();
-        let mut rows = context.txn().lock_in_order(row_keys, KeyLock::Present(strength), wait).await?.into_iter();
+        // A row that the statement has changed is locked already, and its stored form does not matter.
+        let (mut positions, mut row_keys) = (SmallVec::<[usize; 2]>::new(), Vec::new());
+        for (at, holder) in found.iter().enumerate() {
+            if let Some((row_key, _)) = holder
+                && self.pending(row_key).await?.is_none()
+            {
+                positions.push(at);
+                row_keys.push(row_key.clone());
+            }
+        }
+        let Some(rows) = lock_all(context.txn(), row_keys, KeyLock::Present(strength), may_divide, wait).await? else {
+            return Ok(Read::TooLarge);
+        };
         let decode = row_decoder(&target.table)?;
-        for (arbiter, holder) in keys.iter().zip(&mut found) {
-            let Some((row_key, value)) = holder else { continue };
-            let Some(row) = rows.next().flatten() else { return Ok(None) };
+        for (at, row) in positions.into_iter().zip(rows) {
+            let (Some(row), Some((row_key, value)), arbiter) = (row, &mut found[at], &keys[at]) else {
+                return Ok(Read::Changed);
+            };
             if arbiter.0 > 0 {
                 let current = arbiter_keys(target, &[arbiter.0], &decode(row_key, &row.value)?, &context.env)?;
                 if current.first() != Some(arbiter) {
-                    return Ok(None);
+                    return Ok(Read::Changed);
                 }
             }
             *value = row.value;
         }
-        Ok(Some(found))
+        Ok(Read::Found(found))
     }
+}
+
+/// Reads and locks `keys`. With `may_divide`, returns `None` if their rows do not fit in one batch.
+async fn lock_all(
+    txn: &Transaction,
+    keys: Vec<Key>,
+    lock: KeyLock,
+    may_divide: bool,
+    wait: Wait,
+) -> Result<Option<Vec<Option<Row>>>> {
+    if !may_divide {
+        return txn.lock_in_order(keys, lock, wait).await.map(Some);
+    }
+    let rows = txn.lock_some(&keys, lock, wait).await?;
+    Ok((rows.len() == keys.len()).then_some(rows))
 }
 
 /// Returns the keys that `row` needs for itself in the indexes at the positions `arbiters`, each with its position.

@@ -1,34 +1,46 @@
 //! Decides when the checks of foreign keys run, and keeps those that wait for the commit.
+//!
+//! The deferred checks of a transaction are appended to one log, which can spill to disk. The state that says which of
+//! them are pending is small, so a savepoint costs the same however many there are.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rpds::{ListSync, RedBlackTreeMapSync};
 
-use super::foreign_key::{Checks, KeyChecks, KeyId};
-use super::reference::Reference;
-use crate::context::Reservation;
-use crate::error::Result;
+use super::events::{EventReader, Events, Group, KeyId};
+use super::foreign_key::run_checks;
+use crate::context::Environment;
+use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::schema::{Deferral, ForeignKey, Oid};
+use crate::spill::{RowReader, RowStore};
+use crate::value::Datum;
 
 /// The foreign key checks that a transaction has deferred, and the modes of `SET CONSTRAINTS`. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct DeferredChecks(Arc<Mutex<Shared>>);
+pub(crate) struct DeferredChecks(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    state: State,
-    /// The memory of the pending checks. They count against the budget of the statement that deferred the first one.
-    memory: Option<Reservation>,
+    state: Mutex<State>,
+    log: AsyncMutex<Log>,
 }
 
-/// The collections are persistent, so a savepoint costs the same however many checks are pending.
+/// The records of the checks. They count against the budget of the statement that deferred the first one.
+#[derive(Default)]
+struct Log(Option<Box<RowStore>>);
+
+/// The collections are persistent.
 #[derive(Clone, Default)]
 struct State {
-    pending: ListSync<(KeyId, KeyChecks)>,
-    pending_bytes: usize,
+    /// For each foreign key with pending checks, the position in the log from which its checks are pending.
+    pending: RedBlackTreeMapSync<KeyId, usize>,
+    /// The parts of the log that have not been rolled back, from the newest to the oldest.
+    valid: ListSync<Range<usize>>,
     /// Whether `SET CONSTRAINTS ALL` has deferred the checks, if it was used.
     defers_all: Option<bool>,
     /// The same for the keys that have been named since.
@@ -44,6 +56,37 @@ impl State {
         let mode = self.defers_key.get(&key.id).copied().or(self.defers_all);
         key.deferral != Deferral::NotDeferrable && mode.unwrap_or(key.deferral == Deferral::InitiallyDeferred)
     }
+
+    /// Makes the checks of the key `id` at the positions `added` pending.
+    fn add(&mut self, id: KeyId, mut added: Range<usize>) {
+        if !self.pending.contains_key(&id) {
+            self.pending.insert_mut(id, added.start);
+        }
+        if let Some(start) = self.valid.first().filter(|last| last.end == added.start).map(|last| last.start) {
+            added.start = start;
+            self.valid.drop_first_mut();
+        }
+        self.valid.push_front_mut(added);
+    }
+}
+
+impl Log {
+    /// Returns the position of the next record.
+    fn end(&self) -> usize {
+        self.0.as_deref().map_or(0, RowStore::len)
+    }
+
+    async fn append(&mut self, key: &[u8], value: &[u8], env: &Environment) -> Result<()> {
+        let records = self.0.get_or_insert_with(|| Box::new(RowStore::new(2, env)));
+        records.push([Datum::Bytes(key.into()), Datum::Bytes(value.into())])?;
+        records.flush().await
+    }
+
+    async fn get<'a>(&'a self, position: usize, reader: &'a mut RowReader) -> Result<(&'a [u8], &'a [u8])> {
+        let records = self.0.as_ref().ok_or_else(|| SqlError::internal("a deferred check is missing"))?;
+        let record = records.get(position, reader).await?;
+        Ok((record[0].as_bytes()?, record[1].as_bytes()?))
+    }
 }
 
 impl DeferredChecks {
@@ -54,82 +97,105 @@ impl DeferredChecks {
         deferred: bool,
         context: &ExecContext,
     ) -> Result<()> {
-        match (constraints, &mut self.0.lock().state) {
+        match (constraints, &mut *self.0.state.lock()) {
             (Some(keys), state) => keys.iter().for_each(|key| state.defers_key.insert_mut(*key, deferred)),
             (None, state) => (state.defers_all, state.defers_key) = (Some(deferred), RedBlackTreeMapSync::default()),
         }
-        self.run_pending(|id| !deferred && constraints.is_none_or(|keys| keys.contains(&id.key)), context).await
+        if deferred { Ok(()) } else { self.run_pending(constraints, context).await }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.lock().state.pending.is_empty()
+        self.0.state.lock().pending.is_empty()
     }
 
     /// Returns whether checks of the foreign key with this id wait for the commit.
     pub(crate) fn has_pending(&self, key: Oid) -> bool {
-        self.0.lock().state.pending.iter().any(|(id, _)| id.key == key)
+        self.0.state.lock().pending.keys().any(|id| id.key == key)
     }
 
     /// Runs all pending checks, before the commit.
     pub(crate) async fn check_all(&self, context: &ExecContext) -> Result<()> {
-        self.run_pending(|_| true, context).await
+        self.run_pending(None, context).await
     }
 
     pub(crate) fn savepoint(&self) -> DeferredSavepoint {
-        DeferredSavepoint(self.0.lock().state.clone())
+        DeferredSavepoint(self.0.state.lock().clone())
     }
 
     pub(crate) fn rollback_to(&self, savepoint: &DeferredSavepoint) {
-        let Shared { state, memory } = &mut *self.0.lock();
-        if let Some(memory) = memory {
-            memory.shrink(state.pending_bytes.saturating_sub(savepoint.0.pending_bytes));
-        }
-        *state = savepoint.0.clone();
+        *self.0.state.lock() = savepoint.0.clone();
     }
 
     /// Runs the immediate checks of a statement, and keeps the others.
-    pub(super) async fn check_or_defer(&self, checks: Checks, context: &ExecContext) -> Result<()> {
-        for (id, checks) in checks.by_key {
-            let snapshot = context.catalog.snapshot();
-            let Some((table, key)) = id.resolve(&snapshot) else { continue };
-            if self.0.lock().state.defers(key) {
-                self.defer(id, checks, context)?;
-            } else {
-                checks.run(&Reference::new(table, key, &snapshot)?, context).await?;
+    pub(super) fn check_or_defer<'a>(&'a self, checks: Events, context: &'a ExecContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (mut reader, snapshot) = (checks.into_reader(&context.env).await?, context.catalog.snapshot());
+            while let Some(group) = reader.group() {
+                let is_deferred = group.id.resolve(&snapshot).is_some_and(|(_, key)| self.0.state.lock().defers(key));
+                if is_deferred {
+                    self.defer(group, &mut reader, &context.env).await?;
+                } else {
+                    run_checks(group, &mut reader, context).await?;
+                }
             }
+            Ok(())
+        })
+    }
+
+    async fn defer(&self, group: Group, reader: &mut EventReader, env: &Environment) -> Result<()> {
+        let mut log = self.0.log.lock().await;
+        let start = log.end();
+        while let Some((key, value)) = reader.record(group) {
+            log.append(key, value, env).await?;
+            reader.advance().await?;
         }
+        self.0.state.lock().add(group.id, start..log.end());
         Ok(())
     }
 
-    fn defer(&self, id: KeyId, checks: KeyChecks, context: &ExecContext) -> Result<()> {
-        let Shared { state, memory } = &mut *self.0.lock();
-        let bytes = checks.size_bytes();
-        memory.get_or_insert_with(|| context.memory.reserve()).grow(bytes)?;
-        state.pending_bytes += bytes;
-        state.pending.push_front_mut((id, checks));
-        Ok(())
+    /// Runs the pending checks of the foreign keys `only`, or of all, and forgets them if they pass.
+    fn run_pending<'a>(&'a self, only: Option<&'a [Oid]>, context: &'a ExecContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let DeferredSavepoint(mut state) = self.savepoint();
+            let (snapshot, mut due) = (context.catalog.snapshot(), Vec::new());
+            for (id, start) in &state.pending.clone() {
+                if only.is_none_or(|keys| keys.contains(&id.key)) {
+                    state.pending.remove_mut(id);
+                    due.extend(id.resolve(&snapshot).map(|_| (*id, *start)));
+                }
+            }
+            let valid: Vec<Range<usize>> = state.valid.iter().cloned().collect();
+            let mut reader = self.load(&due, valid, &context.env).await?.into_reader(&context.env).await?;
+            while let Some(group) = reader.group() {
+                // Nothing can repeat a commit, so the checks must not conflict with what earlier statements have read.
+                context.txn().renew_snapshot().await?;
+                run_checks(group, &mut reader, context).await?;
+            }
+            if state.pending.is_empty() {
+                state.valid = ListSync::default();
+            }
+            *self.0.state.lock() = state;
+            Ok(())
+        })
     }
 
-    /// Runs the pending checks that are due, in one batch for each key, and forgets them if they pass.
-    async fn run_pending(&self, is_due: impl Fn(KeyId) -> bool, context: &ExecContext) -> Result<()> {
-        let mut after = self.savepoint();
-        let mut due = BTreeMap::<KeyId, KeyChecks>::new();
-        for (id, checks) in &std::mem::take(&mut after.0.pending) {
-            if is_due(*id) {
-                due.entry(*id).or_default().merge(checks);
-                after.0.pending_bytes -= checks.size_bytes();
-            } else {
-                after.0.pending.push_front_mut((*id, checks.clone()));
+    /// Reads the checks in the `valid` parts of the log for the keys `due`, which are sorted, from their positions on.
+    async fn load(&self, due: &[(KeyId, usize)], valid: Vec<Range<usize>>, env: &Environment) -> Result<Events> {
+        let (mut checks, mut reader) = (Events::default(), RowReader::default());
+        let Some(first) = due.iter().map(|(_, start)| *start).min() else { return Ok(checks) };
+        let log = self.0.log.lock().await;
+        for part in valid.into_iter().rev() {
+            for position in part.start.max(first)..part.end {
+                let (key, value) = log.get(position, &mut reader).await?;
+                let group = Group::of(key).ok_or_else(|| SqlError::internal("a deferred check is malformed"))?;
+                if due.binary_search_by_key(&group.id, |(id, _)| *id).is_ok_and(|at| due[at].1 <= position) {
+                    checks.add_record(key, value, env)?;
+                }
+                checks.flush().await?;
+                env.work.add(key.len() + value.len());
+                env.work.yield_if_due().await;
             }
         }
-        let snapshot = context.catalog.snapshot();
-        for (id, checks) in due {
-            let Some((table, key)) = id.resolve(&snapshot) else { continue };
-            // Nothing can repeat a commit, so the checks must not conflict with what earlier statements have read.
-            context.txn().renew_snapshot().await?;
-            checks.run(&Reference::new(table, key, &snapshot)?, context).await?;
-        }
-        self.rollback_to(&after);
-        Ok(())
+        Ok(checks)
     }
 }

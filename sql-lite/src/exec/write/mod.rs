@@ -1,38 +1,53 @@
 //! Writes to tables: index maintenance and constraints.
 //!
-//! A statement collects its changes in [`StatementWrites`] and writes them when it has been evaluated, so none of its
-//! reads sees them. Each kind of constraint is enforced at a different point:
+//! A statement passes its changes to [`StatementWrites`], which writes them in batches of bounded size. None of its
+//! reads sees them. Whatever must be kept for each row can spill to disk. Each kind of constraint is enforced at a
+//! different point:
 //!
 //! | constraint | when | how |
 //! |---|---|---|
 //! | `NOT NULL`, `CHECK` | as a row is added | evaluated on the row (`row`) |
-//! | primary key, unique | as the changes are written | the entry's key must be absent (`batch`) |
+//! | primary key, unique | as the changes are written | the entry's key must be absent (`writer`) |
 //! | foreign key | after that, or at commit | look-ups in the other table (`foreign_key`, `deferred`) |
 //!
-//! Schema changes and `COPY` into an empty table can exceed the size limits of a transaction, and use `bulk` instead.
+//! Schema changes use `bulk` and `validate` instead, and a large insertion into an empty table uses `bulk`.
 
 mod batch;
 mod bulk;
 mod cascade;
 mod conflict;
 mod deferred;
+mod events;
 mod foreign_key;
+mod inserter;
 mod reference;
 mod row;
 mod statement;
+mod validate;
+mod writer;
 
-pub(crate) use self::bulk::{BulkLoader, RowInserter};
+pub(crate) use self::bulk::{
+    BulkLoader, Rejected, Run, RunWriter, TableUse, is_empty, publish_staged_loads, request_error, split_bytes,
+    write_staged_loads,
+};
 pub(crate) use self::deferred::{DeferredChecks, DeferredSavepoint};
-pub(crate) use self::foreign_key::check_references;
+pub(crate) use self::inserter::RowInserter;
 pub(crate) use self::reference::parent_keys;
-pub(crate) use self::row::{index_entry, unique_violation};
-pub(crate) use self::statement::StatementWrites;
+pub(crate) use self::row::{EntryBuffer, index_entry, unique_violation};
+pub(crate) use self::statement::{Modifications, StatementWrites};
+pub(crate) use self::validate::ParentCheck;
+use crate::exec::ExecContext;
 use crate::value::Datum;
 
 /// The memory that a collection needs for each element, besides the element's contents.
 const ELEMENT_BYTES: usize = 96;
-/// Number of rows after which a loop yields.
-const YIELD_ROWS: usize = 1024;
+/// The size below which a batch does not shrink when memory is short, in bytes.
+const BATCH_BYTES_MIN: usize = 64 << 10;
+
+/// Returns the size of a batch, in bytes. This takes a lock, so it is not for each row.
+fn batch_bytes(context: &ExecContext) -> usize {
+    context.env.settings.write_batch_size.min((context.memory.spare_bytes() / 4).max(BATCH_BYTES_MIN))
+}
 
 /// Estimates the memory of a row as an element of a collection, in bytes.
 fn element_bytes(row: &[Datum]) -> usize {

@@ -18,24 +18,29 @@
 //! timestamp of the removal's lock, where the search sees the child. The full argument is in docs/design/sql.md,
 //! "Constraints".
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait};
+use flotilla_kv::{ChunkLimits, SpanScan};
+use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
-use super::{YIELD_ROWS, element_bytes};
-use crate::codec::{IndexCodec, existence, storage_span};
-use crate::context::{Environment, KeyLock, Reservation};
+use crate::codec::{IndexCodec, RowDecoder, existence, storage_span, write_sort_key};
+use crate::context::{Environment, KeyLock, Reservation, Transaction, span_scan};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
-use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table};
+use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, ReferentialAction, Snapshot, Table};
+use crate::spill::{Sorted, Sorter};
 use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
 
 /// Maximum number of spans that one search guards. Each can cost a request at commit. If there are more, neighbouring
 /// spans are merged with the gaps between them, so unrelated writes can then cause a retry.
 const GUARDS_MAX: usize = 64;
+/// Maximum number of entries that a search for children reads at a time.
+const PAGE_ROWS: u64 = 4096;
+/// Maximum size of those entries, and of the ones that are read ahead from further ranges, in bytes.
+const PAGE_BYTES: u64 = 1 << 20;
 
 /// Maximum number of searches for the same children. Under READ COMMITTED, a search is repeated if a child has changed
 /// before it was locked.
@@ -79,6 +84,11 @@ impl Reference {
         Ok(Self { key: key.clone(), child: child.clone(), parent: parent.clone(), columns })
     }
 
+    /// Returns the action for the update of a parent, or else for its deletion.
+    pub(super) const fn action(&self, is_update: bool) -> ReferentialAction {
+        if is_update { self.key.on_update } else { self.key.on_delete }
+    }
+
     /// Returns the values by which children refer to a parent row, or `None` if one is NULL.
     pub(super) fn parent_values(&self, row: &[Datum]) -> Option<Values> {
         self.columns.iter().map(|pair| Some(row[pair.parent].clone()).filter(|value| !value.is_null())).collect()
@@ -107,27 +117,30 @@ impl Reference {
         let keys = self.entry_keys(values)?;
         let txn = context.txn().projected(Some(existence()));
         if !locks {
-            return Ok(txn.get_many(keys, None, Wait::Block).await?.iter().map(Option::is_some).collect());
+            return txn.find_rows(&keys, None).await;
         }
         // The lock on the entry protects the constraint. The row is locked so that `FOR UPDATE` keeps out new children,
         // as in PostgreSQL. It comes first, because that is the order in which the parent's writers lock the two.
         let secondary = self.parent.indexes[1..].iter().find(|index| index.id == self.key.referenced_index);
-        let entries =
-            if secondary.is_some() { txn.get_many(keys.clone(), None, Wait::Block).await? } else { Vec::new() };
+        let lock = Some(KeyLock::Present(Strength::KeyShared));
+        let Some(index) = secondary else { return txn.find_rows(&keys, lock).await };
         let (mut locked, mut positions) = (Vec::new(), Vec::new());
-        for (at, key) in keys.into_iter().enumerate() {
-            if let (Some(index), Some(Some(entry))) = (secondary, entries.get(at)) {
-                locked.push(IndexCodec::new(&self.parent, index).primary_key(&key, entry)?);
+        while positions.len() < keys.len() {
+            let rest = &keys[positions.len()..];
+            for (entry, key) in txn.get_some(rest, Wait::Block).await?.into_iter().zip(rest) {
+                if let Some(entry) = entry {
+                    locked.push(IndexCodec::new(&self.parent, index).primary_key(key, &entry.value)?);
+                }
+                positions.push(locked.len());
+                locked.push(key.clone());
             }
-            positions.push(locked.len());
-            locked.push(key);
         }
-        let rows = txn.lock_in_order(locked, KeyLock::Present(Strength::KeyShared), Wait::Block).await?;
-        Ok(positions.into_iter().map(|at| rows[at].is_some()).collect())
+        let exists = txn.find_rows(&locked, lock).await?;
+        Ok(positions.into_iter().map(|at| exists[at]).collect())
     }
 
     /// Returns for each element of `values` the key of its parent's entry in the referenced index.
-    fn entry_keys(&self, values: &[&Values]) -> Result<Vec<Key>> {
+    pub(super) fn entry_keys(&self, values: &[&Values]) -> Result<Vec<Key>> {
         let invalid = || SqlError::internal(format!("{} refers to no unique index", self.key.name));
         let index = self.parent.index(self.key.referenced_index).ok_or_else(invalid)?;
         let order = leading_columns(index, &self.key.referenced_columns);
@@ -139,73 +152,85 @@ impl Reference {
         Ok(keys)
     }
 
-    /// Reads, and optionally locks, the child rows with these primary index keys. Skips the keys that have no row.
-    pub(super) async fn read_children(
+    /// Reads, and optionally locks, the child with a primary index key. Returns whether it exists and has `values`.
+    pub(super) async fn refers_to(
         &self,
-        keys: Vec<Key>,
+        key: Key,
+        values: &Values,
         lock: Option<Strength>,
         context: &ExecContext,
-    ) -> Result<Vec<Vec<Datum>>> {
-        let values: Vec<_> = match lock {
-            Some(strength) => {
-                let rows = context.txn().lock_in_order(keys.clone(), KeyLock::Present(strength), Wait::Block).await?;
-                rows.into_iter().map(|row| row.map(|row| row.value)).collect()
-            }
-            None => context.txn().get_many(keys.clone(), None, Wait::Block).await?,
+    ) -> Result<bool> {
+        let mut rows = match lock {
+            Some(strength) => context.txn().lock_in_order(vec![key], KeyLock::Present(strength), Wait::Block).await?,
+            None => context.txn().get_some(&[key], Wait::Block).await?,
         };
-        let decode = row_decoder(&self.child)?;
-        keys.iter().zip(values).filter_map(|(key, value)| Some(decode(key, &value?))).collect()
+        let Some(row) = rows.pop().flatten() else { return Ok(false) };
+        let row = row_decoder(&self.child)?(&row.key, &row.value)?;
+        Ok(self.child_values(&row, &context.env)?.as_ref() == Some(values))
     }
 
-    /// Returns the primary index keys of up to `limit` children that refer to any of `wanted`, each with its values.
+    /// Begins a search for the children that refer to any of `wanted`. Returns `None` if that is empty. With a
+    /// `series`, the values must be higher than those of its earlier searches.
     ///
     /// The transaction must have removed or locked the parents' entries in the referenced index. Otherwise another
     /// transaction could add a child after the search. Under READ COMMITTED, this takes a new snapshot.
-    pub(super) async fn find_children(
-        &self,
-        wanted: &BTreeSet<&Values>,
-        limit: usize,
-        memory: &mut Reservation,
+    pub(super) async fn search_children<'a>(
+        &'a self,
+        wanted: &'a BTreeSet<&'a Values>,
+        series: Option<&'a mut SearchSeries>,
         context: &ExecContext,
-    ) -> Result<Vec<(Key, Values)>> {
-        let mut found = Vec::new();
+    ) -> Result<Option<ChildSearch<'a>>> {
         if wanted.is_empty() {
-            return Ok(found);
+            return Ok(None);
         }
         context.catalog.use_relation(self.child.header.id, false).await?;
-        let (position, spans) = self.child_spans(wanted, &context.env)?;
-        protect_search(&spans, context).await?;
-        let codec = index_codec(&self.child, position);
-        let decoder = codec.decoder(&self.columns.iter().map(|pair| pair.child).collect::<Vec<_>>())?;
-        let txn = context.txn().projected(Some(decoder.projection()?));
-        let mut row = vec![Datum::Null; self.child.columns.len()];
-        for span in spans {
-            let mut start = Some(span.start);
-            while let Some(from) = start {
-                let rest = KeySpan { start: from, end: span.end.clone() };
-                let chunk = txn.scan(rest, false, YIELD_ROWS as u64, Wait::Block).await?;
-                for entry in &chunk.rows {
-                    decoder.decode(&entry.key, &entry.value, |at, value| row[self.columns[at].child] = value)?;
-                    let values = self.child_values(&row, &context.env)?.filter(|values| wanted.contains(values));
-                    let Some(values) = values else { continue };
-                    let key = codec.primary_key(&entry.key, &entry.value)?.detached();
-                    memory.grow(key.as_bytes().len() + element_bytes(&values))?;
-                    found.push((key, values));
-                    if found.len() == limit {
-                        return Ok(found);
-                    }
-                }
-                start = chunk.resume;
-                context.env.work.yield_after_batch().await;
-            }
-        }
-        Ok(found)
+        let guards_max = if series.is_some() { 1 } else { GUARDS_MAX };
+        let Some(series) = series.filter(|_| self.child_index().is_none()) else {
+            return Ok(Some(ChildSearch::Scan(self.scan_children(Some(wanted), guards_max, context).await?)));
+        };
+        let children = match &mut series.children {
+            Some(children) => children,
+            none => none.insert(Box::pin(self.sort_children(context)).await?),
+        };
+        Ok(Some(ChildSearch::Merge { children, wanted: wanted.iter().copied().collect() }))
     }
 
-    /// Returns the position of the child's index that narrows the search most, and the sorted spans to search in it.
-    /// If no index starts with a usable column of the foreign key, the span is the whole primary index. The spans may
-    /// contain other rows too, so the caller must compare the values.
-    fn child_spans(&self, wanted: &BTreeSet<&Values>, env: &Environment) -> Result<(usize, Vec<KeySpan>)> {
+    /// Returns the primary index keys of all children, each under its values in sortable form.
+    async fn sort_children(&self, context: &ExecContext) -> Result<Box<Sorted>> {
+        let mut scan = self.scan_children(None, 1, context).await?;
+        let (mut sorter, mut sort_key) = (Sorter::new(&context.env), Vec::new());
+        loop {
+            let page = scan.next_page(usize::MAX, context).await?;
+            if page.is_empty() {
+                return sorter.finish().await.map(Box::new);
+            }
+            for (key, values) in page {
+                set_sort_key(&values, &mut sort_key)?;
+                sorter.push(&sort_key, key.as_bytes())?;
+                sorter.flush().await?;
+            }
+        }
+    }
+
+    /// Begins a scan for the children that refer to any of `wanted`, or for all.
+    async fn scan_children<'a>(
+        &'a self,
+        wanted: Option<&'a BTreeSet<&'a Values>>,
+        guards_max: usize,
+        context: &ExecContext,
+    ) -> Result<Box<ChildScan<'a>>> {
+        let (position, spans) = self.child_spans(wanted, &context.env)?;
+        protect_search(&spans, guards_max, context).await?;
+        let columns: Vec<usize> = self.columns.iter().map(|pair| pair.child).collect();
+        let decoder = index_codec(&self.child, position).decoder(&columns)?;
+        let txn = context.txn().projected(Some(decoder.projection()?));
+        let (scan, memory) = (span_scan(spans.into(), false, None)?, context.memory.reserve());
+        Ok(Box::new(ChildScan { reference: self, wanted, position, scan, memory, decoder, txn }))
+    }
+
+    /// Returns the position of the child's index that narrows a search most, and the positions in `columns` of its
+    /// usable first keys. Returns `None` if no index starts with a usable column of the foreign key.
+    fn child_index(&self) -> Option<(usize, Vec<usize>)> {
         let table = &*self.child;
         let is_usable = |index: &Index| {
             let covers_key = self.key.columns.iter().all(|column| table.covers(index, *column));
@@ -218,7 +243,14 @@ impl Reference {
         // `max_by_key` returns the last of equally good indexes. Reverse them to prefer the primary index.
         let candidates = table.indexes.iter().enumerate().rev().filter(|(_, index)| is_usable(index));
         let best = candidates.map(|(position, index)| (position, prefix(index))).max_by_key(|(_, prefix)| prefix.len());
-        let Some((position, prefix)) = best.filter(|(_, prefix)| !prefix.is_empty()) else {
+        best.filter(|(_, prefix)| !prefix.is_empty())
+    }
+
+    /// Returns the position of the child's index to search for `wanted`, and the sorted spans to search in it. They may
+    /// contain other rows too, so the caller must compare the values.
+    fn child_spans(&self, wanted: Option<&BTreeSet<&Values>>, env: &Environment) -> Result<(usize, Vec<KeySpan>)> {
+        let table = &*self.child;
+        let Some(((position, prefix), wanted)) = self.child_index().zip(wanted) else {
             return Ok((0, vec![storage_span(table.header.id, table.primary_index().storage)]));
         };
         let mut spans = Vec::new();
@@ -298,6 +330,104 @@ pub(crate) fn parent_keys(
     reference.entry_keys(&values.iter().collect::<Vec<_>>())
 }
 
+/// The searches for the consecutive chunks of values of one foreign key. Each gets only one guard.
+#[derive(Default)]
+pub(super) struct SearchSeries {
+    /// The children that have not been passed yet, if they have no usable index. Their table is read only once.
+    children: Option<Box<Sorted>>,
+}
+
+/// A search for the children of some parents.
+pub(super) enum ChildSearch<'a> {
+    Scan(Box<ChildScan<'a>>),
+    /// Merges the sorted children of a [`SearchSeries`] with the values that remain.
+    Merge {
+        children: &'a mut Sorted,
+        wanted: VecDeque<&'a Values>,
+    },
+}
+
+impl ChildSearch<'_> {
+    /// Returns the primary index keys of further children, each with its values. There are none only at the end. After
+    /// `limit` children, the search cannot continue.
+    pub(super) async fn next_page(&mut self, limit: usize, context: &ExecContext) -> Result<Vec<(Key, Values)>> {
+        let (children, wanted) = match self {
+            Self::Scan(scan) => return scan.next_page(limit, context).await,
+            Self::Merge { children, wanted } => (children, wanted),
+        };
+        let (mut found, mut bytes, mut sort_key) = (Vec::new(), 0, Vec::new());
+        while let Some(values) = wanted.front().copied() {
+            set_sort_key(values, &mut sort_key)?;
+            while let Some((other, key)) = children.peek().filter(|(other, _)| *other <= sort_key.as_slice()) {
+                if found.len() == limit.min(PAGE_ROWS as usize) || bytes >= PAGE_BYTES as usize {
+                    return Ok(found);
+                }
+                if other == sort_key.as_slice() {
+                    bytes += key.len();
+                    found.push((Key::new(key.to_vec()), values.clone()));
+                }
+                children.advance().await?;
+            }
+            wanted.pop_front();
+        }
+        Ok(found)
+    }
+}
+
+/// Replaces the contents of `key` with bytes that sort like `values`.
+fn set_sort_key(values: &[Datum], key: &mut Vec<u8>) -> Result<()> {
+    key.clear();
+    values.iter().try_for_each(|value| write_sort_key(value, false, false, key))
+}
+
+/// Reads an index of the child table.
+pub(super) struct ChildScan<'a> {
+    reference: &'a Reference,
+    /// `None` if all children are wanted.
+    wanted: Option<&'a BTreeSet<&'a Values>>,
+    /// The position of the child's index, and what remains to be read of it.
+    position: usize,
+    scan: SpanScan,
+    /// The memory of the entries that were read ahead.
+    memory: Reservation,
+    decoder: RowDecoder,
+    txn: Transaction,
+}
+
+impl ChildScan<'_> {
+    /// Implements [`ChildSearch::next_page`].
+    async fn next_page(&mut self, limit: usize, context: &ExecContext) -> Result<Vec<(Key, Values)>> {
+        let (reference, mut found) = (self.reference, Vec::new());
+        let codec = index_codec(&reference.child, self.position);
+        let mut row = vec![Datum::Null; reference.child.columns.len()];
+        while found.is_empty() && !self.scan.is_done() {
+            let spare = context.memory.spare_bytes().saturating_add(self.memory.bytes());
+            let limits = ChunkLimits {
+                rows_max: PAGE_ROWS,
+                span_rows_max: 0,
+                bytes_max: PAGE_BYTES,
+                ahead_bytes: PAGE_BYTES.min(spare as u64 / 4),
+                is_restartable: false,
+            };
+            let Some(ScanOutput::Rows(rows)) = self.txn.next_chunk(&mut self.scan, limits, Wait::Block).await? else {
+                break;
+            };
+            self.memory.resize_exactly(self.scan.memory_bytes() as usize)?;
+            for (key, value) in rows.entries() {
+                self.decoder.decode(&key, &value, |at, value| row[reference.columns[at].child] = value)?;
+                let is_wanted = |values: &Values| self.wanted.is_none_or(|wanted| wanted.contains(values));
+                let Some(values) = reference.child_values(&row, &context.env)?.filter(is_wanted) else { continue };
+                found.push((codec.primary_key(&key, &value)?.detached(), values));
+                if found.len() == limit {
+                    return Ok(found);
+                }
+            }
+            context.env.work.yield_after_batch().await;
+        }
+        Ok(found)
+    }
+}
+
 impl ColumnPair {
     /// Returns whether an index on the child column can be searched for a parent value. That requires that at most one
     /// child value matches it. For example, several `bigint` values are cast to the same `double precision` value.
@@ -330,14 +460,14 @@ fn leading_columns(index: &Index, columns: &[ColumnId]) -> Vec<usize> {
 }
 
 /// Makes sure that a search of the sorted `spans` cannot miss a child that was committed after the snapshot.
-async fn protect_search(spans: &[KeySpan], context: &ExecContext) -> Result<()> {
+async fn protect_search(spans: &[KeySpan], guards_max: usize, context: &ExecContext) -> Result<()> {
     let txn = context.txn();
     match txn.isolation() {
         Isolation::Serializable => {}
         Isolation::ReadCommitted => txn.renew_snapshot().await?,
         Isolation::Snapshot => {
             let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
-            for group in spans.chunks(spans.len().div_ceil(GUARDS_MAX).max(1)) {
+            for group in spans.chunks(spans.len().div_ceil(guards_max).max(1)) {
                 txn.guard(group[0].hull(&group[group.len() - 1]), read).await?;
             }
         }

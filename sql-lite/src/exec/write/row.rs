@@ -4,17 +4,21 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use flotilla_types::Key;
+use smallvec::SmallVec;
 
-use crate::codec::IndexCodec;
-use crate::context::Environment;
+use crate::codec::{IndexCodec, storage_span};
+use crate::context::{Environment, check_entry_size};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
 use crate::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
+use crate::spill::Sorter;
 use crate::value::{Datum, Type, to_text, truncate};
 
 /// Maximum length of one value in the description of a failing row, in bytes.
 const SHOWN_BYTES_MAX: usize = 64;
+/// The size up to which an [`EntryBuffer`] keeps the allocation of a value, in bytes.
+const KEPT_BYTES_MAX: usize = 16 << 10;
 
 /// Computes the generated columns of `row`, and then checks it.
 pub(super) fn complete_row(target: &BoundTable, row: &mut [Datum], context: &ExecContext) -> Result<()> {
@@ -56,13 +60,63 @@ pub(super) fn key_values(
     row: &[Datum],
     env: &Environment,
 ) -> Result<Option<Vec<Datum>>> {
+    let mut values = Vec::new();
+    Ok(push_key_values(target, position, row, env, &mut |value| values.push(value))?.then_some(values))
+}
+
+/// Like [`key_values`], but passes the values to `push`. Returns false if a partial index excludes the row.
+fn push_key_values(
+    target: &BoundTable,
+    position: usize,
+    row: &[Datum],
+    env: &Environment,
+    push: &mut dyn FnMut(Datum),
+) -> Result<bool> {
     let index = &target.indexes[position];
     if let Some(predicate) = &index.predicate
         && !predicate.evaluate_on_row(row, env)?.is_true()
     {
-        return Ok(None);
+        return Ok(false);
     }
-    index.keys.iter().map(|key| key.evaluate_on_row(row, env)).collect::<Result<_>>().map(Some)
+    for key in &index.keys {
+        push(key.evaluate_on_row(row, env)?);
+    }
+    Ok(true)
+}
+
+/// The values of the keys of one entry. Most indexes have few.
+type KeyValues = SmallVec<[Datum; 4]>;
+
+/// Encodes one index entry at a time, without allocating for each.
+#[derive(Default)]
+pub(crate) struct EntryBuffer {
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
+
+impl EntryBuffer {
+    /// Adds the entry of `row` in the index at `position` to `sorter`, unless a partial index excludes the row.
+    pub(crate) fn sort(
+        &mut self,
+        sorter: &mut Sorter,
+        target: &BoundTable,
+        position: usize,
+        row: &[Datum],
+        env: &Environment,
+    ) -> Result<()> {
+        let mut values = KeyValues::new();
+        if !push_key_values(target, position, row, env, &mut |value| values.push(value))? {
+            return Ok(());
+        }
+        index_codec(&target.table, position).write_entry(&values, row, &mut self.key, &mut self.value)?;
+        check_entry_size(self.key.len(), self.value.len())?;
+        sorter.push(&self.key, &self.value)?;
+        // The buffer is not charged to the statement.
+        if self.value.capacity() > KEPT_BYTES_MAX {
+            self.value = Vec::new();
+        }
+        Ok(())
+    }
 }
 
 /// The entry of a row in an index.
@@ -77,7 +131,10 @@ pub(super) struct Entry {
 impl Entry {
     /// Returns the entry of `row` in the index at `position`, or `None` if a partial index excludes the row.
     pub(super) fn of(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> Result<Option<Self>> {
-        let Some(values) = key_values(target, position, row, env)? else { return Ok(None) };
+        let mut values = KeyValues::new();
+        if !push_key_values(target, position, row, env, &mut |value| values.push(value))? {
+            return Ok(None);
+        }
         let codec = index_codec(&target.table, position);
         let (key, value) = codec.entry(&values, row)?;
         let is_row_id = position == 0 && has_row_id(&target.table);
@@ -116,28 +173,55 @@ pub(super) fn row_decoder(table: &Table) -> Result<impl Fn(&Key, &[u8]) -> Resul
 
 /// Returns the error (23505) for `row` being a duplicate in the index at `position`.
 pub(crate) fn unique_violation(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> SqlError {
-    let table = &*target.table;
+    let values = target.indexes[position].keys.iter().map(|key| key.evaluate_on_row(row, env)).collect();
+    duplicate_values(&target.table, position, values, env)
+}
+
+/// Returns the error (23505) for an entry of one of the unique indexes of `table` being a duplicate.
+pub(crate) fn duplicate_entry(table: &Table, key: &Key, value: &[u8], env: &Environment) -> SqlError {
+    match table.indexes.iter().position(|index| storage_span(table.header.id, index.storage).contains(key)) {
+        Some(position) => duplicate_values(table, position, stored_key_values(table, position, key, value), env),
+        None => SqlError::internal("no index has the duplicate key"),
+    }
+}
+
+/// Decodes the values of the keys of an entry of the index at `position`.
+fn stored_key_values(table: &Table, position: usize, key: &Key, value: &[u8]) -> Result<Vec<Datum>> {
+    let codec = index_codec(table, position);
+    let (mut values, mut slots, mut columns) = (codec.key_values(key)?, Vec::new(), Vec::new());
+    // The key has one form for equal values, such as 1.0 and 1.00. The exact value of a column is in the entry too.
+    for (slot, key) in table.indexes[position].keys.iter().enumerate() {
+        if let KeyPart::Column(id) = key.part {
+            slots.push(slot);
+            columns.push(table.position(id)?);
+        }
+    }
+    codec.decoder(&columns)?.decode(key, value, |at, datum| values[slots[at]] = datum)?;
+    Ok(values)
+}
+
+fn duplicate_values(table: &Table, position: usize, values: Result<Vec<Datum>>, env: &Environment) -> SqlError {
     let name = &table.indexes[position].name;
-    let key = describe_key(target, position, row, env).ok().filter(|_| may_read(table, env));
+    let key = values.and_then(|values| describe_key(table, position, &values, env)).ok();
     let error = error!(UNIQUE_VIOLATION, "duplicate key value violates unique constraint \"{name}\"");
     with_table(error, table, env).with(|fields| {
         fields.constraint = Some(name.clone());
-        fields.detail = key.map(|key| format!("Key {key} already exists."));
+        fields.detail = key.filter(|_| may_read(table, env)).map(|key| format!("Key {key} already exists."));
     })
 }
 
-/// Returns the names and values of the keys of an index, such as `(a, b)=(1, 2)`.
-fn describe_key(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> Result<String> {
-    let table = &*target.table;
-    let (mut names, mut values) = (Vec::new(), Vec::new());
-    for (key, expr) in table.indexes[position].keys.iter().zip(&target.indexes[position].keys) {
-        names.push(match &key.part {
-            KeyPart::Column(id) => quote_identifier(&table.column(*id)?.name),
-            KeyPart::Expression(stored, _) => Cow::Owned(stored.to_sql(table, |oid| oid.to_string())?),
-        });
-        values.push(show(&expr.evaluate_on_row(row, env)?, expr.ty, env));
+/// Returns the names and `values` of the keys of an index, such as `(a, b)=(1, 2)`.
+fn describe_key(table: &Table, position: usize, values: &[Datum], env: &Environment) -> Result<String> {
+    let (mut names, mut shown) = (Vec::new(), Vec::new());
+    for (key, value) in table.indexes[position].keys.iter().zip(values) {
+        let (name, ty) = match &key.part {
+            KeyPart::Column(id) => table.column(*id).map(|column| (quote_identifier(&column.name), column.ty))?,
+            KeyPart::Expression(stored, ty) => (Cow::Owned(stored.to_sql(table, |oid| oid.to_string())?), *ty),
+        };
+        names.push(name);
+        shown.push(show(value, ty, env));
     }
-    Ok(format!("({})=({})", names.join(", "), values.join(", ")))
+    Ok(format!("({})=({})", names.join(", "), shown.join(", ")))
 }
 
 fn with_failing_row(error: SqlError, table: &Table, row: &[Datum], env: &Environment) -> SqlError {

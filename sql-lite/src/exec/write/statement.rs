@@ -1,41 +1,60 @@
 //! The changes of one statement.
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use flotilla_types::{Key, Strength};
+use flotilla_types::Strength;
+use futures::future::BoxFuture;
 
 use super::batch::{Batch, Change};
+use super::bulk::TableLoad;
 use super::conflict::{ArbiterKey, Clause, Conflicts, Holder, arbiter_keys};
-use super::foreign_key::Checks;
+use super::foreign_key::KeyChanges;
 use super::row::{complete_row, has_row_id, index_codec, row_decoder};
-use super::{ELEMENT_BYTES, cascade};
+use super::writer::Writer;
+use super::{batch_bytes, cascade};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
+use crate::spill::KeySet;
 use crate::value::Datum;
 
 /// Maximum number of row ids that a statement allocates at once.
 const ROW_IDS_MAX: u64 = 1024;
 
-/// The changes that one statement makes. They are kept in memory until [`StatementWrites::finish`] writes them.
+/// The changes that one statement makes. After each, the caller calls [`StatementWrites::flush`] if that is due.
 pub(crate) struct StatementWrites {
     context: ExecContext,
-    batch: Batch,
-    /// The primary index keys of the rows that have been updated or deleted.
-    changed: HashSet<Key>,
-    conflicts: Conflicts,
+    writer: Writer,
+    /// Replaces `writer` for a large insertion into an empty table.
+    load: Option<Box<TableLoad>>,
+    keys: KeyChanges,
+    /// The primary index keys of the updated and deleted rows that the statement may meet again.
+    changed: Option<KeySet>,
+    conflicts: Option<Box<Conflicts>>,
     row_ids: RowIds,
+}
+
+/// What a whole statement may do, including the changes that it has not made yet.
+#[derive(Clone, Copy)]
+pub(crate) struct Modifications<'a> {
+    /// Whether it updates or deletes rows.
+    pub(crate) may_remove: bool,
+    /// Whether it has an `ON CONFLICT` clause.
+    pub(crate) has_upsert: bool,
+    /// The table, if the statement only inserts into one, without `ON CONFLICT`.
+    pub(crate) only_inserts: Option<&'a Arc<BoundTable>>,
 }
 
 impl StatementWrites {
     pub(crate) fn new(context: &ExecContext) -> Self {
         Self {
             context: context.clone(),
-            batch: Batch::new(context),
-            changed: HashSet::new(),
-            conflicts: Conflicts::new(context),
+            writer: Writer::new(context),
+            load: None,
+            keys: KeyChanges::default(),
+            changed: None,
+            conflicts: None,
             row_ids: RowIds::default(),
         }
     }
@@ -43,8 +62,20 @@ impl StatementWrites {
     /// Fills in the row id and the generated columns, checks NOT NULL and CHECK, and returns the final row.
     pub(crate) async fn insert(&mut self, target: &Arc<BoundTable>, mut row: Vec<Datum>) -> Result<Vec<Datum>> {
         self.row_ids.complete_new_row(target, &mut row, &self.context).await?;
-        self.batch.add(Change { target: target.clone(), old: None, new: Some(row.clone()) }, &self.context.env)?;
+        let change = Change { target, old: None, new: Some(&row) };
+        if let Some(load) = &mut self.load {
+            self.context.catalog.count_changed_rows(target.table.header.id, 1);
+            self.keys.add(change, &self.context)?;
+            load.add(&row).await?;
+        } else {
+            self.add(change)?;
+        }
         Ok(row)
+    }
+
+    fn add(&mut self, change: Change<'_>) -> Result<()> {
+        self.writer.add(change, &self.context)?;
+        self.keys.add(change, &self.context)
     }
 
     /// Returns the row that `row` conflicts with in one of the `arbiters`, which are positions of indexes.
@@ -58,8 +89,9 @@ impl StatementWrites {
         row: &[Datum],
         lock: Option<Strength>,
     ) -> Result<Option<Vec<Datum>>> {
-        let keys = self.proposed_keys(target, arbiters, row)?;
-        match self.conflicts.holder(Clause { target, lock, context: &self.context }, keys, &self.batch).await? {
+        let (keys, context) = (self.proposed_keys(target, arbiters, row)?, &self.context);
+        let conflicts = self.conflicts.get_or_insert_with(|| Conflicts::new(context));
+        match conflicts.holder(Clause { target, lock, context }, keys, &self.writer.batch).await? {
             None => Ok(None),
             Some(_) if lock.is_none() => Ok(Some(Vec::new())),
             Some(Holder::Stored(key, value)) => row_decoder(&target.table)?(&key, &value).map(Some),
@@ -67,23 +99,25 @@ impl StatementWrites {
         }
     }
 
-    /// Reads in one batch what `find_conflict` needs for `rows`.
+    /// Reads in one batch what `find_conflict` needs for the first of `rows`. Returns their number, at least 1.
     pub(crate) async fn prefetch_conflicts(
         &mut self,
         target: &Arc<BoundTable>,
         arbiters: &[usize],
         rows: &[Vec<Datum>],
         lock: Option<Strength>,
-    ) -> Result<()> {
-        let (mut keys, mut memory) = (Vec::new(), self.context.memory.reserve());
-        for row in rows {
-            self.context.env.work.yield_if_due().await;
+    ) -> Result<usize> {
+        let context = &self.context;
+        let (mut keys, mut memory, bytes_max) = (Vec::new(), context.memory.reserve(), batch_bytes(context));
+        while let Some(row) = rows.get(keys.len()).filter(|_| memory.bytes() < bytes_max) {
+            context.env.work.yield_if_due().await;
             // `find_conflict` reports an invalid row when its turn comes.
             let own = self.proposed_keys(target, arbiters, row).unwrap_or_default();
             memory.grow(own.iter().map(|(_, key)| key.as_bytes().len()).sum())?;
             keys.push(own);
         }
-        self.conflicts.prefetch(Clause { target, lock, context: &self.context }, &keys, &self.batch).await
+        let conflicts = self.conflicts.get_or_insert_with(|| Conflicts::new(context));
+        conflicts.prefetch(Clause { target, lock, context }, &keys, bytes_max, &self.writer.batch).await
     }
 
     /// Returns the arbiter keys of a row that is proposed for insertion. As in PostgreSQL, the row must be valid even
@@ -97,44 +131,80 @@ impl StatementWrites {
         arbiter_keys(target, arbiters, &row, &self.context.env)
     }
 
-    /// Returns the final row, or `None` if the statement has already changed `old`, which the caller has locked.
-    pub(crate) fn update(
+    /// Returns the final row, or `None` if the statement has already changed `old`, which the caller has locked. That
+    /// is only detected if both calls have `may_repeat`.
+    pub(crate) async fn update(
         &mut self,
         target: &Arc<BoundTable>,
-        old: Vec<Datum>,
+        old: &[Datum],
         mut new: Vec<Datum>,
+        may_repeat: bool,
     ) -> Result<Option<Vec<Datum>>> {
-        if !self.mark_changed(target, &old)? {
+        if may_repeat && !self.mark_changed(target, old).await? {
             return Ok(None);
         }
         complete_row(target, &mut new, &self.context)?;
-        self.batch.add(Change { target: target.clone(), old: Some(old), new: Some(new.clone()) }, &self.context.env)?;
+        self.add(Change { target, old: Some(old), new: Some(&new) })?;
         Ok(Some(new))
     }
 
-    /// Returns false if the statement has already changed `old`, which the caller has locked.
-    pub(crate) fn delete(&mut self, target: &Arc<BoundTable>, old: Vec<Datum>) -> Result<bool> {
-        let is_first = self.mark_changed(target, &old)?;
+    /// Returns false if the statement has already changed `old`, which the caller has locked. See [`Self::update`].
+    pub(crate) async fn delete(&mut self, target: &Arc<BoundTable>, old: &[Datum], may_repeat: bool) -> Result<bool> {
+        let is_first = !may_repeat || self.mark_changed(target, old).await?;
         if is_first {
-            self.batch.add(Change { target: target.clone(), old: Some(old), new: None }, &self.context.env)?;
+            self.add(Change { target, old: Some(old), new: None })?;
         }
         Ok(is_first)
     }
 
-    /// Returns whether this is the first change to `old`.
-    fn mark_changed(&mut self, target: &BoundTable, old: &[Datum]) -> Result<bool> {
+    /// Returns whether this is the first change to `old`. The transaction cannot tell that, because the row may have
+    /// been locked for both changes before the first one was written.
+    async fn mark_changed(&mut self, target: &BoundTable, old: &[Datum]) -> Result<bool> {
         let key = index_codec(&target.table, 0).row_key(old)?;
-        let bytes = ELEMENT_BYTES + key.as_bytes().len();
-        if self.changed.insert(key) { self.batch.reserve(bytes).map(|()| true) } else { Ok(false) }
+        self.changed.get_or_insert_with(|| KeySet::new(&self.context.env)).insert(key.as_bytes()).await
     }
 
-    /// Writes the changes, applies the referential actions, and checks or defers the foreign keys.
+    pub(crate) fn is_flush_due(&mut self) -> bool {
+        self.writer.should_stream(&self.context) || self.keys.is_flush_due()
+    }
+
+    /// Writes the current batch if it is full, and frees memory. A unique violation may concern an earlier row.
+    pub(crate) fn flush<'a>(&'a mut self, statement: Modifications<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let context = &self.context;
+            self.keys.flush().await?;
+            if !self.writer.should_stream(context) {
+                return Ok(());
+            }
+            if let Some(target) = statement.only_inserts.filter(|_| !self.writer.is_streaming())
+                && let Some(mut load) = TableLoad::begin(target, context).await?
+            {
+                let batch = std::mem::replace(&mut self.writer.batch, Batch::new(context));
+                for row in batch.inserted_rows(&target.table)? {
+                    load.add(&row).await?;
+                }
+                self.load = Some(Box::new(load));
+                return Ok(());
+            }
+            if statement.has_upsert {
+                self.conflicts.get_or_insert_with(|| Conflicts::new(context)).end_batch(&self.writer.batch).await?;
+            }
+            self.writer.stream_batch(statement.may_remove, context).await
+        })
+    }
+
+    /// Writes the remaining changes, applies the referential actions, and checks or defers the foreign keys.
     pub(crate) async fn finish(self) -> Result<()> {
-        let Self { context, mut batch, .. } = self;
-        let mut checks = Checks::new(&context);
-        batch.write(&context).await?;
-        cascade::propagate(batch, &mut checks, &context).await?;
-        context.deferred.check_or_defer(checks, &context).await
+        let Self { context, writer, load, mut keys, changed, conflicts, .. } = self;
+        drop((changed, conflicts));
+        match load {
+            Some(load) => Box::pin(load.finish()).await?,
+            None => writer.finish(&context).await?,
+        }
+        if !keys.actions.is_empty() {
+            cascade::propagate(&mut keys, &context).await?;
+        }
+        if keys.checks.is_empty() { Ok(()) } else { context.deferred.check_or_defer(keys.checks, &context).await }
     }
 }
 
@@ -146,19 +216,14 @@ fn affected_twice() -> SqlError {
 
 /// Allocates hidden row ids in blocks that double in size, so that a small statement wastes few.
 #[derive(Default)]
-pub(super) struct RowIds {
+struct RowIds {
     unused: Range<i64>,
     block_size: u64,
 }
 
 impl RowIds {
     /// Fills in the row id, if the table has one, and the generated columns, and checks the row.
-    pub(super) async fn complete_new_row(
-        &mut self,
-        target: &BoundTable,
-        row: &mut [Datum],
-        context: &ExecContext,
-    ) -> Result<()> {
+    async fn complete_new_row(&mut self, target: &BoundTable, row: &mut [Datum], context: &ExecContext) -> Result<()> {
         if has_row_id(&target.table) {
             if self.unused.is_empty() {
                 self.block_size = (self.block_size * 2).clamp(1, ROW_IDS_MAX);

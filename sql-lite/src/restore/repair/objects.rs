@@ -5,6 +5,7 @@ use flotilla_system::repair::Finding;
 use flotilla_types::{Key, KeySpan, keys};
 
 use super::SqlRepair;
+use crate::catalog::keys::discarded;
 use crate::codec::{relation_span, storage_of, storage_span};
 use crate::ddl::storage_of_jobs;
 use crate::error::Result;
@@ -48,9 +49,10 @@ impl SqlRepair<'_> {
         if key == span.start || is_used(self.catalog.current(self.deadline()).await?) {
             return Ok((next, None));
         }
-        // A job ends after its storage is either deleted or in use, so those are checked again after the jobs.
+        // A job ends after its storage is deleted, discarded or in use, so those are checked again after the jobs.
         if storage_of_jobs(&self.jobs.unfinished(self.deadline()).await?).contains(&storage)
             || is_used(self.catalog.current(self.deadline()).await?)
+            || self.first_key(KeySpan::point(discarded(relation, storage))).await?.is_some()
             || self.first_key(span).await?.is_none()
         {
             return Ok((next, None));

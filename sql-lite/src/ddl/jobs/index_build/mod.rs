@@ -9,56 +9,57 @@
 //! Each of the first two states begins a new epoch of the table's writers, beside which those of the previous state can
 //! go on. The job waits for these to finish, and ends their epoch, so that none that it has missed can still commit. No
 //! writer that ignores the index is thus concurrent with one that adds entries, and all writes from the start of the
-//! backfill on maintain the index. The backfill uses small SERIALIZABLE transactions. If the job fails or is
-//! cancelled, it removes the index, and deletes the entries when their last writer has finished.
+//! backfill on maintain the index. If the job fails or is cancelled, it removes the index, and disposes of the entries
+//! when their last writer has finished.
+//!
+//! The backfill of a large table loads sorted runs of entries without transactions (see `runs`). A small table, and the
+//! rows whose entries a run could not write, are indexed by SERIALIZABLE transactions.
 //!
 //! In a unique index, rows with equal values have the same index key. The backfill fails with a unique violation when
-//! it finds a row's key taken by another row. For this to work, a writer deletes an entry of a write-only unique index
-//! only if the entry belongs to the row that it changes (see `exec/write/batch.rs`).
-//!
-//! Before it makes a unique index public, the job also checks at one timestamp that every row has its own entry, and
-//! otherwise repeats the backfill. A successful check proves that there are no duplicates at that timestamp. Later
-//! writers cannot add one, because they find its key taken.
+//! such a transaction finds a row's key taken by another row. For this to work, a writer deletes an entry of a
+//! write-only unique index only if the entry does not belong to another row (see `exec/write/batch.rs`).
+
+mod runs;
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions, WaitHandle};
 use flotilla_system::SystemError;
-use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, JobUpdate, Jobs};
-use flotilla_types::{Key, Priority, Strength, Wait};
-use futures::FutureExt as _;
-use futures::channel::oneshot;
+use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, Jobs};
+use flotilla_types::{Key, KeySpan, Priority, Strength, Wait};
+use futures::StreamExt as _;
 use futures::future::{BoxFuture, Either, select};
+use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, Payload, begin, create, deadline, garbage, job_environment};
 use crate::bind::bind_table;
 use crate::catalog::{Catalog, TxnCatalog};
 use crate::codec::{IndexCodec, storage_span};
-use crate::context::{Environment, TimeLimits, Transaction};
+use crate::context::{self, Environment, OwnTask, Phase, SessionState, TimeLimits, Transaction};
 use crate::ddl::{DdlServices, scan};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
-use crate::exec::write::{index_entry, unique_violation};
+use crate::exec::write::{index_entry, split_bytes, unique_violation};
 use crate::plan::BoundTable;
 use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_build_index";
 /// Maximum number of rows that one transaction indexes.
 const BATCH_ROWS: u64 = 512;
-const BATCHES_PER_CHECKPOINT: u64 = 16;
-/// The progress that is reported while the filled index is checked and made public.
+/// Maximum number of such transactions at a time, after a batch has conflicted with writers.
+const CONCURRENT_BATCHES: usize = 4;
+/// The progress that is reported while the filled index is made public.
 const FRACTION_BACKFILLED: f64 = 0.99;
 /// Maximum number of attempts at a transaction that fails with a retryable error. After that, the job runner waits and
 /// resumes the job from its last checkpoint.
 const ATTEMPTS_MAX: u32 = 8;
 /// Bounds of the interval at which `CREATE INDEX` checks whether its job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// Time for which the removal of an index waits for other transactions before the statement is allowed to return.
 const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a running batch checks whether its index still needs it.
@@ -77,6 +78,12 @@ struct Work {
     lock_timeout: Option<Duration>,
     /// Whether the session holds advisory locks, so that a wait of the job can be part of a deadlock with it.
     has_dependents: bool,
+    /// The session's `flotilla.bulk_batch_rows`.
+    batch_rows: u64,
+    /// The size of the parts into which a run divides a range, in bytes.
+    split_bytes: u64,
+    /// The number of rows in the table's statistics, or 0.
+    estimated_rows: u64,
 }
 
 /// Returns the storage that `job` fills, if it builds an index.
@@ -86,10 +93,16 @@ pub(super) fn storage_of(job: &Job) -> Option<StorageId> {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Progress {
-    /// The key of the primary index at which the backfill continues. `None` before the first row and after the last.
-    resume: Option<Key>,
-    /// The number of rows before `resume`.
+    /// The spans of the primary index whose rows are not indexed yet. `None` before the backfill.
+    remaining: Option<Vec<KeySpan>>,
+    /// The number of rows in the other spans.
     rows: u64,
+    /// The number of ranges that the primary index had at first.
+    ranges: usize,
+    /// Whether a run may have been sent, which requires that the storage is discarded unless it stays in use.
+    has_loaded: bool,
+    /// How far the current run has come. This is only for display.
+    run: runs::Counts,
     /// Why the build failed. The job record's own error is only a string, but the waiting `CREATE INDEX` has to report
     /// the SQLSTATE and the other fields too.
     failure: Option<Failure>,
@@ -115,12 +128,16 @@ pub(in crate::ddl) struct StartedBuild {
     work: Work,
     /// The holders of the session's advisory locks, which cannot end while the statement waits.
     dependents: Vec<WaitHandle>,
+    /// The session that shows the progress.
+    session: Arc<dyn SessionState>,
+    /// Whether the statement has the keyword `CONCURRENTLY`.
+    is_concurrent: bool,
 }
 
 impl StartedBuild {
     /// Waits until the build has ended, and returns its error.
     pub(in crate::ddl) async fn wait(&self, jobs: &Jobs) -> Result<()> {
-        let built = pin!(wait(jobs, self.catalog.router(), self.job));
+        let built = pin!(wait(jobs, self));
         if self.dependents.is_empty() {
             return built.await;
         }
@@ -129,6 +146,27 @@ impl StartedBuild {
             Either::Right((deadlock, _)) => deadlock,
         };
         if self.cancel(jobs).await? { Err(deadlock) } else { Ok(()) }
+    }
+
+    fn show_progress(&self, job: &Job) {
+        let checkpoint = job.checkpoint::<Checkpoint<Progress>>().ok().flatten();
+        let Progress { remaining, rows, run, .. } = checkpoint.map(|it| it.progress).unwrap_or_default();
+        let phase = match remaining {
+            None => Phase::WaitingForWriters,
+            Some(spans) if run.sorted == 0 && !spans.is_empty() => Phase::Reading,
+            Some(_) => Phase::Writing,
+        };
+        let command = if self.is_concurrent { "CREATE INDEX CONCURRENTLY" } else { "CREATE INDEX" };
+        let progress = context::Progress {
+            index: self.work.index,
+            phase,
+            rows_done: rows + run.scanned,
+            rows_total: self.work.estimated_rows,
+            entries_done: rows + run.written,
+            entries_total: rows + run.sorted,
+            ..context::Progress::new(command, self.work.table)
+        };
+        self.session.update_progress(&|shown| *shown = Some(progress));
     }
 
     /// Returns when a transaction for which the job waits is itself waiting for the session. The job may run on another
@@ -177,26 +215,38 @@ pub(in crate::ddl) async fn start(
     context: &ExecContext,
     before: &Table,
     after: &Table,
+    is_concurrent: bool,
 ) -> Result<Vec<StartedBuild>> {
     let mut builds = Vec::new();
     for index in &after.indexes {
         if index.state == IndexState::DeleteOnly && before.index(index.id).is_none() {
             let description = format!("build index {} of table {}", index.name, after.header.name);
             let (lock_timeout, dependents) = (context.txn().limits().lock_timeout, context.txn().dependents());
-            let (table, has_dependents) = (after.header.id, !dependents.is_empty());
-            let work = Work { table, index: index.id, storage: index.storage, lock_timeout, has_dependents };
+            let work = Work {
+                table: after.header.id,
+                index: index.id,
+                storage: index.storage,
+                lock_timeout,
+                has_dependents: !dependents.is_empty(),
+                batch_rows: context.env.settings.bulk_batch_rows as u64,
+                split_bytes: split_bytes(&context.env),
+                estimated_rows: scan::estimated_rows(after, &context.env),
+            };
             let job = create(services, context, KIND, description, work).await?;
-            builds.push(StartedBuild { job, catalog: context.catalog.catalog().clone(), work, dependents });
+            let (catalog, session) = (context.catalog.catalog().clone(), Arc::clone(&context.env.session));
+            builds.push(StartedBuild { job, catalog, work, dependents, session, is_concurrent });
         }
     }
     Ok(builds)
 }
 
-async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
-    let mut interval = POLL_INTERVAL_MIN;
+async fn wait(jobs: &Jobs, build: &StartedBuild) -> Result<()> {
+    let (router, id) = (build.catalog.router(), build.job);
+    let began = router.clock().mono();
     let job = loop {
-        router.clock().sleep(interval).await;
-        interval = (interval * 3 / 2).min(POLL_INTERVAL_MAX);
+        // The statement then takes only a few percent longer than its job.
+        let interval = router.clock().mono().saturating_sub(began) / 32;
+        router.clock().sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         match jobs.get(id, deadline(router)).await {
             Ok(job) if job.state.is_finished() || has_failed_and_is_removed(&job) => break job,
             Ok(job) if job.is_paused_after_failures() => {
@@ -204,8 +254,9 @@ async fn wait(jobs: &Jobs, router: &Router, id: JobId) -> Result<()> {
                     .with_detail("Several nodes have failed while they were running it.")
                     .with_hint("An administrator can resume or cancel it with flotilla jobs."));
             }
+            Ok(job) => build.show_progress(&job),
             Err(error) if !error.is_transient() => return Err(error.into()),
-            _ => {}
+            Err(_) => {}
         }
     };
     let progress = job.checkpoint::<Checkpoint<Progress>>()?.map(|checkpoint| checkpoint.progress).unwrap_or_default();
@@ -241,6 +292,7 @@ pub(in crate::ddl) fn as_build_error(error: SqlError) -> SqlError {
 
 pub(super) struct BuildIndex {
     pub(super) catalog: Catalog,
+    pub(super) services: DdlServices,
 }
 
 impl JobKind for BuildIndex {
@@ -252,9 +304,12 @@ impl JobKind for BuildIndex {
                 return Err(SystemError::Rejected("the statement that created the index did not commit".to_owned()));
             }
             let build = Build { catalog: &self.catalog, router: context.router(), work };
-            let Err(error) = build.run(context, &mut checkpoint).await? else { return Ok(()) };
-            // A build that needs too much memory would need it again in each attempt, on every node.
-            let is_too_large = error.state == SqlState::OUT_OF_MEMORY;
+            let Err(error) = build.run(context, &self.services, &mut checkpoint).await? else {
+                // If another statement has dropped or replaced the index, it knows nothing of the runs.
+                return if checkpoint.progress.has_loaded { build.dispose(context, true).await } else { Ok(()) };
+            };
+            // A build that needs too much memory or temporary space would need it again in each attempt.
+            let is_too_large = matches!(error.state, SqlState::OUT_OF_MEMORY | SqlState::CONFIGURATION_LIMIT_EXCEEDED);
             let is_final = is_too_large || (error.state == SqlState::LOCK_NOT_AVAILABLE && work.lock_timeout.is_some());
             let job_error = if is_final { SystemError::Rejected(error.to_string()) } else { job_error(&error) };
             let error = as_build_error(error);
@@ -272,21 +327,19 @@ impl JobKind for BuildIndex {
     fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<(), SystemError>> {
         Box::pin(async move {
             let (work, mut checkpoint) = begin::<Work, Progress>(context).await?;
-            let mut span = storage_span(work.table, work.storage);
+            let has_loaded = checkpoint.progress.has_loaded;
             let build = Build { catalog: &self.catalog, router: context.router(), work };
             if !retry(|| build.remove(None)).await.map_err(|error| job_error(&error))? {
                 checkpoint.progress.is_public = true;
-                return checkpoint.store(context).await;
+                checkpoint.store(context).await?;
+                return build.dispose(context, has_loaded).await;
             }
             if retry(|| build.end_earlier_epochs(Some(REMOVAL_LOCK_TIMEOUT))).await.is_err() {
                 checkpoint.progress.is_removed = true;
                 checkpoint.store(context).await?;
                 retry(|| build.end_earlier_epochs(None)).await.map_err(|error| job_error(&error))?;
             }
-            while let Some(resume) = garbage::delete_step(context, span.clone()).await? {
-                span.start = resume;
-            }
-            Ok(())
+            build.dispose(context, has_loaded).await
         })
     }
 }
@@ -314,24 +367,6 @@ async fn retry<T, F: Future<Output = Result<T>>>(step: impl Fn() -> F) -> Result
     step().await
 }
 
-/// Runs `work` in a task of its own, which ends when the returned future is dropped. All jobs of a node share one task,
-/// so an index expression that is slow to evaluate there would keep the others from renewing their leases.
-async fn in_own_task<T: Send + 'static>(router: &Router, work: BoxFuture<'static, Result<T>>) -> Result<T> {
-    let (mut sender, receiver) = oneshot::channel();
-    router.tasks().spawn_detached(Box::pin(async move {
-        let work = pin!(AssertUnwindSafe(work).catch_unwind());
-        let result = match select(sender.cancellation(), work).await {
-            Either::Left(_) => return,
-            Either::Right((result, _)) => result,
-        };
-        drop(sender.send(result));
-    }));
-    match receiver.await {
-        Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-        Err(oneshot::Canceled) => Err(error!(SYSTEM_ERROR, "the index build was stopped, because its node shuts down")),
-    }
-}
-
 /// Runs the transactions of a build, which are called steps. Each step is idempotent, and does nothing once the index
 /// is public or has been dropped.
 struct Build<'a> {
@@ -356,31 +391,28 @@ impl Build<'_> {
     async fn run(
         &self,
         context: &JobContext,
+        services: &DdlServices,
         checkpoint: &mut Checkpoint<Progress>,
     ) -> Result<Result<()>, SystemError> {
         if let Err(error) = self.make_write_only().await {
             return Ok(Err(error));
         }
-        loop {
-            let fraction = match self.advance(&mut checkpoint.progress).await {
-                Ok(fraction) => fraction,
-                Err(error) => return Ok(Err(error)),
-            };
-            let update = JobUpdate::default().progress(fraction, format!("indexed {} rows", checkpoint.progress.rows));
-            if checkpoint.progress.resume.is_some() {
-                context.update(update.checkpoint(&*checkpoint)?).await?;
-                continue;
+        if checkpoint.progress.remaining.is_none() {
+            if let Err(error) = self.begin_backfill(&mut checkpoint.progress).await {
+                return Ok(Err(error));
             }
-            // The backfill is done. Store no checkpoint: `resume` is `None`, so a node that adopted the job after a
-            // crash would start again at the first row.
-            context.update(update).await?;
-            match self.finish().await {
-                // A row has no entry, so repeat the backfill from the first row.
-                Ok(false) => checkpoint.progress.rows = 0,
-                result => return Ok(result.map(drop)),
-            }
-            checkpoint.store(context).await?;
+            context.update(checkpoint.progress.report(self.work, 0.0).checkpoint(&*checkpoint)?).await?;
         }
+        if let Err(error) = self.load_runs(context, services, checkpoint).await? {
+            return Ok(Err(error));
+        }
+        Ok(retry(|| self.publish()).await)
+    }
+
+    /// Disposes of the index's storage unless it is in use.
+    async fn dispose(&self, context: &JobContext, has_loaded: bool) -> Result<(), SystemError> {
+        let small_keys = (!has_loaded).then_some(self.work.batch_rows);
+        garbage::dispose(self.catalog, context, (self.work.table, self.work.storage), small_keys).await
     }
 
     /// Returns when every writer that can still commit maintains the index.
@@ -422,29 +454,29 @@ impl Build<'_> {
         if self.work.has_dependents { catalog.join_build(self.work.index).await } else { Ok(()) }
     }
 
-    /// Does the work between two checkpoints, and returns the fraction of the table that is done. `progress.resume` is
-    /// `None` afterwards if the end of the table was reached.
-    async fn advance(&self, progress: &mut Progress) -> Result<f64> {
-        for _ in 0..BATCHES_PER_CHECKPOINT {
-            let (keys, next) = retry(|| self.list_rows(progress.resume.clone())).await?;
-            let (catalog, router, work, rows) = (self.catalog.clone(), self.router.clone(), self.work, keys.len());
-            let backfill = async move { Build { catalog: &catalog, router: &router, work }.backfill(&keys).await };
-            self.unless_obsolete(Box::pin(backfill)).await?;
-            (progress.resume, progress.rows) = (next, progress.rows + rows as u64);
-            if progress.resume.is_none() {
-                break;
-            }
+    /// Indexes a small table, or divides a large one for the runs. Sets `progress.remaining`.
+    async fn begin_backfill(&self, progress: &mut Progress) -> Result<()> {
+        let (keys, span) = retry(|| self.list_rows()).await?;
+        if let Some(span) = span {
+            let ranges = self.router.divide_by_range(&span, deadline(self.router)).await?;
+            (progress.remaining, progress.ranges) = (Some(runs::partitions(&ranges)), ranges.len());
+            progress.has_loaded = true;
+            return Ok(());
         }
-        match &progress.resume {
-            Some(resume) => retry(|| self.fraction_before(resume)).await,
-            None => Ok(FRACTION_BACKFILLED),
-        }
+        let (catalog, router, work, rows) = (self.catalog.clone(), self.router.clone(), self.work, keys.len());
+        let backfill = async move { Build { catalog: &catalog, router: &router, work }.backfill(&keys).await };
+        self.unless_obsolete(Box::pin(backfill)).await?;
+        (progress.remaining, progress.rows) = (Some(Vec::new()), rows as u64);
+        Ok(())
     }
 
-    /// Runs `work` with [`in_own_task`]. Stops it and returns `None` if the index is dropped or becomes public. A step
-    /// would notice that only at its next request, and may evaluate expressions for hours before it.
+    /// Runs `work` in a task of its own. All jobs of a node share one task, so an index expression that is slow to
+    /// evaluate there would keep the others from renewing their leases.
+    ///
+    /// Stops it and returns `None` if the index is dropped or becomes public. A step would notice that only at its next
+    /// request, and may evaluate expressions for hours before it.
     async fn unless_obsolete<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T>>) -> Result<Option<T>> {
-        let (work, obsolete) = (pin!(in_own_task(self.router, work)), pin!(self.wait_until_obsolete()));
+        let (work, obsolete) = (pin!(OwnTask::spawn(self.router, work).join()), pin!(self.wait_until_obsolete()));
         match select(work, obsolete).await {
             Either::Left((result, _)) => result.map(Some),
             Either::Right(_) => Ok(None),
@@ -460,29 +492,6 @@ impl Build<'_> {
                 return;
             }
         }
-    }
-
-    /// Returns the fraction of the table's ranges that lie before `key`. This estimates the progress, because the
-    /// table's total number of rows is not known.
-    async fn fraction_before(&self, key: &Key) -> Result<f64> {
-        let Some(step) = self.begin_step(false).await? else { return Ok(0.0) };
-        let span = storage_span(self.work.table, step.target.table.primary_index().storage);
-        let ranges = self.router.ranges(&span, deadline(self.router)).await?;
-        Ok(ranges.partition_point(|range| range.span.end <= *key) as f64 / ranges.len() as f64)
-    }
-
-    /// Makes the index public if it is complete, and returns whether it was.
-    async fn finish(&self) -> Result<bool> {
-        let (catalog, router, work) = (self.catalog.clone(), self.router.clone(), self.work);
-        let check = async move {
-            let build = Build { catalog: &catalog, router: &router, work };
-            retry(|| build.is_complete()).await
-        };
-        let is_complete = self.unless_obsolete(Box::pin(check)).await?.unwrap_or(true);
-        if is_complete {
-            retry(|| self.publish()).await?;
-        }
-        Ok(is_complete)
     }
 
     async fn begin_transaction(&self) -> Result<TxnCatalog> {
@@ -513,15 +522,18 @@ impl Build<'_> {
         Ok(Some(Step { target: bind_table(&table, &env)?, catalog, env, position }))
     }
 
-    /// Returns the primary index keys of the next rows, and where to continue. The scan has a transaction of its own.
-    /// In the transaction that writes the entries, it would conflict with every insert into the scanned span.
-    async fn list_rows(&self, resume: Option<Key>) -> Result<(Vec<Key>, Option<Key>)> {
+    /// Returns the primary index keys of the first rows and, if there may be more, the span of all. The scan has a
+    /// transaction of its own. In the one that writes the entries, it would conflict with every insert into the span.
+    async fn list_rows(&self) -> Result<(Vec<Key>, Option<KeySpan>)> {
         let Some(step) = self.begin_step(false).await? else { return Ok((Vec::new(), None)) };
-        let mut span = storage_span(self.work.table, step.target.table.primary_index().storage);
-        span.start = resume.unwrap_or(span.start);
-        let rows_max = BATCH_ROWS.min(scan::rows_max(&step.target.table));
-        let chunk = step.catalog.txn().scan(span, false, rows_max, Wait::Block).await?;
-        Ok((chunk.rows.into_iter().map(|row| row.key).collect(), chunk.resume))
+        let span = storage_span(self.work.table, step.target.table.primary_index().storage);
+        let rows_max = self.rows_per_transaction(&step.target.table);
+        let chunk = step.catalog.txn().scan(span.clone(), false, rows_max, Wait::Block).await?;
+        Ok((chunk.rows.into_iter().map(|row| row.key).collect(), chunk.resume.map(|_| span)))
+    }
+
+    fn rows_per_transaction(&self, table: &Table) -> u64 {
+        BATCH_ROWS.min(self.work.batch_rows).min(scan::rows_max(table))
     }
 
     /// Writes the index entries of the rows with these primary index keys. Skips rows that have been deleted since.
@@ -529,21 +541,32 @@ impl Build<'_> {
     /// A batch that conflicts with a writer is halved, until a single row is left. Only that row is locked, so that a
     /// stream of updates cannot starve it.
     async fn backfill(&self, keys: &[Key]) -> Result<()> {
-        let mut batches = vec![keys];
-        while let Some(batch) = batches.pop() {
-            if batch.len() <= 1 {
-                retry(|| self.backfill_batch(batch)).await?;
-                continue;
+        let (mut batches, mut running) = (vec![keys], FuturesUnordered::new());
+        loop {
+            while running.len() < CONCURRENT_BATCHES
+                && let Some(batch) = batches.pop()
+            {
+                running.push(self.try_backfill(batch));
             }
-            match self.backfill_batch(batch).await {
-                Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE || error.is_retryable() => {
-                    let (first, second) = batch.split_at(batch.len() / 2);
-                    batches.extend([second, first]);
-                }
-                result => result?,
+            let Some(result) = running.next().await else { return Ok(()) };
+            if let Some(batch) = result? {
+                let (first, second) = batch.split_at(batch.len() / 2);
+                batches.extend([second, first]);
             }
         }
-        Ok(())
+    }
+
+    /// Writes the entries of the rows in `batch`, or returns it if it has several rows and conflicts with a writer.
+    fn try_backfill<'k>(&'k self, batch: &'k [Key]) -> BoxFuture<'k, Result<Option<&'k [Key]>>> {
+        Box::pin(async move {
+            if batch.len() <= 1 {
+                return retry(|| self.backfill_batch(batch)).await.map(|()| None);
+            }
+            match self.backfill_batch(batch).await {
+                Err(error) if error.state == SqlState::LOCK_NOT_AVAILABLE || error.is_retryable() => Ok(Some(batch)),
+                result => result.map(|()| None),
+            }
+        })
     }
 
     /// Writes the entries of the rows in one transaction.
@@ -592,16 +615,6 @@ impl Build<'_> {
         }
         txn.write_many(writes).await?;
         catalog.commit().await.map(drop)
-    }
-
-    /// Returns whether every row has its own entry. Only a unique index is checked.
-    async fn is_complete(&self) -> Result<bool> {
-        match self.begin_step(false).await? {
-            Some(Step { catalog, env, target, position }) if target.table.indexes[position].unique => {
-                Ok(scan::compare_index(catalog.txn(), &target, position, &env).await?.missing == 0)
-            }
-            _ => Ok(true),
-        }
     }
 
     async fn publish(&self) -> Result<()> {

@@ -1,0 +1,37 @@
+//! Prepares the ranges of new storage for a load.
+
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_types::Key;
+
+use super::DdlServices;
+use crate::error::Result;
+
+/// Time limit for creating one range and moving its leader.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Starts a range at each of the ascending `keys`, and gives their leadership to their replicas in turn. The placement
+/// driver moves the replicas themselves. Stops at the first failure, which only makes the load slower.
+pub(crate) async fn split_and_scatter(services: &DdlServices, router: &Router, keys: &[Key]) {
+    // From right to left, each split is one of the same range, which has a leader already.
+    for key in keys.iter().rev() {
+        if let Err(error) = split(services, router, key).await {
+            tracing::debug!(code = error.state.code(), "cannot split a range for a load");
+            return;
+        }
+    }
+    for key in keys {
+        let deadline = router.clock().mono() + TIMEOUT;
+        let Ok(range) = router.owner(key, deadline).await else { return };
+        // The ids of new ranges are consecutive, also between two calls. This fails for a replica that does not vote.
+        let leader = range.replicas[range.range.0 as usize % range.replicas.len()].store;
+        let _ = router.transfer(key, leader, deadline).await;
+    }
+}
+
+async fn split(services: &DdlServices, router: &Router, key: &Key) -> Result<()> {
+    let deadline = router.clock().mono() + TIMEOUT;
+    let right = services.range_ids.next(router, deadline).await?;
+    Ok(router.split(key, right, deadline).await.map(drop)?)
+}

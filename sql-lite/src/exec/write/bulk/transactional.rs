@@ -1,0 +1,81 @@
+//! Writes encoded index entries as ordinary writes of the user's transaction.
+
+use bytes::Bytes;
+use flotilla_kv::KeyWrite;
+use flotilla_types::Key;
+
+use crate::codec::storage_span;
+use crate::context::Reservation;
+use crate::error::{Result, SqlError};
+use crate::exec::ExecContext;
+use crate::exec::write::row::{duplicate_entry, has_row_id};
+use crate::exec::write::{ELEMENT_BYTES, batch_bytes};
+use crate::schema::Table;
+
+/// How the keys of one index are written.
+struct Move {
+    from: Key,
+    to: Key,
+    must_be_absent: bool,
+}
+
+/// Streams entries in batches, with the key prefixes of another storage, and reports unique violations.
+pub(super) struct TransactionalWriter<'a> {
+    table: &'a Table,
+    context: &'a ExecContext,
+    /// One for each index.
+    moves: Vec<Move>,
+    batch: Vec<KeyWrite>,
+    batch_bytes: usize,
+    memory: Reservation,
+}
+
+impl<'a> TransactionalWriter<'a> {
+    /// Creates a writer to `table` for entries that were encoded for `source`, which differs only in its storage ids.
+    pub(super) fn new(source: &Table, table: &'a Table, context: &'a ExecContext) -> Self {
+        let prefix = |table: &Table, at: usize| storage_span(table.header.id, table.indexes[at].storage).start;
+        let moves = table.indexes.iter().enumerate().map(|(at, index)| Move {
+            from: prefix(source, at),
+            to: prefix(table, at),
+            must_be_absent: index.unique && !(at == 0 && has_row_id(table)),
+        });
+        let (moves, memory) = (moves.collect(), context.memory.reserve());
+        Self { table, context, moves, batch: Vec::new(), batch_bytes: batch_bytes(context), memory }
+    }
+
+    pub(super) async fn add(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        let found = self.moves.iter().find_map(|it| Some((it, key.strip_prefix(it.from.as_bytes())?)));
+        let (index, columns) = found.ok_or_else(|| SqlError::internal("an entry belongs to no index"))?;
+        self.memory.grow(key.len() + value.len() + ELEMENT_BYTES)?;
+        let (key, value) = (Key::new([index.to.as_bytes(), columns].concat()), Some(Bytes::copy_from_slice(value)));
+        self.batch.push(KeyWrite { key, value, must_be_absent: index.must_be_absent });
+        if self.memory.bytes() >= self.batch_bytes {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let collisions = self.context.txn().stream_writes(std::mem::take(&mut self.batch)).await?;
+        self.memory.clear();
+        self.context.env.work.yield_after_batch().await;
+        self.check(&collisions)
+    }
+
+    /// Waits for all writes, and lets the transaction's reads see them.
+    pub(super) async fn finish(mut self) -> Result<()> {
+        if !self.batch.is_empty() {
+            self.flush().await?;
+        }
+        let collisions = self.context.txn().finish_writes().await?;
+        self.check(&collisions)?;
+        self.context.txn().show_writes().await
+    }
+
+    /// Reports the collision in the first index that has one, as PostgreSQL does.
+    fn check(&self, collisions: &[KeyWrite]) -> Result<()> {
+        let position = |key: &Key| self.moves.iter().position(|it| key.as_bytes().starts_with(it.to.as_bytes()));
+        let Some(write) = collisions.iter().min_by_key(|write| position(&write.key)) else { return Ok(()) };
+        Err(duplicate_entry(self.table, &write.key, write.value.as_deref().unwrap_or_default(), &self.context.env))
+    }
+}
