@@ -13,15 +13,16 @@
 //! ```
 //!
 //! They share `value` (types and values), `schema` (descriptors), `functions` (built-in functions and operators),
-//! `plan` (expressions and plans), `introspection` (`pg_catalog`) and `context` (what a statement runs in).
+//! `plan` (expressions and plans), `introspection` (`pg_catalog`), `context` (what a statement runs in) and `spill`
+//! (containers that move to disk).
 //! `watch` streams a table's changes, and `restore` creates the objects of a backup. Neither has a session.
 //!
 //! # Invariants
 //!
 //! - A statement either behaves as in PostgreSQL 15 or fails with SQLSTATE 0A000. The exceptions are listed in
 //!   docs/reference/sql.md.
-//! - The crate does no I/O of its own and depends on no async runtime. Time and randomness come from the [`Engine`], so
-//!   the simulator runs the same code as a node.
+//! - The crate does no I/O of its own and depends on no async runtime. Time, randomness and the temporary file come
+//!   from the [`Engine`], so the simulator runs the same code as a node.
 //! - Keys, rows and descriptors are stable on-disk formats. Files may be added to `golden/`, but never changed.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -43,18 +44,19 @@ mod plan;
 mod restore;
 mod schema;
 mod session;
+mod spill;
 mod value;
 mod watch;
 
 pub use catalog::role_dependents;
 pub use codec::data_span;
-pub use context::{Login, ReleaseThread};
+pub use context::{Login, ReleaseThread, SpillDisk};
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
 pub use parse::{STACK_BYTES, Splitter};
 pub use session::{
     BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
-    Format, Output, PlanCacheTotals, RemoteSessions, Roles, Session, Signal, SignalOutcome, SqlConsumer,
+    Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal, SignalOutcome, SqlConsumer,
     StatementTotals, TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

@@ -68,4 +68,4 @@ const SETTINGS: &str = "\
     join_collapse_limit listen_addresses log_* maintenance_* max_* min_* parallel_* plan_cache_mode port \
     quote_all_identifiers random_page_cost seq_page_cost session_replication_role shared_* ssl* \
     synchronous_standby_names tcp_* temp_* timezone_abbreviations track_* transform_null_equals vacuum_* wal_* \
-    work_mem xmlbinary";
+    xmlbinary";

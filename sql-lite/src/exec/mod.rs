@@ -1,11 +1,11 @@
 //! Runs plans.
 //!
 //! [`Execution`] drives a tree of `operators`, which pull rows from their inputs one at a time and read from the KV
-//! layer in batches. The changes of a statement are collected by `write`, and written after the last row.
+//! layer in batches. The changes of a statement go to `write`, which keeps them from its reads.
 //!
 //! The operators borrow the plan, so both live in one future that the `Execution` owns. That future only runs while a
-//! batch of rows is requested, and it pauses only at the points that `output` describes. A suspended portal therefore
-//! has no KV request in flight, and other statements can use the transaction.
+//! batch of rows is requested, and it pauses only at the points that `output` describes. A suspended portal is therefore
+//! in no step of the transaction, which other statements can use. At most, its scans have requested rows ahead.
 
 pub(crate) mod copy;
 mod explain;
@@ -17,18 +17,20 @@ pub(crate) mod write;
 use std::sync::Arc;
 use std::task::Poll;
 
-use flotilla_types::Isolation;
+use flotilla_types::{Isolation, Key};
 use futures::future::BoxFuture;
 
 pub(crate) use self::explain::{ExplainOptions, explain};
-use self::operators::{Demand, Node, Rows, Runtime};
+use self::operators::{Demand, Node, Runtime};
+pub(crate) use self::operators::{ProgramHeader, run_program};
 use self::output::{Mode, Output};
 use crate::catalog::{LockMode, TxnCatalog};
 use crate::context::{Environment, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError};
 use crate::functions::Effect;
 use crate::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Var, Work};
-use crate::schema::Privilege;
+use crate::schema::{Privilege, Table};
+use crate::spill::{RowReader, RowStore};
 use crate::value::Datum;
 
 /// The memory of any execution, and that for each variable: its slot and its part of the operators, in bytes.
@@ -48,6 +50,8 @@ pub(crate) struct ExecContext {
     pub(crate) effects: Arc<dyn Effects>,
     /// The number of rows in the statement's `VALUES` list, or 0. It predicts the calls of `nextval`.
     pub(crate) listed_rows: usize,
+    /// Whether this is the first attempt of a statement that the session repeats if it fails before its first row.
+    pub(crate) is_restartable: bool,
 }
 
 impl ExecContext {
@@ -94,15 +98,29 @@ impl ExecContext {
                 _ if operators::modifies(&statement.plan) => LockMode::RowExclusive,
                 _ => LockMode::RowShare,
             };
-            self.catalog.use_in_mode(access.relation, mode).await?;
+            self.catalog.use_for_statement(access.relation, mode, access.privilege == Privilege::Insert).await?;
         }
         Ok(())
     }
 }
 
-/// Executes the functions that have an [`Effect`]. The session implements it.
+/// Executes the functions that have an [`Effect`], and creates the jobs of loads. The session implements it.
 pub(crate) trait Effects: Send + Sync {
     fn call<'a>(&'a self, effect: Effect, args: Vec<Datum>, context: &'a ExecContext) -> BoxFuture<'a, Result<Datum>>;
+
+    /// Allows writes outside the transaction to the new storage of the indexes at `positions`, by making sure that they
+    /// are discarded unless it commits a descriptor with that storage. `split_like` is an earlier descriptor, whose
+    /// range boundaries the storage should get.
+    fn reserve_storage<'a>(
+        &'a self,
+        table: &'a Table,
+        positions: &'a [usize],
+        split_like: Option<&'a Table>,
+        context: &'a ExecContext,
+    ) -> BoxFuture<'a, Result<()>>;
+
+    /// Tries to start a range at each of the ascending `keys`, and to spread those ranges over the nodes.
+    fn split_ranges<'a>(&'a self, keys: &'a [Key]) -> BoxFuture<'a, ()>;
 }
 
 /// A running statement. It owns all its state, so a portal can keep it between two messages.
@@ -214,16 +232,18 @@ async fn run(
     }
 
     // The client must not see a row before all constraints have been checked.
-    let mut rows = Rows::new(columns.len(), &context.memory);
+    let (mut rows, mut reader) = (RowStore::new(columns.len(), &context.env), RowReader::default());
     while root.next(&mut runtime).await? {
         rows.push(runtime.values(&columns))?;
+        rows.flush().await?;
     }
     drop(root);
     Box::pin(runtime.finish(&statement.plan)).await?;
     output.set_mode(Mode::Open);
     if statement.output.is_some() {
         for index in 0..rows.len() {
-            output.push(rows.get(index).to_vec());
+            let row = rows.get(index, &mut reader).await?.to_vec();
+            output.push(row);
             output.wait().await;
         }
     }

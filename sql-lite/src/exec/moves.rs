@@ -14,7 +14,7 @@
 
 use flotilla_types::{Key, KeySpan, Row, Strength, Timestamp, Wait};
 
-use crate::codec::data_span;
+use crate::codec::{data_span, relation_of};
 use crate::context::{KeyLock, Transaction};
 use crate::error::{Result, SqlError};
 use crate::schema::Oid;
@@ -23,9 +23,9 @@ use crate::schema::Oid;
 const ROW_KEY_BYTES_MAX: usize = 4 << 10;
 const TIME_BYTES: usize = 12;
 
-/// Returns the marker for a row of `table` that moves at the time `at`, or `None` if its keys are too long.
-pub(super) fn marker(table: Oid, old: &Key, new: &Key, at: Timestamp) -> Option<Key> {
-    let from = markers(table, old).filter(|_| new.as_bytes().len() <= ROW_KEY_BYTES_MAX)?.start;
+/// Returns the marker for a row that moves at the time `at`, or `None` if its keys are too long.
+pub(super) fn marker(old: &Key, new: &Key, at: Timestamp) -> Option<Key> {
+    let from = markers(relation_of(old)?, old).filter(|_| new.as_bytes().len() <= ROW_KEY_BYTES_MAX)?.start;
     let (wall, logical) = (at.wall.to_be_bytes(), at.logical.to_be_bytes());
     Some(Key::new([from.as_bytes(), &wall[..], &logical[..], new.as_bytes()].concat()))
 }

@@ -5,7 +5,8 @@
 //!
 //! A READ COMMITTED statement cannot be repeated once rows have left, but a read of an uncertain version can require
 //! that. So its output is *held* at first, and the plan runs on beyond the rows that the client has asked for. Most
-//! plans end during that time. The others wait until their snapshot is certain, and then release their rows.
+//! plans end during that time. The others wait until their snapshot is certain, and then release their rows. At
+//! the other levels, the output is held from the moment at which a large scan goes on without waiting for that.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -49,6 +50,8 @@ struct State {
     wanted: usize,
     /// The count for the whole statement.
     row_count: u64,
+    /// Whether a batch has been taken.
+    has_left: bool,
 }
 
 impl State {
@@ -60,7 +63,7 @@ impl State {
 impl Output {
     pub(super) fn new(mode: Mode, budget: &MemoryBudget) -> Self {
         let (rows, memory) = (VecDeque::new(), budget.reserve());
-        Self(Mutex::new(State { mode, rows, bytes: 0, memory, rows_max: 0, wanted: 0, row_count: 0 }))
+        Self(Mutex::new(State { mode, rows, bytes: 0, memory, rows_max: 0, wanted: 0, row_count: 0, has_left: false }))
     }
 
     pub(super) fn mode(&self) -> Mode {
@@ -69,6 +72,11 @@ impl Output {
 
     pub(super) fn set_mode(&self, mode: Mode) {
         self.0.lock().mode = mode;
+    }
+
+    /// Returns whether the client may have received rows, or has been told that it can fetch them.
+    pub(super) fn has_left(&self) -> bool {
+        self.0.lock().has_left
     }
 
     pub(super) fn row_count(&self) -> u64 {
@@ -94,6 +102,7 @@ impl Output {
     /// Removes the rows of the current batch.
     pub(super) fn take(&self) -> Vec<Vec<Datum>> {
         let state = &mut *self.0.lock();
+        state.has_left = true;
         if state.rows.len() <= state.rows_max {
             state.bytes = 0;
             state.memory.clear();

@@ -2,8 +2,12 @@
 //!
 //! Result types, scales and rounding are PostgreSQL's. Integers are summed in 128 bits, so only a final result can
 //! overflow.
+//!
+//! Most aggregates can be computed in parts ([`Function::stages`]). The result is the same for any division of the
+//! rows, except for the rounding of sums of floats, as in PostgreSQL's parallel plans.
 
 use std::cmp::Ordering;
+use std::collections::VecDeque;
 
 use bigdecimal::BigDecimal;
 use bigdecimal::num_bigint::BigInt;
@@ -12,36 +16,49 @@ use super::declared::*;
 use super::{Accumulator, Args, Body, Declared, Function, WindowFunction};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::value::{Datum, Numeric, check_value_size};
+use crate::value::{Datum, Numeric, NumericSum, check_value_size};
 
 /// Declares an aggregate whose groups start in the given state.
 macro_rules! aggregate {
     ($name:expr, [$($parameter:expr),*], $result:expr, $state:expr) => {
-        Function::new($name, &[$($parameter),*], $result, Body::Aggregate(|_| Box::new($state)))
+        Function::new($name, &[$($parameter),*], $result, Body::Aggregate(|| $crate::functions::states(|| $state)))
     };
 }
 pub(super) use aggregate;
 
+/// Like [`aggregate`], for a state that is [`Combinable`].
+macro_rules! combinable {
+    ($name:expr, [$($parameter:expr),*], $result:expr, $state:expr) => {
+        Function {
+            stages: Some(&[
+                aggregate!(concat!("partial_", $name), [$($parameter),*], ANY, Partial($state)),
+                aggregate!($name, [ANY], $result, Final($state)),
+            ]),
+            ..aggregate!($name, [$($parameter),*], $result, $state)
+        }
+    };
+}
+
 pub(super) const FUNCTIONS: &[Function] = &[
-    aggregate!("count", [], INT8, Count(0)),
-    aggregate!("count", [ANY], INT8, Count(0)),
-    aggregate!("sum", [INT2], INT8, IntegerSum::new(bigint_sum)),
-    aggregate!("sum", [INT4], INT8, IntegerSum::new(bigint_sum)),
-    aggregate!("sum", [INT8], NUMERIC, IntegerSum::new(|sum, _| Ok(Numeric::from(sum).into()))),
-    aggregate!("sum", [FLOAT4], FLOAT4, Fold::new(add_reals)),
-    aggregate!("sum", [FLOAT8], FLOAT8, Fold::new(add)),
-    aggregate!("sum", [NUMERIC], NUMERIC, Fold::new(add)),
-    aggregate!("sum", [INTERVAL], INTERVAL, Fold::new(add)),
-    aggregate!("avg", [INT2], NUMERIC, IntegerSum::new(integer_mean)),
-    aggregate!("avg", [INT4], NUMERIC, IntegerSum::new(integer_mean)),
-    aggregate!("avg", [INT8], NUMERIC, IntegerSum::new(integer_mean)),
-    aggregate!("avg", [FLOAT4], FLOAT8, Mean::new()),
-    aggregate!("avg", [FLOAT8], FLOAT8, Mean::new()),
-    aggregate!("avg", [NUMERIC], NUMERIC, Mean::new()),
-    aggregate!("avg", [INTERVAL], INTERVAL, Mean::new()),
-    aggregate!("bool_and", [BOOL], BOOL, Extreme::new(Ordering::Less)),
-    aggregate!("every", [BOOL], BOOL, Extreme::new(Ordering::Less)),
-    aggregate!("bool_or", [BOOL], BOOL, Extreme::new(Ordering::Greater)),
+    combinable!("count", [], INT8, Count(0)),
+    combinable!("count", [ANY], INT8, Count(0)),
+    combinable!("sum", [INT2], INT8, IntegerSum::new(bigint_sum)),
+    combinable!("sum", [INT4], INT8, IntegerSum::new(bigint_sum)),
+    combinable!("sum", [INT8], NUMERIC, IntegerSum::new(|sum, _| Ok(Numeric::from(sum).into()))),
+    combinable!("sum", [FLOAT4], FLOAT4, Fold::new(add_reals)),
+    combinable!("sum", [FLOAT8], FLOAT8, Fold::new(add)),
+    combinable!("sum", [NUMERIC], NUMERIC, ExactSum::new(|sum, _| Ok(sum))),
+    combinable!("sum", [INTERVAL], INTERVAL, Fold::new(add)),
+    combinable!("avg", [INT2], NUMERIC, IntegerSum::new(integer_mean)),
+    combinable!("avg", [INT4], NUMERIC, IntegerSum::new(integer_mean)),
+    combinable!("avg", [INT8], NUMERIC, IntegerSum::new(integer_mean)),
+    combinable!("avg", [FLOAT4], FLOAT8, Mean::new()),
+    combinable!("avg", [FLOAT8], FLOAT8, Mean::new()),
+    combinable!("avg", [NUMERIC], NUMERIC, ExactSum::new(|sum, count| sum.div(&numeric(count)))),
+    combinable!("avg", [INTERVAL], INTERVAL, Mean::new()),
+    combinable!("bool_and", [BOOL], BOOL, Extreme::new(Ordering::Less)),
+    combinable!("every", [BOOL], BOOL, Extreme::new(Ordering::Less)),
+    combinable!("bool_or", [BOOL], BOOL, Extreme::new(Ordering::Greater)),
     aggregate!("string_agg", [TEXT, TEXT], TEXT, Concatenation::default()),
     aggregate!("string_agg", [BYTEA, BYTEA], BYTEA, Concatenation { is_binary: true, bytes: None }),
     aggregate!("array_agg", [ELEMENT], ARRAY, Elements::default()).called_on_null(),
@@ -65,8 +82,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
 macro_rules! extremes {
     ($($ty:ident)*) => {
         &[$(
-            aggregate!("min", [$ty], $ty, Extreme::new(Ordering::Less)),
-            aggregate!("max", [$ty], $ty, Extreme::new(Ordering::Greater)),
+            combinable!("min", [$ty], $ty, Extreme::new(Ordering::Less)),
+            combinable!("max", [$ty], $ty, Extreme::new(Ordering::Greater)),
         )*]
     };
 }
@@ -77,9 +94,9 @@ pub(super) const EXTREMES: &[Function] =
 macro_rules! bitwise {
     ($($ty:ident)*) => {
         &[$(
-            aggregate!("bit_and", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? & b.as_int()?).into()))),
-            aggregate!("bit_or", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? | b.as_int()?).into()))),
-            aggregate!("bit_xor", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? ^ b.as_int()?).into()))),
+            combinable!("bit_and", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? & b.as_int()?).into()))),
+            combinable!("bit_or", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? | b.as_int()?).into()))),
+            combinable!("bit_xor", [$ty], $ty, Fold::new(|a, b| Ok((a.as_int()? ^ b.as_int()?).into()))),
         )*]
     };
 }
@@ -87,25 +104,25 @@ macro_rules! bitwise {
 pub(super) const BITWISE: &[Function] = bitwise!(INT2 INT4 INT8);
 
 macro_rules! statistics {
-    ($($ty:ident => $result:ident by $state:ident,)*) => {
+    ($($ty:ident => $result:ident by $declare:ident $state:ident,)*) => {
         &[$(
-            aggregate!("variance", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
-            aggregate!("var_samp", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
-            aggregate!("var_pop", [$ty], $result, $state::new(Spread::POPULATION_VARIANCE)),
-            aggregate!("stddev", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
-            aggregate!("stddev_samp", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
-            aggregate!("stddev_pop", [$ty], $result, $state::new(Spread::POPULATION_DEVIATION)),
+            $declare!("variance", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
+            $declare!("var_samp", [$ty], $result, $state::new(Spread::SAMPLE_VARIANCE)),
+            $declare!("var_pop", [$ty], $result, $state::new(Spread::POPULATION_VARIANCE)),
+            $declare!("stddev", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
+            $declare!("stddev_samp", [$ty], $result, $state::new(Spread::SAMPLE_DEVIATION)),
+            $declare!("stddev_pop", [$ty], $result, $state::new(Spread::POPULATION_DEVIATION)),
         )*]
     };
 }
 
 pub(super) const STATISTICS: &[Function] = statistics! {
-    INT2 => NUMERIC by ExactSpread,
-    INT4 => NUMERIC by ExactSpread,
-    INT8 => NUMERIC by ExactSpread,
-    NUMERIC => NUMERIC by ExactSpread,
-    FLOAT4 => FLOAT8 by FloatSpread,
-    FLOAT8 => FLOAT8 by FloatSpread,
+    INT2 => NUMERIC by combinable ExactSpread,
+    INT4 => NUMERIC by combinable ExactSpread,
+    INT8 => NUMERIC by combinable ExactSpread,
+    NUMERIC => NUMERIC by combinable ExactSpread,
+    FLOAT4 => FLOAT8 by aggregate FloatSpread,
+    FLOAT8 => FLOAT8 by aggregate FloatSpread,
 };
 
 const fn window(
@@ -117,12 +134,82 @@ const fn window(
     Function::new(name, parameters, result, Body::Window(kind)).called_on_null()
 }
 
+/// A state that can absorb the state of later rows.
+trait Combinable: Accumulator {
+    /// Returns the state as a value, or NULL if there were no rows.
+    fn state(&self) -> Result<Datum>;
+    /// Adds a result of `state` that is not NULL, which is the only element of `args`.
+    fn combine(&mut self, args: Args<'_>) -> Result<()>;
+}
+
+/// The first stage of an aggregate.
+struct Partial<T>(T);
+
+impl<T: Combinable> Accumulator for Partial<T> {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        self.0.add(args)
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        self.0.state()
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.0.size_bytes()
+    }
+}
+
+/// The second stage of an aggregate.
+struct Final<T>(T);
+
+impl<T: Combinable> Accumulator for Final<T> {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        self.0.combine(args)
+    }
+
+    fn result(&self, env: &Environment) -> Result<Datum> {
+        self.0.result(env)
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.0.size_bytes()
+    }
+}
+
+/// Returns the state of `count` rows that consists of that count and `parts`.
+fn counted_state<const N: usize>(count: i64, parts: [Datum; N]) -> Datum {
+    if count == 0 { Datum::Null } else { Datum::array([count.into()].into_iter().chain(parts).collect()) }
+}
+
+/// Undoes [`counted_state`].
+fn counted_parts<const N: usize>(state: &Datum) -> Result<(i64, &[Datum; N])> {
+    let invalid = || SqlError::internal("the state of an aggregate has the wrong length");
+    let (count, parts) = state.as_array()?.elements.split_first().ok_or_else(invalid)?;
+    Ok((count.as_int()?, parts.try_into().map_err(|_| invalid())?))
+}
+
 struct Count(i64);
+
+impl Combinable for Count {
+    fn state(&self) -> Result<Datum> {
+        Ok((self.0 > 0).then_some(self.0).into())
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        self.0 += args[0].as_int()?;
+        Ok(())
+    }
+}
 
 impl Accumulator for Count {
     fn add(&mut self, _: Args<'_>) -> Result<()> {
         self.0 += 1;
         Ok(())
+    }
+
+    fn remove(&mut self, _: Args<'_>) -> Result<bool> {
+        self.0 -= 1;
+        Ok(true)
     }
 
     fn result(&self, _: &Environment) -> Result<Datum> {
@@ -154,12 +241,105 @@ impl Accumulator for IntegerSum {
         Ok(())
     }
 
+    fn remove(&mut self, args: Args<'_>) -> Result<bool> {
+        self.sum -= i128::from(args[0].as_int()?);
+        self.count -= 1;
+        Ok(true)
+    }
+
     fn result(&self, _: &Environment) -> Result<Datum> {
         if self.count == 0 { Ok(Datum::Null) } else { (self.finish)(self.sum, self.count) }
     }
 
     fn size_bytes(&self) -> usize {
         size_of::<Self>()
+    }
+}
+
+impl Combinable for IntegerSum {
+    fn state(&self) -> Result<Datum> {
+        Ok(counted_state(self.count, [((self.sum >> 64) as i64).into(), (self.sum as i64).into()]))
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        let (count, [high, low]) = counted_parts::<2>(&args[0])?;
+        self.sum += (i128::from(high.as_int()?) << 64) | i128::from(low.as_int()?.cast_unsigned());
+        self.count += count;
+        Ok(())
+    }
+}
+
+/// The largest scale of the finite values in a state, which the result has too, and the number of values that have it.
+#[derive(Default)]
+struct LargestScale {
+    scale: i64,
+    count: i64,
+}
+
+impl LargestScale {
+    fn add(&mut self, value: &Numeric) {
+        match value.scale() {
+            Some(scale) if scale == self.scale => self.count += 1,
+            Some(scale) if scale > self.scale => *self = Self { scale, count: 1 },
+            _ => {}
+        }
+    }
+
+    /// Returns whether subtracting `value` from a sum gives exactly the sum of the other values.
+    fn remove(&mut self, value: &Numeric) -> bool {
+        self.count -= i64::from(value.scale() == Some(self.scale));
+        value.is_finite() && self.count > 0
+    }
+}
+
+/// The sum or the mean of `numeric` values.
+struct ExactSum {
+    sum: NumericSum,
+    count: i64,
+    scale: LargestScale,
+    /// Computes the result from the sum and the count, which is positive.
+    finish: fn(Numeric, i64) -> Result<Numeric>,
+}
+
+impl ExactSum {
+    fn new(finish: fn(Numeric, i64) -> Result<Numeric>) -> Self {
+        Self { sum: NumericSum::default(), count: 0, scale: LargestScale::default(), finish }
+    }
+}
+
+impl Accumulator for ExactSum {
+    fn add(&mut self, args: Args<'_>) -> Result<()> {
+        let value = args[0].as_numeric()?;
+        self.scale.add(value);
+        self.count += 1;
+        self.sum.add(value)
+    }
+
+    fn remove(&mut self, args: Args<'_>) -> Result<bool> {
+        let value = args[0].as_numeric()?;
+        self.count -= 1;
+        self.sum.add(&value.neg())?;
+        Ok(self.scale.remove(value))
+    }
+
+    fn result(&self, _: &Environment) -> Result<Datum> {
+        if self.count == 0 { Ok(Datum::Null) } else { (self.finish)(self.sum.total()?, self.count).map(Datum::from) }
+    }
+
+    fn size_bytes(&self) -> usize {
+        size_of::<Self>() + self.sum.heap_bytes()
+    }
+}
+
+impl Combinable for ExactSum {
+    fn state(&self) -> Result<Datum> {
+        Ok(counted_state(self.count, [self.sum.total()?.into()]))
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        let (count, [sum]) = counted_parts::<1>(&args[0])?;
+        self.count += count;
+        self.sum.add(sum.as_numeric()?)
     }
 }
 
@@ -202,9 +382,18 @@ impl Accumulator for Fold {
     }
 }
 
+impl Combinable for Fold {
+    fn state(&self) -> Result<Datum> {
+        Ok(self.value.clone())
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        self.add(args)
+    }
+}
+
 fn add(sum: &Datum, value: &Datum) -> Result<Datum> {
     Ok(match sum {
-        Datum::Numeric(sum) => sum.add(value.as_numeric()?)?.into(),
         Datum::Interval(sum) => sum.add(value.as_interval()?)?.into(),
         sum => {
             let (a, b) = (sum.as_float()?, value.as_float()?);
@@ -246,7 +435,6 @@ impl Accumulator for Mean {
     fn result(&self, _: &Environment) -> Result<Datum> {
         Ok(match &self.sum.value {
             Datum::Null => Datum::Null,
-            Datum::Numeric(sum) => sum.div(&numeric(self.count))?.into(),
             Datum::Interval(sum) => sum.div(self.count as f64)?.into(),
             sum => (sum.as_float()? / self.count as f64).into(),
         })
@@ -257,17 +445,71 @@ impl Accumulator for Mean {
     }
 }
 
+impl Combinable for Mean {
+    fn state(&self) -> Result<Datum> {
+        Ok(counted_state(self.count, [self.sum.value.clone()]))
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        let (count, sum) = counted_parts::<1>(&args[0])?;
+        self.count += count;
+        self.sum.add(Args { values: sum, ..args })
+    }
+}
+
 /// The least or the greatest value.
 struct Extreme {
     best: Datum,
     best_bytes: usize,
     /// How the result compares to the other values.
     order: Ordering,
+    /// Set in a window frame that moves.
+    candidates: Option<Box<Candidates>>,
+}
+
+/// The values that can still become the result as older ones are removed: those that are better than all later ones.
+#[derive(Default)]
+struct Candidates {
+    /// From the oldest and best on, each with the number of values that were added before it.
+    values: VecDeque<(Datum, u64)>,
+    bytes: usize,
+    /// Whether there are further ones after `values`, which did not fit.
+    is_truncated: bool,
+    added: u64,
+    removed: u64,
+}
+
+impl Candidates {
+    const BYTES_MAX: usize = 256 << 10;
+
+    fn add(&mut self, value: &Datum, order: Ordering) {
+        while self.values.back().is_some_and(|(last, _)| last.cmp(value) != order) {
+            self.bytes -= self.values.pop_back().map_or(0, |(last, _)| last.size_bytes());
+            // The new value is also better than those that did not fit.
+            self.is_truncated = false;
+        }
+        self.is_truncated |= self.bytes >= Self::BYTES_MAX;
+        if !self.is_truncated {
+            self.bytes += value.size_bytes();
+            self.values.push_back((value.clone(), self.added));
+        }
+        self.added += 1;
+    }
+
+    /// Removes the oldest value. Returns the best remaining one, or NULL, if that is known.
+    fn remove(&mut self) -> Option<Datum> {
+        if self.values.front().is_some_and(|(_, number)| *number == self.removed) {
+            self.bytes -= self.values.pop_front().map_or(0, |(first, _)| first.size_bytes());
+        }
+        self.removed += 1;
+        let best = self.values.front().map(|(best, _)| best.clone());
+        best.or((!self.is_truncated).then_some(Datum::Null))
+    }
 }
 
 impl Extreme {
     const fn new(order: Ordering) -> Self {
-        Self { best: Datum::Null, best_bytes: 0, order }
+        Self { best: Datum::Null, best_bytes: 0, order, candidates: None }
     }
 }
 
@@ -278,7 +520,20 @@ impl Accumulator for Extreme {
             self.best = args[0].clone();
             self.best_bytes = self.best.size_bytes();
         }
+        if let Some(candidates) = &mut self.candidates {
+            candidates.add(&args[0], self.order);
+        }
         Ok(())
+    }
+
+    fn expect_removals(&mut self) {
+        self.candidates = Some(Box::default());
+    }
+
+    fn remove(&mut self, _: Args<'_>) -> Result<bool> {
+        let Some(best) = self.candidates.as_mut().and_then(|candidates| candidates.remove()) else { return Ok(false) };
+        (self.best_bytes, self.best) = (best.size_bytes(), best);
+        Ok(true)
     }
 
     fn result(&self, _: &Environment) -> Result<Datum> {
@@ -286,7 +541,17 @@ impl Accumulator for Extreme {
     }
 
     fn size_bytes(&self) -> usize {
-        size_of::<Self>() + self.best_bytes
+        size_of::<Self>() + self.best_bytes + self.candidates.as_ref().map_or(0, |candidates| 2 * candidates.bytes)
+    }
+}
+
+impl Combinable for Extreme {
+    fn state(&self) -> Result<Datum> {
+        Ok(self.best.clone())
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        self.add(args)
     }
 }
 
@@ -378,24 +643,38 @@ struct ExactSpread {
     count: i64,
     sum: Numeric,
     squares: Numeric,
+    scale: LargestScale,
 }
 
 impl ExactSpread {
     fn new(spread: Spread) -> Self {
-        Self { spread, count: 0, sum: numeric(0), squares: numeric(0) }
+        Self { spread, count: 0, sum: numeric(0), squares: numeric(0), scale: LargestScale::default() }
+    }
+
+    fn argument(args: Args<'_>) -> Result<Numeric> {
+        match &args[0] {
+            Datum::Int(value) => Ok(numeric(*value)),
+            value => value.as_numeric().cloned(),
+        }
     }
 }
 
 impl Accumulator for ExactSpread {
     fn add(&mut self, args: Args<'_>) -> Result<()> {
-        let value = match &args[0] {
-            Datum::Int(value) => &numeric(*value),
-            value => value.as_numeric()?,
-        };
+        let value = Self::argument(args)?;
+        self.scale.add(&value);
         self.count += 1;
-        self.sum = self.sum.add(value)?;
-        self.squares = self.squares.add(&value.mul(value)?)?;
+        self.sum = self.sum.add(&value)?;
+        self.squares = self.squares.add(&value.mul(&value)?)?;
         Ok(())
+    }
+
+    fn remove(&mut self, args: Args<'_>) -> Result<bool> {
+        let value = Self::argument(args)?;
+        self.count -= 1;
+        self.sum = self.sum.sub(&value)?;
+        self.squares = self.squares.sub(&value.mul(&value)?)?;
+        Ok(self.scale.remove(&value))
     }
 
     fn result(&self, _: &Environment) -> Result<Datum> {
@@ -404,14 +683,27 @@ impl Accumulator for ExactSpread {
         if numerator <= numeric(0) {
             return Ok(numeric(0).into());
         }
-        Ok(match numerator.div(&(i128::from(self.count) * i128::from(degrees)).into())? {
-            Numeric::Finite(variance) if self.spread.is_deviation => Numeric::Finite(square_root(&variance)).into(),
-            variance => variance.into(),
-        })
+        let variance = numerator.div(&(i128::from(self.count) * i128::from(degrees)).into())?;
+        let deviation = variance.decimal().filter(|_| self.spread.is_deviation).map(|it| square_root(&it));
+        Ok(deviation.map_or(variance, Numeric::from).into())
     }
 
     fn size_bytes(&self) -> usize {
         size_of::<Self>() + self.sum.size_bytes() + self.squares.size_bytes()
+    }
+}
+
+impl Combinable for ExactSpread {
+    fn state(&self) -> Result<Datum> {
+        Ok(counted_state(self.count, [self.sum.clone().into(), self.squares.clone().into()]))
+    }
+
+    fn combine(&mut self, args: Args<'_>) -> Result<()> {
+        let (count, [sum, squares]) = counted_parts::<2>(&args[0])?;
+        self.count += count;
+        self.sum = self.sum.add(sum.as_numeric()?)?;
+        self.squares = self.squares.add(squares.as_numeric()?)?;
+        Ok(())
     }
 }
 

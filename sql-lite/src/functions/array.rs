@@ -220,7 +220,7 @@ fn integer_series(args: Args<'_>) -> Result<RowSet> {
 fn numeric_series(args: Args<'_>) -> Result<RowSet> {
     let finite = |position: usize, name: &str| match args.values.get(position).map(Datum::as_numeric).transpose()? {
         None => Ok(Numeric::from(1_i128)),
-        Some(value @ Numeric::Finite(_)) => Ok(value.clone()),
+        Some(value) if value.is_finite() => Ok(value.clone()),
         Some(Numeric::NaN) => Err(error!(INVALID_PARAMETER_VALUE, "{name} cannot be NaN")),
         Some(_) => Err(error!(INVALID_PARAMETER_VALUE, "{name} cannot be infinity")),
     };

@@ -9,12 +9,14 @@ mod aggregate;
 mod array;
 mod catalog;
 mod datetime;
+mod ids;
 mod json;
 mod limit;
 mod math;
 mod resolve;
 mod session;
 mod signature;
+mod states;
 mod string;
 #[cfg(test)]
 mod tests;
@@ -22,10 +24,12 @@ mod tests;
 use std::fmt;
 
 pub(crate) use self::catalog::{declared_name, definitions, function_by_oid, functions_with_oids, role_name};
+pub(crate) use self::ids::{function_by_id, function_id};
 pub(crate) use self::json::build::{write_string as write_json_string, write_value as write_json};
 pub(crate) use self::resolve::{CallKind, resolve};
 pub(crate) use self::session::NEXT_IDENTITY;
 pub use self::signature::{Signature, SignatureKind, signatures};
+pub(crate) use self::states::{States, states};
 pub use self::string::pattern::clear_pattern_cache;
 use crate::context::Environment;
 use crate::error::Result;
@@ -74,6 +78,9 @@ pub(crate) struct Function {
     pub(crate) is_strict: bool,
     pub(crate) volatility: Volatility,
     pub(crate) body: Body,
+    /// For an aggregate that can be computed in parts: an aggregate that returns its state for the rows of one part,
+    /// and one that computes the result from those states.
+    pub(crate) stages: Option<&'static [Self; 2]>,
 }
 
 /// The declared type of a parameter or a result (PostgreSQL manual, section 38.2.5).
@@ -126,8 +133,8 @@ pub(crate) type RowSet = Box<dyn Iterator<Item = Result<Datum>> + Send>;
 pub(crate) enum Body {
     Scalar(fn(Args<'_>) -> Result<Datum>),
     Set(fn(Args<'_>) -> Result<RowSet>),
-    /// Creates the state of one group, given the types of the arguments.
-    Aggregate(fn(&[Type]) -> Box<dyn Accumulator>),
+    /// Creates an empty list for the states of the groups.
+    Aggregate(fn() -> Box<dyn States>),
     /// The window operator computes the function.
     Window(WindowFunction),
     /// The session executes the function, because it waits or changes the session.
@@ -138,6 +145,13 @@ pub(crate) enum Body {
 pub(crate) trait Accumulator: Send {
     /// Adds the arguments of one row.
     fn add(&mut self, args: Args<'_>) -> Result<()>;
+    /// Says, before the first row, that [`Self::remove`] will be called, for which a state may have to keep more.
+    fn expect_removals(&mut self) {}
+    /// Undoes the oldest `add` that has not been undone, for a window frame that moves. Returns false if the result
+    /// would not be exact, after which the state must be discarded.
+    fn remove(&mut self, _: Args<'_>) -> Result<bool> {
+        Ok(false)
+    }
     /// Returns the result for the rows so far. More rows may be added afterwards, as in a growing window frame.
     fn result(&self, env: &Environment) -> Result<Datum>;
     /// Estimates the memory of the state, in bytes. Takes constant time.
@@ -206,8 +220,8 @@ impl Effect {
 impl Function {
     /// Returns an immutable, strict function. The methods below change the defaults.
     const fn new(name: &'static str, parameters: &'static [Declared], result: Declared, body: Body) -> Self {
-        let volatility = Volatility::Immutable;
-        Self { name, parameters, is_variadic: false, result, columns: &[], is_strict: true, volatility, body }
+        let (volatility, stages) = (Volatility::Immutable, None);
+        Self { name, parameters, is_variadic: false, result, columns: &[], is_strict: true, volatility, body, stages }
     }
 
     const fn scalar(

@@ -40,7 +40,9 @@ fn call(function: &Function, args: Args<'_>) -> Result<Vec<Datum>> {
         Body::Scalar(body) => Ok(vec![body(args)?]),
         Body::Set(body) => body(args)?.take(3).collect(),
         Body::Aggregate(create) => {
-            let mut state = create(args.types);
+            let mut states = create();
+            states.start(0, &mut args.env.statement_memory.reserve())?;
+            let state = states.get(0);
             if !(function.is_strict && args.values.first() == Some(&Datum::Null)) {
                 (0..3).try_for_each(|_| state.add(args))?;
             }

@@ -18,9 +18,10 @@ use super::{Format, Output, copy, cursor, utility};
 use crate::catalog::Sequences;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
+use crate::exec::write::{TableUse, publish_staged_loads, write_staged_loads};
 use crate::exec::{self, ExecContext, Execution};
 use crate::plan::{Command, Statement};
-use crate::schema::Snapshot;
+use crate::schema::{Privilege, Snapshot, Table};
 use crate::value::{Datum, Type};
 use crate::{bind, ddl, introspection};
 
@@ -61,6 +62,8 @@ pub(super) struct Executor<'a, 'c> {
     pub(super) request: &'a mut Request<'c>,
     pub(super) call: &'a Call<'a>,
     pub(super) position: TxnPosition,
+    /// Whether this is the first attempt, and a conflict would lead to another.
+    pub(super) is_restartable: bool,
 }
 
 impl Executor<'_, '_> {
@@ -73,7 +76,11 @@ impl Executor<'_, '_> {
             rows.resume(self.request.limits(), self.session.current_settings());
             rows
         } else {
-            match self.start().await {
+            let mut started = self.start().await;
+            while started.is_err() && self.txn.work.as_ref().is_some_and(|work| work.catalog.take_adoption()) {
+                started = Box::pin(self.start()).await;
+            }
+            match started {
                 Ok(Outcome::Done(tag)) => return Ok(Output::CommandComplete(tag)),
                 Ok(Outcome::Rows(rows)) => *rows,
                 Err(error) if error.may_need_schema_change() && self.call.query.parsed.as_of.is_none() => {
@@ -98,8 +105,15 @@ impl Executor<'_, '_> {
         let Some(node) = query.node() else { return Box::pin(self.change_schema()).await };
         match node {
             node if has_plan(node) => {
-                let context = self.begin_statement().await?;
-                let invocation = self.plan(&context)?;
+                let mut context = self.begin_beside_loads().await?;
+                let mut invocation = self.plan(&context)?;
+                if context.catalog.has_staged_loads() {
+                    let use_of = |table: &Table| table_use(&invocation.statement, table, &context.env.snapshot);
+                    if Box::pin(write_staged_loads(&context, &use_of)).await? {
+                        context = self.work_context()?;
+                        invocation = self.plan(&context)?;
+                    }
+                }
                 self.execute(invocation, context).await
             }
             NodeEnum::ExecuteStmt(execute) => {
@@ -126,6 +140,22 @@ impl Executor<'_, '_> {
 
     /// Starts the statement in the KV transaction. One with `AS OF SYSTEM TIME` gets a transaction of its own.
     pub(super) async fn begin_statement(&mut self) -> Result<ExecContext> {
+        let context = self.begin_beside_loads().await?;
+        if context.catalog.has_staged_loads() {
+            Box::pin(write_staged_loads(&context, &|_| TableUse::Change)).await?;
+            return self.work_context();
+        }
+        Ok(context)
+    }
+
+    /// Returns a new context for the statement, with the latest descriptors of the transaction.
+    pub(super) fn work_context(&mut self) -> Result<ExecContext> {
+        let session = self.session;
+        Ok(self.work()?.context(session))
+    }
+
+    /// Like [`Self::begin_statement`], but the caller must call [`write_staged_loads`] for the tables that it may use.
+    pub(super) async fn begin_beside_loads(&mut self) -> Result<ExecContext> {
         let (session, limits) = (self.session, self.request.limits());
         let context = if let Some(time) = &self.call.query.parsed.as_of {
             if self.txn.block != Block::Implicit {
@@ -208,6 +238,7 @@ impl Executor<'_, '_> {
 
     async fn execute(&mut self, invocation: Invocation, context: ExecContext) -> Result<Outcome> {
         let Invocation { statement, parameters } = invocation;
+        let context = ExecContext { is_restartable: self.is_restartable, ..context };
         self.before_plan(&statement, &context).await?;
         if statement.output.is_some() {
             return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context).await?)));
@@ -239,6 +270,7 @@ impl Executor<'_, '_> {
         if options.analyze {
             self.before_plan(&statement, &context).await?;
         }
+        let context = ExecContext { is_restartable: self.is_restartable, ..context };
         let lines = exec::explain(statement, parameters, options, context).await?;
         let rows = lines.into_iter().map(|line| vec![line.into()]).collect();
         self.result(describe::explain_columns(options), Tag::Plain("EXPLAIN".to_owned()), rows)
@@ -252,9 +284,8 @@ impl Executor<'_, '_> {
             _ => Err(SqlError::internal("a parameter type is not a type name")),
         };
         let types = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
-        let text = self.call.query.parsed.text.clone();
         let context = self.begin_statement().await?;
-        let (query, statement) = Query::of_prepare(text, node, &types, &scope(self.session, &context))?;
+        let (query, statement) = Query::of_prepare(self.call.query, node, &types, &scope(self.session, &context))?;
         let registration = Registration {
             _memory: self.session.memory.reserve_bytes(prepare.name.len() + size_of_val(&types[..]))?,
             statement: Arc::new(Prepared::of_plan(query, &statement)),
@@ -303,7 +334,7 @@ impl Executor<'_, '_> {
         if matches!(mode, DiscardMode::DiscardAll | DiscardMode::DiscardSequences) {
             *session.sequences.lock().await = Sequences::new(session.node.catalog.clone());
         }
-        // Plans do not depend on statistics, and there are no temporary tables, so those two have nothing to discard.
+        // Plans follow the statistics by themselves, and there are no temporary tables, so those two discard nothing.
         Ok(Outcome::done(match mode {
             DiscardMode::DiscardPlans => "DISCARD PLANS",
             DiscardMode::DiscardSequences => "DISCARD SEQUENCES",
@@ -315,7 +346,15 @@ impl Executor<'_, '_> {
     /// Passes the statement to the `ddl` module.
     async fn change_schema(&mut self) -> Result<Outcome> {
         let (query, position) = (self.call.query, self.position);
-        let context = self.begin_statement().await?;
+        let mut context = self.begin_beside_loads().await?;
+        if context.catalog.has_staged_loads() {
+            if may_alter_tables(query) {
+                Box::pin(publish_staged_loads(&context)).await?;
+            } else {
+                Box::pin(write_staged_loads(&context, &|_| TableUse::Read)).await?;
+            }
+            context = self.work_context()?;
+        }
         if !ddl::is_read_only(&query.parsed.ast) {
             self.begin_writing(&command_name(query), &context).await?;
         }
@@ -330,6 +369,39 @@ impl Executor<'_, '_> {
             None => Ok(Outcome::Done(result.tag)),
         }
     }
+}
+
+/// Returns what a statement may do with the rows of `table`, also through a foreign key.
+fn table_use(statement: &Statement, table: &Table, snapshot: &Snapshot) -> TableUse {
+    let id = table.header.id;
+    let is_parent = snapshot.foreign_keys_to(id).next().is_some();
+    let has_foreign_keys = is_parent || !table.foreign_keys.is_empty();
+    let changes = statement.accesses.iter().any(|access| match access.privilege {
+        Privilege::Select => false,
+        Privilege::Insert => access.relation == id,
+        _ => access.relation == id || has_foreign_keys,
+    });
+    if changes {
+        TableUse::Change
+    } else if statement.accesses.iter().any(|access| access.relation == id) {
+        TableUse::Read
+    } else if statement.writes && is_parent {
+        TableUse::Parents
+    } else {
+        TableUse::Nothing
+    }
+}
+
+/// Returns whether a utility statement may change the descriptor or the rows of an existing table.
+fn may_alter_tables(query: &Query) -> bool {
+    use NodeEnum::{AlterSeqStmt, CreateSeqStmt, CreateStmt, CreateTableAsStmt, ViewStmt};
+    let only_adds = match query.node() {
+        Some(CreateTableAsStmt(create)) => {
+            !create.query.as_ref().and_then(|query| query.node.as_ref()).is_some_and(cursor::modifies_in_with)
+        }
+        node => matches!(node, Some(CreateStmt(_) | CreateSeqStmt(_) | AlterSeqStmt(_) | ViewStmt(_))),
+    };
+    !only_adds && !ddl::is_read_only(&query.parsed.ast)
 }
 
 pub(super) fn scope(session: &Shared, context: &ExecContext) -> Scope {

@@ -9,13 +9,13 @@ use super::query::Invocation;
 use super::rows::{Rows, column_count};
 use super::settings::constant_text;
 use super::{Format, Output, query};
-use crate::context::Environment;
+use crate::context::{Environment, Progress};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
-use crate::exec::write::RowInserter;
+use crate::exec::write::{RowInserter, TableUse, write_staged_loads};
 use crate::introspection::{self, VirtualTable};
-use crate::parse::{LongLists, parse_one};
+use crate::parse::parse_one;
 use crate::schema::{ColumnDefault, Descriptor, Oid, Privilege, Relation, Table, quote_identifier};
 
 /// The number of rows that are decoded between two chances to cancel.
@@ -31,23 +31,42 @@ pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -
     }
     let options = CopyOptions::parse(&statement.options)?;
     let names = statement.attlist.iter().map(constant_text).collect::<Result<Vec<_>>>()?;
-    let context = executor.begin_statement().await?;
+    let context = match &statement.relation {
+        Some(relation) if statement.is_from => begin_copy_in(executor, relation).await?,
+        _ => executor.begin_statement().await?,
+    };
     let count = match &statement.relation {
         Some(relation) if statement.is_from => copy_in(executor, relation, &names, options, context).await?,
         Some(relation) => {
             let select = parse_one(&select_text(relation, &names, &context.env)?)?;
-            let statement = query::plan(&select, &LongLists::default(), None, None, &context.env)
-                .map(Arc::new)
-                .map_err(|error| error.with(|e| e.offset = None))?;
+            let id = introspection::resolve_relation(relation, &context.env)?;
+            context.env.begin_progress(Progress::new("COPY TO", id));
+            let statement =
+                query::plan(&select, &context.env).map(Arc::new).map_err(|error| error.with(|e| e.offset = None))?;
             copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
         }
         None => {
             let invocation = executor.plan(&context)?;
+            context.env.begin_progress(Progress::new("COPY TO", Oid::NONE));
             copy_out(executor, invocation, options, context).await?
         }
     };
     executor.request.usage.rows = count;
     Ok(Outcome::Done(format!("COPY {count}")))
+}
+
+/// Starts the statement. Loads of other tables stay staged, so that one transaction can fill several empty tables.
+async fn begin_copy_in(executor: &mut Executor<'_, '_>, relation: &RangeVar) -> Result<ExecContext> {
+    let context = executor.begin_beside_loads().await?;
+    let id = introspection::resolve_relation(relation, &context.env)?;
+    let keys = context.env.snapshot.table(id).map_or(&[][..], |table| &table.foreign_keys[..]);
+    let use_of = |table: &Table| match table.header.id {
+        other if other == id => TableUse::Change,
+        other if keys.iter().any(|key| key.referenced_table == other) => TableUse::Parents,
+        _ => TableUse::Nothing,
+    };
+    let has_changed = write_staged_loads(&context, &use_of).await?;
+    if has_changed { executor.work_context() } else { Ok(context) }
 }
 
 fn format_of(options: &CopyOptions) -> Format {
@@ -134,9 +153,13 @@ async fn copy_out(
         })
     };
     while let Some(batch) = next {
+        let (count, mut bytes) = (rows.position(), 0);
         for row in batch {
-            outbox.send(message(encoder.row(&row, &env)?)).await?;
+            let data = encoder.row(&row, &env)?;
+            bytes += data.len() as u64;
+            outbox.send(message(data)).await?;
         }
+        env.report_progress(&|progress| (progress.rows_done, progress.bytes) = (count, progress.bytes + bytes));
         next = rows.next_batch(u64::MAX).await?;
     }
     encoder.trailer().into_iter().for_each(|data| outbox.push(message(data)));
@@ -158,15 +181,19 @@ async fn copy_in(
     options.check_use(true, &columns)?;
     env.check_privilege(&env.user, &Descriptor::Table(Arc::clone(table)), Privilege::Insert)?;
     executor.begin_writing("COPY FROM", &context).await?;
-    let mut inserter = open_inserter(executor, table, positions, context.clone()).await?;
+    let mut inserter = RowInserter::new(Arc::clone(table), positions, context.clone()).await?;
+    env.begin_progress(Progress::new("COPY FROM", table.header.id));
 
     let outbox = &mut executor.request.outbox;
     outbox.push(Output::CopyIn(format_of(&options), column_count(columns.len())?));
     let mut decoder = CopyDecoder::new(options, columns);
-    let (mut at_end, mut count, mut memory) = (false, 0_u64, env.memory.reserve());
+    let (mut at_end, mut count, mut bytes, mut memory) = (false, 0_u64, 0, env.memory.reserve());
     while !at_end {
         match outbox.receive_copy_data().await? {
-            Some(data) => decoder.feed(&data).map_err(|error| in_line(error, name, decoder.line()))?,
+            Some(data) => {
+                bytes += data.len() as u64;
+                decoder.feed(&data).map_err(|error| in_line(error, name, decoder.line()))?;
+            }
             None => at_end = true,
         }
         memory.resize(decoder.buffer_bytes())?;
@@ -179,22 +206,9 @@ async fn copy_in(
                 env.work.yield_after_batch().await;
             }
         }
+        env.report_progress(&|progress| (progress.rows_done, progress.bytes) = (count, bytes));
     }
     inserter.finish().await
-}
-
-/// Prepares to insert into `table`, as a bulk load if the transaction has created or truncated it.
-async fn open_inserter(
-    executor: &mut Executor<'_, '_>,
-    table: &Arc<Table>,
-    positions: Vec<usize>,
-    mut context: ExecContext,
-) -> Result<RowInserter> {
-    context.catalog.use_relation(table.header.id, true).await?;
-    let reserved = executor.work()?.schema_changes.begin_bulk_load(table, &context).await?;
-    context.env.snapshot = context.catalog.snapshot();
-    let is_bulk = reserved.is_some();
-    RowInserter::new(reserved.unwrap_or_else(|| Arc::clone(table)), positions, is_bulk, context).await
 }
 
 /// Says where in the input an error was found. The decoder may have named the column.

@@ -66,7 +66,7 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
     Ok(Outcome::done("DECLARE CURSOR"))
 }
 
-fn modifies_in_with(query: &NodeEnum) -> bool {
+pub(super) fn modifies_in_with(query: &NodeEnum) -> bool {
     let NodeEnum::SelectStmt(select) = query else { return false };
     select.with_clause.iter().flat_map(|with| &with.ctes).any(|item| {
         let Some(NodeEnum::CommonTableExpr(table)) = &item.node else { return false };
@@ -98,7 +98,7 @@ pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt
         let mut fetched = rows.empty_like(Tag::Counted("FETCH"), &session.statement_budget());
         let end = rows.position().saturating_add(count);
         while let Some(batch) = rows.next_batch(end - rows.position()).await? {
-            fetched.extend(batch)?;
+            fetched.store(batch).await?;
         }
         return Ok(Outcome::Rows(Box::new(fetched)));
     }

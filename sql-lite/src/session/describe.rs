@@ -116,7 +116,7 @@ pub(super) fn explain_columns(options: ExplainOptions) -> Columns {
 }
 
 pub(super) fn explain_options(explain: &ExplainStmt) -> Result<ExplainOptions> {
-    let (mut options, mut timing) = (ExplainOptions::default(), None);
+    let (mut options, mut timing) = (ExplainOptions { costs: true, ..ExplainOptions::default() }, None);
     for option in definitions(&explain.options) {
         let (name, value) = (option.defname.as_str(), option.arg.as_deref().map(constant_text).transpose()?);
         let is_on = || {
@@ -128,8 +128,9 @@ pub(super) fn explain_options(explain: &ExplainStmt) -> Result<ExplainOptions> {
             "verbose" => options.verbose = is_on()?,
             "timing" => timing = Some(is_on()?),
             "format" => options.json = is_json(value.as_deref().unwrap_or_default())?,
-            // Plans have no cost estimates to show or hide, and the summary comes with the timing.
-            "costs" | "summary" => drop(is_on()?),
+            "costs" => options.costs = is_on()?,
+            // The summary comes with the timing.
+            "summary" => drop(is_on()?),
             "buffers" | "wal" | "settings" if !is_on()? => {}
             "buffers" | "wal" | "settings" => {
                 return Err(SqlError::unsupported(format_args!("EXPLAIN option {}", name.to_ascii_uppercase())));

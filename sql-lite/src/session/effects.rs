@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_types::Key;
 use futures::future::BoxFuture;
 
 use super::shared::Shared;
@@ -9,11 +10,12 @@ use super::signal::{Signal, SignalOutcome};
 use super::transaction::check_writable;
 use crate::catalog::AdvisoryKey;
 use crate::context::Environment;
+use crate::ddl::{reserve_storage, split_and_scatter};
 use crate::error::{Result, SqlError, error};
 use crate::exec::{Effects, ExecContext};
 use crate::functions::Effect;
 use crate::introspection::{VirtualTable, database_size, relation_size};
-use crate::schema::{Oid, Privilege, Relation, Sequence};
+use crate::schema::{Oid, Privilege, Relation, Sequence, Table};
 use crate::value::Datum;
 
 /// Maximum duration of `pg_sleep`, which keeps the arithmetic on deadlines from overflowing.
@@ -22,6 +24,20 @@ const SLEEP_SECONDS_MAX: f64 = 365.0 * 86_400.0;
 impl Effects for Shared {
     fn call<'a>(&'a self, effect: Effect, args: Vec<Datum>, context: &'a ExecContext) -> BoxFuture<'a, Result<Datum>> {
         Box::pin(async move { apply(self, effect, &args, context).await })
+    }
+
+    fn reserve_storage<'a>(
+        &'a self,
+        table: &'a Table,
+        positions: &'a [usize],
+        split_like: Option<&'a Table>,
+        context: &'a ExecContext,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(reserve_storage(&self.node.ddl, context, table, positions, split_like))
+    }
+
+    fn split_ranges<'a>(&'a self, keys: &'a [Key]) -> BoxFuture<'a, ()> {
+        Box::pin(split_and_scatter(&self.node.ddl, &self.node.router, keys))
     }
 }
 

@@ -18,6 +18,7 @@ use rand_chacha::ChaCha12Rng;
 use super::Session;
 use super::consumers::{self, SqlConsumer};
 use super::plan_cache::{PlanCache, PlanCacheTotals};
+use super::processor::ScanProcessor;
 use super::report::{self, BusySession};
 use super::settings::SessionSettings;
 use super::shared::Shared;
@@ -25,7 +26,7 @@ use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::{StatementTotals, Statistics};
 use crate::catalog::Catalog;
 use crate::context::Login;
-use crate::context::{NodeMemory, ReleaseThread, Scheduler};
+use crate::context::{NodeMemory, ReleaseThread, Scheduler, SpillDisk, SpillSpace};
 use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
 use crate::restore::{RepairJob, RestoreCatalog};
@@ -39,7 +40,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct EngineConfig {
     /// The memory that the sessions, the schema jobs and the caches of the node may hold, in bytes.
     pub memory_bytes: usize,
-    /// Seeds `random()` and `gen_random_uuid()`. It must be unpredictable outside tests.
+    /// The space that the sessions and jobs may use on [`EngineServices::spill`], in bytes.
+    pub spill_bytes: usize,
+    /// Seeds `random()`, `gen_random_uuid()` and hash tables. It must be unpredictable outside tests.
     pub seed: [u8; 32],
     /// A statement or a job calls this after each time slice in which it could not yield, and before it parses a long
     /// text.
@@ -79,6 +82,8 @@ pub struct EngineServices {
     pub range_ids: Arc<RangeIds>,
     /// Lists the cluster's stores, against which a placement policy is checked.
     pub stores: Arc<dyn Fn() -> Vec<(StoreId, Locality)> + Send + Sync>,
+    /// The temporary file for rows that do not fit in memory.
+    pub spill: Arc<dyn SpillDisk>,
 }
 
 /// The properties of a new connection, whose user has been authenticated.
@@ -125,8 +130,12 @@ impl Engine {
     /// Creates the engine. It does nothing until a session runs a statement.
     #[must_use]
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
-        let EngineServices { router, roles, jobs, events, range_ids, stores } = services;
-        let memory = NodeMemory::new(config.memory_bytes);
+        let EngineServices { router, roles, jobs, events, range_ids, stores, spill } = services;
+        // The sessions' generators are seeded from stream 0.
+        let mut hash_rng = ChaCha12Rng::from_seed(config.seed);
+        hash_rng.set_stream(1);
+        let spill = SpillSpace::new(spill, config.spill_bytes, rand::Rng::random(&mut hash_rng));
+        let memory = NodeMemory::new(config.memory_bytes, spill);
         let limited = Arc::clone(&roles);
         let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));
         Self(Arc::new(NodeState {
@@ -158,10 +167,23 @@ impl Engine {
         runner.register(flotilla_system::repair::REPAIR_SQL, RepairJob(self.0.catalog.clone()));
     }
 
+    /// Returns the task that analyzes tables after loads and large changes, while `is_enabled` returns true. It never
+    /// ends, and needs a thread with [`STACK_BYTES`](crate::STACK_BYTES). Run at most one for each engine.
+    #[must_use]
+    pub fn analyze_automatically(&self, is_enabled: Box<dyn Fn() -> bool + Send + Sync>) -> BoxFuture<'static, ()> {
+        ddl::analyze_automatically(self.0.catalog.clone(), is_enabled)
+    }
+
     /// Returns the interface through which a restore job creates SQL objects.
     #[must_use]
     pub fn restore_catalog(&self) -> Arc<dyn SqlCatalog> {
         Arc::new(RestoreCatalog::new(self.0.catalog.clone()))
+    }
+
+    /// Returns the handle through which the node runs the programs that come with scans of its ranges.
+    #[must_use]
+    pub fn scan_processor(&self) -> ScanProcessor {
+        ScanProcessor(Arc::downgrade(&self.0))
     }
 
     /// Names the last recovery plan that the node's store has applied. Call this before the first session starts. The
@@ -216,9 +238,17 @@ impl Engine {
         consumers::list(&self.0)
     }
 
+    /// Returns the part of [`EngineConfig::spill_bytes`] that is in use.
+    #[must_use]
+    pub fn spilled_bytes(&self) -> usize {
+        self.0.memory.spill.quota().used()
+    }
+
     /// Sets the gauges that change too often to be kept current. Call this before the metrics are read.
     pub fn update_gauges(&self) {
         metrics::gauge!("flotilla_sql_memory_bytes").set(self.0.memory.budget.used() as f64);
+        metrics::gauge!("flotilla_sql_spill_bytes").set(self.spilled_bytes() as f64);
+        metrics::gauge!("flotilla_sql_spill_quota_bytes").set(self.0.memory.spill.quota().limit() as f64);
         metrics::gauge!("flotilla_sql_plan_cache_bytes").set(self.0.plans.totals().bytes as f64);
     }
 

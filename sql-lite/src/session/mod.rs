@@ -16,6 +16,7 @@
 //! - A retry is invisible to the client, except for gaps in sequences.
 
 mod authorization;
+mod calls;
 mod command;
 mod consumers;
 mod copy;
@@ -29,6 +30,8 @@ mod message;
 mod plan_cache;
 mod portal;
 mod prepared;
+mod processor;
+mod progress;
 mod query;
 mod report;
 mod request;
@@ -49,6 +52,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{Either, select};
 
+use self::calls::{Calls, before_parsing, check_script, simple_call};
 use self::command::Call;
 pub use self::consumers::SqlConsumer;
 pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Roles};
@@ -58,6 +62,7 @@ pub use self::message::{Client, Column, Description, Format, Output, Transaction
 pub use self::plan_cache::PlanCacheTotals;
 use self::portal::Portal;
 use self::prepared::{Prepared, Registration};
+pub use self::processor::ScanProcessor;
 use self::query::parse_queries;
 pub use self::report::BusySession;
 use self::request::Request;
@@ -67,11 +72,9 @@ pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 pub use self::statistics::StatementTotals;
 use crate::context::Settings;
 use crate::error::{Result, SqlError, error};
+use crate::parse::split_statements;
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
-
-/// The length from which parsing a query string can take longer than a time slice, in bytes.
-const LONG_QUERY_BYTES: usize = 64 << 10;
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
@@ -232,27 +235,25 @@ impl Session {
     async fn run_query_string(&mut self, sql: &str, request: &mut Request<'_>) -> Result<()> {
         self.close_statement("");
         self.close_portal("");
-        self.before_parsing(sql);
+        before_parsing(sql, &self.shared);
+        if let Some(statements) = split_statements(sql, &self.shared.memory)? {
+            let _memory = self.shared.memory.reserve_bytes(size_of_val(&statements[..]))?;
+            let check = Box::pin(check_script(sql, &statements, &self.shared));
+            self.shared.interruptible(request.limits().deadline, check).await?;
+            return self.runner.run(Calls::Script(sql, &statements), &mut None, request).await;
+        }
         let queries = parse_queries(sql, &self.shared)?;
         if queries.is_empty() {
             self.runner.commit_implicit(request).await?;
             request.outbox.push(Output::EmptyQuery);
         }
-        let call = |(position, query)| Call {
-            query,
-            prepared: None,
-            parameters: &[],
-            formats: &[],
-            rows_max: u64::MAX,
-            is_only: queries.len() == 1,
-            is_last: position + 1 == queries.len(),
-        };
+        let call = |(position, query)| simple_call(query, queries.len() == 1, position + 1 == queries.len());
         let calls: Vec<_> = queries.iter().enumerate().map(call).collect();
-        self.runner.run(&calls, &mut None, request).await
+        self.runner.run(Calls::Parsed(&calls), &mut None, request).await
     }
 
     async fn prepare(&mut self, name: &str, sql: &str, type_oids: &[u32]) -> Result<()> {
-        self.before_parsing(sql);
+        before_parsing(sql, &self.shared);
         if name.is_empty() {
             self.close_statement(name);
         }
@@ -338,16 +339,9 @@ impl Session {
             // A commit has to find a holdable cursor among the portals.
             is_last: sync_follows && portal.cursor.is_none(),
         };
-        self.runner.run(&[call], &mut portal.rows, request).await?;
+        self.runner.run(Calls::Parsed(&[call]), &mut portal.rows, request).await?;
         portal.has_started = true;
         if self.runner.txn.is_some() { self.runner.portals.insert(name, portal) } else { Ok(()) }
-    }
-
-    /// The parser can neither yield nor check how long it has run.
-    fn before_parsing(&self, sql: &str) {
-        if sql.len() >= LONG_QUERY_BYTES {
-            self.shared.cancel.release_thread();
-        }
     }
 
     fn check_accepts(&self, prepared: &Prepared) -> Result<()> {

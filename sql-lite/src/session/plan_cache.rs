@@ -1,24 +1,26 @@
 //! The node's cache of parsed and planned statements (docs/design/sql.md, "The plan cache").
 //!
 //! ```text
-//!  user ─► shape (the text without its literals) ─► variants: one for each environment and each set of fixed literals
+//!  user ─► shape (the text without its literals) ─► variants: one for each environment, each set of fixed literals,
+//!                                                             and each order of magnitude of the estimates
 //! ```
 //!
 //! Users share nothing. When the cache is full, the user with the most bytes loses their least recently used shapes.
 //! The cache has plans of only the latest catalog version, so it keeps no older descriptors in memory.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_types::budget::{Budget, Consumer};
 use parking_lot::Mutex;
 
-use crate::context::{Environment, LaterCatalog, MemoryBudget, Reservation};
+use crate::context::{Environment, LaterCatalog, MemoryBudget, Pushdown, Reservation};
+use crate::optimize::{Arguments, Assumptions};
 use crate::parse::{Ast, Shape};
 use crate::plan::{LiteralUses, Statement};
-use crate::schema::{DescriptorCharge, Oid, SnapshotIdentity};
-use crate::value::Type;
+use crate::schema::{DescriptorCharge, Oid, SnapshotIdentity, StatisticsVersion};
+use crate::value::{Datum, Type};
 
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;
@@ -51,6 +53,7 @@ pub(super) struct CachedPlan {
     /// The memory that is charged to the cache instead of to a session, in bytes.
     pub(super) shared_bytes: usize,
     has_literals: bool,
+    assumptions: Assumptions,
     declared: Option<Vec<Type>>,
     database: Oid,
     snapshot: SnapshotIdentity,
@@ -59,21 +62,32 @@ pub(super) struct CachedPlan {
     awaits_repair: bool,
     /// The memory of the descriptors that the plan refers to, which may have been replaced since.
     _descriptors: Vec<DescriptorCharge>,
+    /// The relations that the statement uses, and the statistics that each had.
+    statistics: Vec<(Oid, Option<StatisticsVersion>)>,
     roles_version: u64,
     search_path: Arc<[String]>,
     time_zone: String,
     extra_float_digits: i32,
     enable_optimizer: bool,
+    pushdown: Pushdown,
 }
 
 impl CachedPlan {
-    pub(super) fn new(statement: Statement, has_literals: bool, types: Option<&[Type]>, scope: &Scope) -> Self {
+    pub(super) fn new(
+        (statement, assumptions): (Statement, Assumptions),
+        has_literals: bool,
+        types: Option<&[Type]>,
+        scope: &Scope,
+    ) -> Self {
         let env = &scope.env;
+        let relations: BTreeSet<Oid> = statement.accesses.iter().map(|access| access.relation).collect();
         Self {
+            statistics: relations.into_iter().map(|id| (id, env.statistics.version(id))).collect(),
             _descriptors: statement.accesses.iter().filter_map(|it| env.snapshot.charge_of(it.relation)).collect(),
             statement: Arc::new(statement),
             shared_bytes: 0,
             has_literals,
+            assumptions,
             declared: types.map(<[Type]>::to_vec),
             database: env.database,
             snapshot: env.snapshot.identity().clone(),
@@ -85,6 +99,7 @@ impl CachedPlan {
             time_zone: env.settings.time_zone.name().to_owned(),
             extra_float_digits: env.settings.extra_float_digits,
             enable_optimizer: env.settings.enable_optimizer,
+            pushdown: env.settings.pushdown,
         }
     }
 
@@ -96,12 +111,32 @@ impl CachedPlan {
             && (self.snapshot == *env.snapshot.identity() || self.version.is_some_and(|v| scope.version == Some(v)))
             && self.later == env.later.as_ref().map(LaterCatalog::identity)
             && self.awaits_repair == env.awaits_repair
+            && self.statistics.iter().all(|(id, version)| env.statistics.version(*id) == *version)
             && self.roles_version == env.roles.version()
             && self.search_path == settings.search_path
             && self.time_zone == settings.time_zone.name()
             && self.extra_float_digits == settings.extra_float_digits
             && self.enable_optimizer == settings.enable_optimizer
+            && self.pushdown == settings.pushdown
             && (scope.may_share || !self.has_literals)
+    }
+
+    /// Returns whether the plan has to be checked with [`Self::suits`].
+    pub(super) fn has_assumptions(&self) -> bool {
+        !self.assumptions.is_empty()
+    }
+
+    /// Returns whether the estimates of the plan roughly hold for `values`, which `Literal::append_to` has made of
+    /// `parameters` parameters and the literals. Any plan will do for a statement that is only being prepared.
+    pub(super) fn suits(&self, values: &[Datum], parameters: usize, env: &Environment) -> bool {
+        parameters < self.statement.parameters.len()
+            || self.assumptions.hold(Arguments { values, has_parameters: true }, env)
+    }
+
+    /// Returns whether `newer` was planned for the same relations with other statistics.
+    fn is_replaced_by(&self, newer: &Self) -> bool {
+        self.statistics != newer.statistics
+            && self.statistics.iter().map(|(id, _)| id).eq(newer.statistics.iter().map(|(id, _)| id))
     }
 }
 
@@ -288,6 +323,13 @@ impl PlanCache {
         let entry = user.shapes.entry(key.shape.text.clone()).or_default();
         entries.clock += 1;
         entry.used_at = entries.clock;
+        // A lookup tries all variants, so those with old statistics would make it slower with each `ANALYZE`.
+        entry.variants.retain(|old| {
+            let plans = old.variant.plan.as_ref().zip(variant.plan.as_ref());
+            let is_replaced = plans.is_some_and(|(old, new)| old.is_replaced_by(new));
+            user.bytes -= if is_replaced { old.bytes } else { 0 };
+            !is_replaced
+        });
         entry.variants.push_front(Stored { variant: Arc::new(variant), bytes, _memory });
         user.bytes += bytes;
         if entry.variants.len() > VARIANTS_MAX {

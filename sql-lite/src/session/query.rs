@@ -18,7 +18,7 @@ use super::statistics::StatementMetrics;
 use crate::bind::{self, Literals};
 use crate::context::{Environment, Reservation};
 use crate::error::{Result, SqlError};
-use crate::optimize;
+use crate::optimize::{self, Arguments, Assumptions};
 use crate::parse::{self, Ast, LongLists, Parsed, Shape};
 use crate::plan::{Literal, Statement};
 use crate::value::{Datum, Type, collect_row, from_text};
@@ -36,6 +36,8 @@ pub(super) struct Query {
     is_in_prepare: bool,
     /// The syntax tree of a statement that has not been planned yet.
     tree: Mutex<Option<Tree>>,
+    /// The long lists of a query that `parsed` contains, such as that of `EXPLAIN`.
+    lists: Option<Arc<LongLists>>,
     /// The shape with which the statement was found in the cache, until it is planned.
     shape: Mutex<Option<Shape>>,
     plan: Mutex<Option<KeptPlan>>,
@@ -82,6 +84,15 @@ struct KeptPlan {
     _memory: Reservation,
 }
 
+/// What an execution supplies besides the text.
+#[derive(Clone, Copy)]
+struct Parameters<'a> {
+    /// `None` if the statement may not have parameters.
+    types: Option<&'a [Type]>,
+    /// Empty while the statement is only being prepared.
+    values: &'a [Datum],
+}
+
 impl KeptPlan {
     fn invoke(&self, parameters: &[Datum]) -> Invocation {
         let statement = Arc::clone(&self.plan.statement);
@@ -95,6 +106,7 @@ impl Query {
             parsed,
             is_in_prepare: false,
             tree: Mutex::new(None),
+            lists: None,
             shape: Mutex::new(None),
             plan: Mutex::new(None),
             summary: OnceLock::new(),
@@ -110,7 +122,7 @@ impl Query {
                 let (node, lists) = (std::mem::replace(node, empty), Arc::clone(lists));
                 query.tree = Mutex::new(Some(Tree { node, lists, _memory: Arc::clone(memory) }));
             }
-            _ => query.memory = Some(Arc::clone(memory)),
+            _ => (query.lists, query.memory) = (Some(Arc::clone(lists)), Some(Arc::clone(memory))),
         }
         Arc::new(query)
     }
@@ -135,16 +147,18 @@ impl Query {
         Some(Arc::new(query))
     }
 
-    /// Returns the query `node` of the `PREPARE` statement `text`, and its plan.
+    /// Returns the query `node` of the statement `prepare`, and its plan.
     pub(super) fn of_prepare(
-        text: String,
+        prepare: &Self,
         node: &NodeEnum,
         types: &[Type],
         scope: &Scope,
     ) -> Result<(Arc<Self>, Arc<Statement>)> {
+        let (text, lists) = (prepare.parsed.text.clone(), prepare.lists.clone().unwrap_or_default());
         let parsed = Parsed { text, offset: 0, ast: Ast::Postgres(empty_like(node)), as_of: None };
         let query = Self { is_in_prepare: true, ..Self::without_tree(parsed) };
-        let kept = query.plan_tree(node, &LongLists::default(), None, Some(types), scope)?;
+        let parameters = Parameters { types: Some(types), values: &[] };
+        let kept = query.plan_tree(node, &lists, None, parameters, scope)?;
         let statement = Arc::clone(&kept.plan.statement);
         *query.plan.lock() = Some(kept);
         Ok((Arc::new(query), statement))
@@ -178,35 +192,39 @@ impl Query {
         has_plan(inner).then_some(inner)
     }
 
-    /// Returns the plan of [`Self::plannable`] for an execution with `parameters`. It is the last one if nothing that
-    /// it depends on has changed. `types` is `None` if the statement may not have parameters.
-    pub(super) fn plan(&self, types: Option<&[Type]>, parameters: &[Datum], scope: &Scope) -> Result<Invocation> {
-        let mut kept = self.plan.lock();
+    /// Returns the plan of [`Self::plannable`] for an execution with the parameters `values`. It is the last one if
+    /// nothing that it depends on has changed, and if it suits the values. `types` is `None` if the statement may not
+    /// have parameters.
+    pub(super) fn plan(&self, types: Option<&[Type]>, values: &[Datum], scope: &Scope) -> Result<Invocation> {
+        let (mut kept, parameters) = (self.plan.lock(), Parameters { types, values });
         if let Some(last) = kept.as_ref().filter(|last| last.plan.is_valid(types, scope)) {
-            return Ok(last.invoke(parameters));
+            let invocation = last.invoke(values);
+            if last.plan.suits(&invocation.parameters, values.len(), &scope.env) {
+                return Ok(invocation);
+            }
         }
         let new = if self.node().is_some_and(has_plan) {
             // When a statement is planned again, its query string is no longer the client's current one.
             let is_repeated = kept.is_some();
             let locate = |error: SqlError| if is_repeated { error.with(|fields| fields.offset = None) } else { error };
-            self.find_or_plan(types, scope).map_err(locate)?
+            self.find_or_plan(parameters, scope).map_err(locate)?
         } else {
             let node = self.plannable().ok_or_else(|| SqlError::unsupported("this kind of statement as a query"))?;
-            self.plan_tree(node, &LongLists::default(), None, types, scope)?
+            self.plan_tree(node, &self.lists.clone().unwrap_or_default(), None, parameters, scope)?
         };
-        Ok(kept.insert(new).invoke(parameters))
+        Ok(kept.insert(new).invoke(values))
     }
 
-    fn find_or_plan(&self, types: Option<&[Type]>, scope: &Scope) -> Result<KeptPlan> {
+    fn find_or_plan(&self, parameters: Parameters<'_>, scope: &Scope) -> Result<KeptPlan> {
         let (known, mut tree) = (self.shape.lock().take(), self.tree.lock());
         let may_share = scope.may_share && scope.version.is_some() && !self.is_in_prepare;
         let shape = if may_share { known.or_else(|| Shape::of(&self.parsed.text)) } else { None };
-        let kept = match (shape.as_ref().and_then(|shape| self.find_plan(shape, types, scope)), &*tree) {
+        let kept = match (shape.as_ref().and_then(|shape| self.find_plan(shape, parameters, scope)), &*tree) {
             (Some((plan, literals)), _) => self.keep(plan, literals, &scope.env)?,
             (None, Some(Tree { node, lists, .. })) => {
-                self.plan_tree(node, lists, shape.as_ref().map(|shape| (shape, self.parsed.offset)), types, scope)?
+                self.plan_tree(node, lists, shape.as_ref().map(|shape| (shape, self.parsed.offset)), parameters, scope)?
             }
-            (None, None) => self.plan_text(shape.as_ref(), types, scope).map_err(|error| {
+            (None, None) => self.plan_text(shape.as_ref(), parameters, scope).map_err(|error| {
                 error.with(|fields| fields.offset = fields.offset.map(|offset| self.parsed.offset + offset))
             })?,
         };
@@ -216,22 +234,29 @@ impl Query {
 
     /// Returns a plan from the cache, and the values of its literals. If one of them is invalid for its type, this
     /// returns `None`, and the binder reports the error with its position.
-    fn find_plan(&self, shape: &Shape, types: Option<&[Type]>, scope: &Scope) -> Option<(Arc<CachedPlan>, Vec<Datum>)> {
+    fn find_plan(
+        &self,
+        shape: &Shape,
+        Parameters { types, values: parameters }: Parameters<'_>,
+        scope: &Scope,
+    ) -> Option<(Arc<CachedPlan>, Vec<Datum>)> {
         let key = CacheKey { user: &scope.env.user, text: &self.parsed.text, shape };
         let is_valid = |variant: &Variant| variant.plan.as_ref().is_some_and(|plan| plan.is_valid(types, scope));
         let value = |&(token, ty): &(usize, Type)| from_text(&shape.literals[token].text(key.text), ty, &scope.env);
         for variant in scope.cache.variants(&key).into_iter().filter(|it| it.matches(&key) && is_valid(it)) {
             scope.env.check_canceled().ok()?;
             let values = collect_row(variant.uses.slots.iter().map(value)).ok()?;
-            if variant.uses.accepts(&values) {
-                return Some((variant.plan.clone()?, values));
+            let plan = variant.plan.as_ref()?;
+            let suits = || plan.suits(&Literal::append_to(parameters, &values), parameters.len(), &scope.env);
+            if variant.uses.accepts(&values) && (!plan.has_assumptions() || suits()) {
+                return Some((Arc::clone(plan), values));
             }
         }
         None
     }
 
     /// Parses and plans the statement's own text, to which the offset of an error then refers.
-    fn plan_text(&self, shape: Option<&Shape>, types: Option<&[Type]>, scope: &Scope) -> Result<KeptPlan> {
+    fn plan_text(&self, shape: Option<&Shape>, parameters: Parameters<'_>, scope: &Scope) -> Result<KeptPlan> {
         let (text, budget) = (&self.parsed.text, &scope.env.memory);
         let (lists, _memory) = parse::reserve_query(text, budget)?;
         scope.cache.count_parse();
@@ -241,7 +266,7 @@ impl Query {
             _ => None,
         };
         let node = node.ok_or_else(|| SqlError::internal("the text of a query has no query"))?;
-        self.plan_tree(&node, &lists, shape.map(|shape| (shape, 0)), types, scope)
+        self.plan_tree(&node, &lists, shape.map(|shape| (shape, 0)), parameters, scope)
     }
 
     /// Plans `node`, which is the statement or its query. To share the plan, pass the statement's shape, and the offset
@@ -251,19 +276,19 @@ impl Query {
         node: &NodeEnum,
         lists: &LongLists,
         shape: Option<(&Shape, usize)>,
-        types: Option<&[Type]>,
+        parameters: Parameters<'_>,
         scope: &Scope,
     ) -> Result<KeptPlan> {
-        let (text, env) = (self.parsed.text.as_str(), &scope.env);
+        let (text, types, env) = (self.parsed.text.as_str(), parameters.types, &scope.env);
         scope.cache.count_plan();
         let Some((shape, offset)) = shape else {
-            let statement = plan(node, lists, None, types, env)?;
-            return self.keep(Arc::new(CachedPlan::new(statement, false, types, scope)), Vec::new(), env);
+            let planned = plan_for(node, lists, None, parameters, env)?;
+            return self.keep(Arc::new(CachedPlan::new(planned, false, types, scope)), Vec::new(), env);
         };
         let literals = Literals { text, offset, tokens: &shape.literals, log: Arc::default() };
-        let statement = plan(node, lists, Some(&literals), types, env)?;
+        let planned = plan_for(node, lists, Some(&literals), parameters, env)?;
         let (uses, values) = literals.log.finish();
-        let (key, new) = (CacheKey { user: &env.user, text, shape }, CachedPlan::new(statement, true, types, scope));
+        let (key, new) = (CacheKey { user: &env.user, text, shape }, CachedPlan::new(planned, true, types, scope));
         self.keep(scope.cache.insert_plan(&key, self.syntax(), uses, new), values, env)
     }
 
@@ -381,20 +406,30 @@ pub(super) fn parse_queries(sql: &str, session: &Shared) -> Result<Vec<Arc<Query
     Ok(queries)
 }
 
+/// Plans a statement that has no parameters and runs once.
+pub(super) fn plan(node: &NodeEnum, env: &Environment) -> Result<Statement> {
+    Ok(plan_for(node, &LongLists::default(), None, Parameters { types: None, values: &[] }, env)?.0)
+}
+
 /// Binds and optimizes a statement, and charges the plan to the session.
-pub(super) fn plan(
+fn plan_for(
     node: &NodeEnum,
     lists: &LongLists,
     literals: Option<&Literals<'_>>,
-    types: Option<&[Type]>,
+    parameters: Parameters<'_>,
     env: &Environment,
-) -> Result<Statement> {
-    let mut statement = bind::bind_with_lists(node, lists, literals, types, env)?;
+) -> Result<(Statement, Assumptions)> {
+    let mut statement = bind::bind_with_lists(node, lists, literals, parameters.types, env)?;
+    let mut assumptions = Assumptions::default();
     if env.settings.enable_optimizer {
-        statement = optimize::optimize(statement, env)?;
+        let slots = literals.map(|literals| literals.log.values()).unwrap_or_default();
+        let values = Literal::append_to(parameters.values, &slots);
+        let has_parameters = parameters.values.len() >= statement.parameters.len();
+        (statement, assumptions) =
+            optimize::optimize_for(statement, Arguments { values: &values, has_parameters }, env)?;
     }
     // The binder has reserved more than the finished plan needs.
     statement.memory.clear();
-    statement.memory = env.memory.reserve_bytes(statement.size_bytes())?;
-    Ok(statement)
+    statement.memory = env.memory.reserve_bytes(statement.size_bytes() + assumptions.size_bytes())?;
+    Ok((statement, assumptions))
 }

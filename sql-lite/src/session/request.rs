@@ -5,6 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -111,6 +112,7 @@ pub(super) struct Request<'a> {
 impl<'a> Request<'a> {
     pub(super) fn new(session: &Arc<Shared>, client: Option<&'a mut dyn Client>) -> Self {
         session.cancel.reset();
+        session.is_repeating.store(false, Ordering::Relaxed);
         session.follow_roles();
         let mut request = Self {
             outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
@@ -194,6 +196,7 @@ impl<'a> Request<'a> {
         outbox.held_bytes = outbox.held.iter().map(message_bytes).sum();
         self.started = checkpoint.started;
         self.usage.retries += 1;
+        self.session.is_repeating.store(true, Ordering::Relaxed);
         metrics::counter!("flotilla_sql_retries_total").increment(1);
         let retries = self.retries.get_or_insert_with(|| Retries {
             count: 0,

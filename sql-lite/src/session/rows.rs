@@ -1,6 +1,5 @@
 //! The result of a statement: its columns, its rows, and their encoding.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
@@ -13,10 +12,13 @@ use crate::error::{Result, error};
 use crate::exec::{ExecContext, Execution};
 use crate::plan::{Command, Statement};
 use crate::schema::Oid;
-use crate::value::{Datum, Type, write_binary, write_text};
+use crate::spill::{RowReader, RowStore};
+use crate::value::{Datum, Type, row_bytes, write_binary, write_text};
 
 /// Maximum number of rows that are computed before they are encoded.
 const BATCH_ROWS: usize = 256;
+/// A batch of stored rows also ends when they have this size, in bytes.
+const BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of an encoded result row, in bytes.
 const ROW_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of the scratch space that is kept for the next row, in bytes. It is not charged.
@@ -103,6 +105,27 @@ struct Scratch {
     binary: Vec<u8>,
 }
 
+/// Rows that were computed before the client asked for them.
+struct Stored {
+    rows: RowStore,
+    reader: RowReader,
+    /// The number of `rows` that have been returned.
+    position: usize,
+}
+
+impl Stored {
+    async fn next_batch(&mut self, rows_max: usize) -> Result<Vec<Vec<Datum>>> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < rows_max && bytes < BATCH_BYTES && self.position < self.rows.len() {
+            let row = self.rows.get(self.position, &mut self.reader).await?;
+            bytes += row_bytes(row);
+            batch.push(row.to_vec());
+            self.position += 1;
+        }
+        Ok(batch)
+    }
+}
+
 /// The rows of a result that have not been returned yet. They are computed on demand until they are materialized.
 pub(super) struct Rows {
     pub(super) columns: Columns,
@@ -110,9 +133,10 @@ pub(super) struct Rows {
     env: Environment,
     /// The plan that the rows come from, if there is one.
     statement: Option<Arc<Statement>>,
-    /// Computes the rows after those in `buffer`.
+    /// Computes the rows after those in `stored`.
     source: Option<(Execution, Transaction)>,
-    buffer: VecDeque<Vec<Datum>>,
+    stored: Option<Box<Stored>>,
+    /// The memory of the last batch that was computed.
     memory: Reservation,
     /// The number of rows that have been returned.
     position: u64,
@@ -130,19 +154,10 @@ impl Rows {
     }
 
     /// Returns a result to which [`Self::extend`] adds the rows.
-    pub(super) fn empty(columns: Columns, tag: Tag, env: Environment, budget: &MemoryBudget) -> Self {
+    pub(super) fn empty(columns: Columns, tag: Tag, mut env: Environment, budget: &MemoryBudget) -> Self {
         let memory = budget.reserve();
-        Self {
-            columns,
-            tag,
-            env,
-            statement: None,
-            source: None,
-            buffer: VecDeque::new(),
-            memory,
-            position: 0,
-            is_broken: false,
-        }
+        env.statement_memory = budget.clone();
+        Self { columns, tag, env, statement: None, source: None, stored: None, memory, position: 0, is_broken: false }
     }
 
     /// Returns an empty result with the same columns.
@@ -151,13 +166,23 @@ impl Rows {
         Self { statement: self.statement.clone(), ..empty }
     }
 
+    /// Adds rows, which stay in memory.
     pub(super) fn extend(&mut self, rows: Vec<Vec<Datum>>) -> Result<()> {
-        for row in &rows {
-            self.memory.hold(row)?;
-            self.memory.grow(size_of_val(row))?;
+        for row in rows {
+            let (width, reader) = (row.len(), RowReader::default());
+            let new = || Stored { rows: RowStore::new(width, &self.env), reader, position: 0 };
+            self.stored.get_or_insert_with(|| Box::new(new())).rows.push(row)?;
         }
-        self.buffer.extend(rows);
         Ok(())
+    }
+
+    /// Adds a batch of rows, which go to disk if there are many.
+    pub(super) async fn store(&mut self, rows: Vec<Vec<Datum>>) -> Result<()> {
+        self.extend(rows)?;
+        match &mut self.stored {
+            Some(stored) => stored.rows.flush().await,
+            None => Ok(()),
+        }
     }
 
     pub(super) const fn position(&self) -> u64 {
@@ -206,7 +231,7 @@ impl Rows {
             self.source = Some(source);
         }
         while !is_detached && let Some(rows) = self.compute(usize::MAX).await? {
-            self.extend(rows)?;
+            self.store(rows).await?;
             self.env.work.yield_after_batch().await;
         }
         self.is_broken = false;
@@ -225,17 +250,17 @@ impl Rows {
     pub(super) async fn next_batch(&mut self, rows_max: u64) -> Result<Option<Vec<Vec<Datum>>>> {
         self.begin_transfer()?;
         let rows_max = usize::try_from(rows_max).unwrap_or(usize::MAX);
+        self.stored.take_if(|stored| rows_max > 0 && stored.position == stored.rows.len());
         let batch = if rows_max == 0 {
             None
-        } else if self.buffer.is_empty() {
-            self.buffer = VecDeque::new();
+        } else if let Some(stored) = &mut self.stored {
+            Some(Box::pin(stored.next_batch(rows_max.min(BATCH_ROWS))).await?)
+        } else {
             self.memory.clear();
             let batch = self.compute(rows_max).await?;
             // The caller keeps the batch for as long as its client does not read.
             batch.iter().flatten().flatten().try_for_each(|value| self.memory.hold_shared(value))?;
             batch
-        } else {
-            Some(self.buffer.drain(..rows_max.min(BATCH_ROWS).min(self.buffer.len())).collect())
         };
         let count = batch.as_ref().map_or(0, Vec::len);
         // Writing a number or an array as text costs more than the length of the result.

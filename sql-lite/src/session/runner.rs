@@ -20,6 +20,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
+use super::calls::{Calls, parse_statement, relocate, simple_call};
 use super::command::{Call, Executor};
 use super::portal::Portals;
 use super::query::Query;
@@ -77,15 +78,15 @@ impl Runner {
     /// the rows of the last statement that have not been sent.
     pub(super) fn run<'a>(
         &'a mut self,
-        mut calls: &'a [Call<'_>],
+        mut calls: Calls<'a>,
         rows: &'a mut Option<Rows>,
         request: &'a mut Request<'_>,
     ) -> BoxFuture<'a, Result<()>> {
         // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
         Box::pin(async move {
-            while !calls.is_empty() {
+            while calls.count() > 0 {
                 match self.run_transaction(calls, rows, request).await {
-                    Ok(count) => calls = &calls[count..],
+                    Ok(count) => calls = calls.after(count),
                     Err(error) => {
                         self.record_statistics(request, true);
                         return Err(error);
@@ -100,7 +101,7 @@ impl Runner {
     /// number of statements that have completed.
     async fn run_transaction(
         &mut self,
-        calls: &[Call<'_>],
+        calls: Calls<'_>,
         rows: &mut Option<Rows>,
         request: &mut Request<'_>,
     ) -> Result<usize> {
@@ -120,19 +121,28 @@ impl Runner {
 
     async fn attempt_transaction(
         &mut self,
-        calls: &[Call<'_>],
+        calls: Calls<'_>,
         rows: &mut Option<Rows>,
         request: &mut Request<'_>,
     ) -> Result<usize> {
-        for (position, call) in calls.iter().enumerate() {
-            let completion = self.run_statement(call, rows, request).await?;
+        for position in 0..calls.count() {
+            let (completion, is_last) = match calls {
+                Calls::Parsed(calls) => {
+                    (self.run_statement(&calls[position], rows, request).await?, calls[position].is_last)
+                }
+                Calls::Script(sql, statements) => {
+                    let (extent, is_last) = (&statements[position], position + 1 == statements.len());
+                    let result = Box::pin(self.run_text(&sql[extent.clone()], is_last, rows, request)).await;
+                    (result.map_err(|error| relocate(error, extent.start))?, is_last)
+                }
+            };
             // Commit before the last `CommandComplete` is sent, because a client takes that as proof of the commit.
-            if call.is_last || self.txn.as_ref().is_some_and(|txn| txn.commits_at_once) {
+            if is_last || self.txn.as_ref().is_some_and(|txn| txn.commits_at_once) {
                 self.commit_implicit(request).await?;
             }
             request.outbox.push(completion);
             self.record_statistics(request, false);
-            if position + 1 < calls.len() {
+            if position + 1 < calls.count() {
                 *rows = None;
                 self.session.interruptible(None, pin!(request.outbox.flush_if_full())).await?;
                 self.session.work.yield_after_batch().await;
@@ -141,7 +151,19 @@ impl Runner {
                 return Ok(position + 1);
             }
         }
-        Ok(calls.len())
+        Ok(calls.count())
+    }
+
+    /// Parses and runs one statement of a script.
+    async fn run_text(
+        &mut self,
+        text: &str,
+        is_last: bool,
+        rows: &mut Option<Rows>,
+        request: &mut Request<'_>,
+    ) -> Result<Output> {
+        let query = parse_statement(text, &self.session)?;
+        self.run_statement(&simple_call(&query, false, is_last), rows, request).await
     }
 
     /// Runs one statement, with retries. Returns its `CommandComplete` or `PortalSuspended` message.
@@ -170,7 +192,9 @@ impl Runner {
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
             let (deadline, roles) = (request.limits().deadline, session.node.roles.current());
-            let executor = Executor { session: &session, txn, portals: &mut self.portals, request, call, position };
+            let is_restartable = request.usage.retries == 0 && (attempt.is_first || is_read_committed);
+            let portals = &mut self.portals;
+            let executor = Executor { session: &session, txn, portals, request, call, position, is_restartable };
             match session.interruptible(deadline, Box::pin(executor.run(rows))).await {
                 Ok(completion) => break Ok(completion),
                 Err(error) => {
@@ -197,6 +221,7 @@ impl Runner {
         activity.state = "active";
         activity.statement_time = self.session.node.wall_time();
         activity.query = Some(summary);
+        activity.progress = None;
     }
 
     /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statement statistics.

@@ -33,6 +33,7 @@ impl SessionSettings {
             if is_transaction_mode(&name) {
                 return Err(SqlError::unsupported(format_args!("setting \"{name}\" at connection start")));
             }
+            check_privilege(&name, is_admin)?;
             settings.set(&name, &value)?;
         }
         let initial = Arc::new(settings);
@@ -54,6 +55,7 @@ impl SessionSettings {
         is_started: bool,
         budget: &MemoryBudget,
     ) -> Result<()> {
+        check_privilege(name, self.is_admin)?;
         let value = value.map_or_else(|| self.initial.get(name).unwrap_or_default(), str::to_owned);
         let (mut current, before) = (Settings::clone(&self.current), self.current.modes());
         current.set_modes(before);
@@ -108,6 +110,14 @@ impl SessionSettings {
     pub(super) fn catalog_rows(&self) -> Vec<Vec<Datum>> {
         self.current.catalog_rows(&self.initial)
     }
+}
+
+/// Fails unless the user may change the setting `name`. As in PostgreSQL, `temp_file_limit` is for administrators.
+fn check_privilege(name: &str, is_admin: bool) -> Result<()> {
+    if !is_admin && name.eq_ignore_ascii_case("temp_file_limit") {
+        return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set parameter \"temp_file_limit\""));
+    }
+    Ok(())
 }
 
 fn is_transaction_mode(name: &str) -> bool {

@@ -2,12 +2,13 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
@@ -15,12 +16,15 @@ use rand_chacha::ChaCha12Rng;
 use super::engine::NodeState;
 use super::portal::CursorList;
 use super::prepared::PreparedStatements;
+use super::progress::Report;
 use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences};
-use crate::context::{Environment, Login, MemoryBudget, SessionState, SessionTable, Settings, WorkMeter};
+use crate::context::{
+    Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount, WorkMeter,
+};
 use crate::error::Result;
 use crate::introspection;
 use crate::schema::{Oid, Snapshot};
@@ -44,6 +48,7 @@ pub(super) struct Shared {
     pub(super) total_memory: MemoryBudget,
     pub(super) memory: MemoryBudget,
     pub(super) temporaries: Temporaries,
+    spill: SpillAccount,
     pub(super) settings: Mutex<SessionSettings>,
     pub(super) activity: Mutex<Activity>,
     pub(super) prepared: PreparedStatements,
@@ -54,6 +59,10 @@ pub(super) struct Shared {
     start_time: i64,
     rng: Arc<Mutex<ChaCha12Rng>>,
     side_effects: AtomicU64,
+    /// See [`SessionState::is_repeating`].
+    pub(super) is_repeating: AtomicBool,
+    /// What [`SessionState::fetch_progress`] has read.
+    fetched_progress: Mutex<Vec<Report>>,
     pub(super) work: WorkMeter,
 }
 
@@ -65,6 +74,22 @@ pub(super) struct Activity {
     pub(super) statement_time: i64,
     /// The running statement, or else the last one.
     pub(super) query: Option<Arc<Summary>>,
+    /// The progress of that statement, if it works on a whole table.
+    pub(super) progress: Option<Progress>,
+    /// Whether the task of [`Shared::start_reporting`] is running.
+    is_reporting: bool,
+}
+
+impl Activity {
+    pub(super) fn running_progress(&self) -> Option<Progress> {
+        self.progress.filter(|_| self.state == "active")
+    }
+
+    /// Returns whether that task goes on. It must end otherwise.
+    pub(super) fn keeps_reporting(&mut self) -> bool {
+        self.is_reporting = self.running_progress().is_some();
+        self.is_reporting
+    }
 }
 
 impl Shared {
@@ -93,8 +118,16 @@ impl Shared {
             memory: memory.clone(),
             temporaries: Temporaries::new(Arc::clone(&node), total_memory.clone()),
             total_memory,
+            spill: node.memory.spill.account(&consumer),
             settings: Mutex::new(settings),
-            activity: Mutex::new(Activity { state: "idle", transaction_time: None, statement_time: now, query: None }),
+            activity: Mutex::new(Activity {
+                state: "idle",
+                transaction_time: None,
+                statement_time: now,
+                query: None,
+                progress: None,
+                is_reporting: false,
+            }),
             prepared: PreparedStatements::default(),
             cursors: CursorList::default(),
             sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
@@ -103,6 +136,8 @@ impl Shared {
             start_time: now,
             rng: Arc::new(Mutex::new(rng)),
             side_effects: AtomicU64::new(0),
+            is_repeating: AtomicBool::new(false),
+            fetched_progress: Mutex::default(),
             work: WorkMeter::new(turns),
             node,
         }
@@ -127,6 +162,7 @@ impl Shared {
         let Activity { transaction_time, statement_time, .. } = *self.activity.lock();
         Environment {
             snapshot,
+            statistics: self.node.catalog.statistics().current(),
             database: self.database,
             later: None,
             awaits_repair: false,
@@ -141,6 +177,7 @@ impl Shared {
             session: Arc::<Self>::clone(self),
             memory: self.memory.clone(),
             statement_memory: self.statement_budget(),
+            spill: self.spill.clone(),
             work: self.work.clone(),
         }
     }
@@ -219,6 +256,36 @@ impl SessionState for Shared {
         self.cancel.check_running(&**self.node.router.clock())
     }
 
+    fn lacks_statistics(&self, table: Oid) {
+        self.node.catalog.statistics().changed_rows().request_check(table);
+    }
+
+    fn changed_rows(&self, table: Oid) -> u64 {
+        self.node.catalog.statistics().changed_rows().since_analysis(table)
+    }
+
+    fn is_repeating(&self) -> bool {
+        self.is_repeating.load(Ordering::Relaxed)
+    }
+
+    fn update_progress(&self, change: &dyn Fn(&mut Option<Progress>)) {
+        let starts = {
+            let mut activity = self.activity.lock();
+            change(&mut activity.progress);
+            activity.progress.is_some() && !std::mem::replace(&mut activity.is_reporting, true)
+        };
+        if starts {
+            self.start_reporting();
+        }
+    }
+
+    fn fetch_progress(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let reports = self.remote_progress().await.unwrap_or_default();
+            *self.fetched_progress.lock() = reports;
+        })
+    }
+
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
         let only_user = (!self.node.is_admin(&self.user)).then_some(&*self.user);
         match table {
@@ -232,6 +299,12 @@ impl SessionState for Shared {
                 let sessions = self.node.sessions();
                 let visible = sessions.iter().filter(|session| only_user.is_none_or(|user| *session.user == *user));
                 visible.map(|session| session.activity_row(&env.snapshot)).collect()
+            }
+            SessionTable::Progress => {
+                let mut reports = std::mem::take(&mut *self.fetched_progress.lock());
+                reports.extend(self.node.sessions().iter().filter_map(|session| session.progress_report()));
+                reports.retain(|report| only_user.is_none_or(|user| report.user == user));
+                reports.into_iter().map(|report| report.into_row(&env.snapshot)).collect()
             }
         }
     }

@@ -106,6 +106,7 @@ impl Work {
     pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
         let mut env = session.environment(self.catalog.snapshot());
         env.later.clone_from(&self.later);
+        self.catalog.add_own_statistics(&mut env.statistics);
         env.awaits_repair = self.catalog.awaits_repair();
         if self.is_historical {
             let modes = TransactionModes { is_read_only: true, ..env.settings.modes() };
@@ -118,6 +119,7 @@ impl Work {
             deferred: self.deferred.clone(),
             effects: Arc::<Shared>::clone(session),
             listed_rows: 0,
+            is_restartable: false,
         }
     }
 

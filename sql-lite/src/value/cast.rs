@@ -5,7 +5,7 @@
 
 use super::array::{check_name_count, map_elements};
 use super::text::{self, char_from_byte, char_to_byte, to_text};
-use super::{BaseType, Category, Datum, FormatContext, Json, Numeric, Type, datetime, float, modifier};
+use super::{BaseType, Category, Datum, FormatContext, Json, Numeric, TimeZone, Type, datetime, float, modifier};
 use crate::error::{Result, SqlError, error};
 
 /// Where a cast may be applied. Each context allows the casts of those before it.
@@ -115,7 +115,12 @@ pub(crate) fn is_stable_cast(from: Type, to: Type) -> bool {
 
 /// Converts a value and applies the modifier of `to`. NULL stays NULL. Only an explicit cast may truncate a string.
 pub(crate) fn cast(value: Datum, from: Type, to: Type, explicit: bool, context: &dyn FormatContext) -> Result<Datum> {
-    modifier::apply(convert(value, from, to, context)?, to, explicit)
+    // Comparisons and arithmetic often make these casts for each row.
+    match (&value, to) {
+        (Datum::Date(days), Type::TIMESTAMP) => datetime::midnight(*days, TimeZone::utc()).map(Datum::Timestamp),
+        (Datum::Int(number), Type::NUMERIC) if from.is_integer() => Ok(Numeric::from(i128::from(*number)).into()),
+        _ => modifier::apply(convert(value, from, to, context)?, to, explicit),
+    }
 }
 
 fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> Result<Datum> {
@@ -185,7 +190,8 @@ fn convert_float(value: f64, from: BaseType, to: BaseType) -> Result<Datum> {
 fn convert_numeric(value: &Numeric, to: BaseType) -> Result<Datum> {
     match to {
         BaseType::Int2 | BaseType::Int4 | BaseType::Int8 => value.to_int(to).map(Datum::Int),
-        BaseType::Float4 | BaseType::Float8 => float::parse(&value.to_string(), to).map(Datum::Float),
+        BaseType::Float4 => float::parse(&value.to_string(), to).map(Datum::Float),
+        BaseType::Float8 => value.to_f64().map(Datum::Float),
         BaseType::Numeric => Ok(value.clone().into()),
         _ => Err(no_cast(BaseType::Numeric, to)),
     }

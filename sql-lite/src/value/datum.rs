@@ -21,7 +21,7 @@ pub(crate) enum Datum {
     Int(i64),
     /// `double precision`, and `real`, whose values are exactly representable as `f32`.
     Float(f64),
-    Numeric(Arc<Numeric>),
+    Numeric(Numeric),
     /// `text`, `varchar`, `name`, `"char"`, `json`, `unknown`, and `void`, which is empty.
     Text(Arc<str>),
     /// `char(n)`, with its padding.
@@ -75,6 +75,7 @@ pub(crate) fn check_value_size(bytes: usize) -> Result<()> {
 pub(crate) const ROW_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// Fails with SQLSTATE 54000 if values of `bytes` in total exceed [`ROW_BYTES_MAX`].
+#[inline]
 pub(crate) fn check_row_size(bytes: usize) -> Result<()> {
     if bytes > ROW_BYTES_MAX {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a list of values exceeds the limit of {ROW_BYTES_MAX} bytes"));
@@ -85,12 +86,14 @@ pub(crate) fn check_row_size(bytes: usize) -> Result<()> {
 /// Collects values that are being decoded, and fails as soon as they are too large or have taken too much work. A short
 /// input can stand for a large value.
 pub(crate) fn collect_row(values: impl Iterator<Item = Result<Datum>>) -> Result<Vec<Datum>> {
-    let mut steps = 0;
-    let mut check = |value: Datum| {
+    let (mut row, mut steps) = (Vec::with_capacity(values.size_hint().0), 0);
+    for value in values {
+        let value = value?;
         steps += value.work_steps();
-        check_row_size(steps).map(|()| value)
-    };
-    values.map(|value| check(value?)).collect()
+        check_row_size(steps)?;
+        row.push(value);
+    }
+    Ok(row)
 }
 
 /// Estimates the memory of a row that is held in a `Vec`, in bytes.
@@ -101,7 +104,8 @@ pub(crate) fn row_bytes(row: &[Datum]) -> usize {
 /// Defines accessors that fail with an internal error if the value has another variant, which the binder rules out.
 macro_rules! accessors {
     ($($name:ident -> $result:ty { $pattern:pat => $value:expr })*) => {
-        $(pub(crate) fn $name(&self) -> Result<$result> {
+        $(#[inline]
+        pub(crate) fn $name(&self) -> Result<$result> {
             match self {
                 $pattern => Ok($value),
                 _ => Err(self.unexpected(stringify!($name))),
@@ -141,6 +145,7 @@ impl Datum {
         Self::Array(Arc::new(Array { elements, lower_bound: 1 }))
     }
 
+    #[inline]
     pub(crate) const fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
@@ -150,16 +155,33 @@ impl Datum {
         matches!(self, Self::Bool(true))
     }
 
+    /// Returns whether the value has no allocation. Its measures then need no call, which matters for each row.
+    #[inline]
+    pub(crate) const fn is_inline(&self) -> bool {
+        match self {
+            Self::Numeric(value) => !matches!(value, Numeric::Large(_)),
+            Self::Text(_) | Self::Bpchar(_) | Self::Bytes(_) => false,
+            Self::Jsonb(_) | Self::Array(_) | Self::Record(_) => false,
+            _ => true,
+        }
+    }
+
     /// Estimates the memory that the value keeps allocated, in bytes, including its own size.
+    #[inline]
     pub(crate) fn size_bytes(&self) -> usize {
+        if self.is_inline() { size_of::<Self>() } else { self.allocated_bytes() }
+    }
+
+    #[inline(never)]
+    fn allocated_bytes(&self) -> usize {
         const ARC_HEADER: usize = 16;
         let shared = match self {
-            Self::Numeric(value) => value.size_bytes(),
+            Self::Numeric(value) => return size_of::<Self>() + value.heap_bytes(),
             Self::Text(value) | Self::Bpchar(value) => value.len(),
             Self::Bytes(value) => value.len(),
             Self::Jsonb(value) => value.size_bytes(),
-            Self::Array(array) => size_of::<Array>() + array.elements.iter().map(Self::size_bytes).sum::<usize>(),
-            Self::Record(fields) => fields.iter().map(|field| size_of::<Field>() + field.value.size_bytes()).sum(),
+            Self::Array(_) => size_of::<Array>() + self.sum_parts(Self::size_bytes),
+            Self::Record(fields) => fields.len() * size_of::<Field>() + self.sum_parts(Self::size_bytes),
             _ => return size_of::<Self>(),
         };
         size_of::<Self>() + ARC_HEADER + shared
@@ -167,17 +189,29 @@ impl Datum {
 
     /// Estimates the work of reading or building the value, in the steps of a `WorkMeter`. It is about its size, except
     /// for long numbers.
+    #[inline]
     pub(crate) fn work_steps(&self) -> usize {
-        size_of::<Self>()
-            + match self {
-                Self::Numeric(value) => value.work_steps(),
-                Self::Text(value) | Self::Bpchar(value) => value.len(),
-                Self::Bytes(value) => value.len(),
-                Self::Jsonb(value) => value.work_steps(),
-                Self::Array(array) => array.elements.iter().map(Self::work_steps).sum(),
-                Self::Record(fields) => fields.iter().map(|field| field.value.work_steps()).sum(),
-                _ => 0,
-            }
+        size_of::<Self>() + if self.is_inline() { 0 } else { self.content_steps() }
+    }
+
+    #[inline(never)]
+    fn content_steps(&self) -> usize {
+        match self {
+            Self::Numeric(value) => value.work_steps(),
+            Self::Text(value) | Self::Bpchar(value) => value.len(),
+            Self::Bytes(value) => value.len(),
+            Self::Jsonb(value) => value.work_steps(),
+            _ => self.sum_parts(Self::work_steps),
+        }
+    }
+
+    /// Adds up a measure of the elements or fields.
+    fn sum_parts(&self, measure: impl Fn(&Self) -> usize) -> usize {
+        match self {
+            Self::Array(array) => array.elements.iter().map(measure).sum(),
+            Self::Record(fields) => fields.iter().map(|field| measure(&field.value)).sum(),
+            _ => 0,
+        }
     }
 
     /// Estimates the work of comparing the value with another, however small that one is.
@@ -226,6 +260,9 @@ impl Datum {
 /// Removes the padding of a `char(n)`. It can be megabytes long, and one value can be compared with many others.
 fn unpadded(text: &str) -> &[u8] {
     let mut bytes = text.as_bytes();
+    if bytes.last() != Some(&b' ') {
+        return bytes;
+    }
     while let Some(rest) = bytes.strip_suffix(&[b' '; 256]) {
         bytes = rest;
     }
@@ -313,7 +350,7 @@ from! {
     f64 => |value| Self::Float(value),
     &str => |value| Self::text(value),
     String => |value| Self::text(value),
-    Numeric => |value| Self::Numeric(Arc::new(value)),
+    Numeric => |value| Self::Numeric(value),
     Json => |value| Self::Jsonb(Arc::new(value)),
     Interval => |value| Self::Interval(value),
 }

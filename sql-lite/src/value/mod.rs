@@ -26,7 +26,7 @@ pub(crate) use self::datum::{
 };
 pub(crate) use self::json::Json;
 pub(crate) use self::modifier::with_modifiers;
-pub(crate) use self::numeric::{Numeric, Rounding};
+pub(crate) use self::numeric::{Numeric, NumericSum, Rounding};
 pub(crate) use self::text::{
     NAME_BYTES_MAX, decode_utf8, from_text, hex_digits, parse_bool, to_text, truncate, write_text,
 };

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use super::options::{CopyOptions, Format, Header};
 use super::{END_MARKER, ESCAPES, SIGNATURE};
 use crate::context::Environment;
@@ -36,6 +38,8 @@ struct Field<'a> {
     /// Whether it was written exactly as the string for NULL.
     is_null: bool,
 }
+
+type Fields<'a> = SmallVec<[Field<'a>; 16]>;
 
 pub(crate) struct CopyDecoder {
     options: CopyOptions,
@@ -115,7 +119,12 @@ impl CopyDecoder {
         let CopyOptions { quote, escape, .. } = self.options;
         let search = &mut self.search;
         let mut is_terminated = false;
-        for &byte in &self.buffer[start + search.length..] {
+        let special = if is_csv { [b'\n', b'\r', quote, escape] } else { [b'\n', b'\r', b'\\', b'\\'] };
+        loop {
+            if !search.after_escape && !search.after_return {
+                search.length += length_before(&self.buffer[start + search.length..], special);
+            }
+            let Some(&byte) = self.buffer.get(start + search.length) else { break };
             let is_escaped = std::mem::take(&mut search.after_escape);
             match byte {
                 b'\n' if !is_escaped && !search.in_quotes => {
@@ -144,13 +153,13 @@ impl CopyDecoder {
     }
 
     /// Splits a line into its fields. Stops after the first that has no column.
-    fn split<'a>(&self, line: &'a [u8]) -> Result<Vec<Field<'a>>> {
-        let mut fields = Vec::with_capacity(self.columns.len());
+    fn split<'a>(&self, line: &'a [u8]) -> Result<Fields<'a>> {
+        let mut fields = Fields::new();
         let mut rest = Some(line).filter(|line| !line.is_empty() || !self.columns.is_empty());
         while let Some(input) = rest.filter(|_| fields.len() <= self.columns.len()) {
             let CopyOptions { format, delimiter, quote, .. } = self.options;
             let special = if format == Format::Csv { quote } else { b'\\' };
-            let plain = input.iter().position(|byte| *byte == delimiter || *byte == special).unwrap_or(input.len());
+            let plain = length_before(input, [delimiter, special]);
             let (text, length) = match format {
                 _ if input.get(plain) != Some(&special) => (Cow::Borrowed(&input[..plain]), plain),
                 Format::Csv => unquote(input, &self.options)?,
@@ -226,6 +235,15 @@ impl CopyDecoder {
     }
 }
 
+/// Returns the position of the first byte of `input` that is one of `wanted`, or its length if there is none.
+fn length_before<const N: usize>(input: &[u8], wanted: [u8; N]) -> usize {
+    let is_wanted = |byte: &u8| wanted.iter().fold(0_u8, |found, other| found | u8::from(byte == other));
+    // Without a branch for each byte, the test of a block compiles to a few vector instructions.
+    let is_plain = |block: &&[u8; 16]| block.iter().fold(0_u8, |found, byte| found | is_wanted(byte)) == 0;
+    let skipped = 16 * input.as_chunks::<16>().0.iter().take_while(is_plain).count();
+    skipped + input[skipped..].iter().take_while(|byte| is_wanted(byte) == 0).count()
+}
+
 /// Decodes the field of the text format at the start of `input`, and returns it with its length in the input.
 fn unescape(input: &[u8], delimiter: u8) -> Result<(Cow<'_, [u8]>, usize)> {
     let (mut text, mut rest) = (Vec::new(), input);
@@ -254,6 +272,14 @@ fn numeric_escape(input: &[u8], start: usize, radix: u32) -> (u8, usize) {
 /// Decodes the CSV field at the start of `input`, and returns it with its length in the input.
 fn unquote<'a>(input: &'a [u8], options: &CopyOptions) -> Result<(Cow<'a, [u8]>, usize)> {
     let CopyOptions { delimiter, quote, escape, .. } = *options;
+    // Most quoted fields have no other quotes, and need no copy.
+    if let Some(inner) = input.strip_prefix(&[quote])
+        && let (text, [last, rest @ ..]) = inner.split_at(length_before(inner, [quote, escape]))
+        && *last == quote
+        && rest.first().is_none_or(|next| *next == delimiter)
+    {
+        return Ok((Cow::Borrowed(text), text.len() + 2));
+    }
     let (mut text, mut at, mut in_quotes) = (Vec::new(), 0, false);
     loop {
         match input[at..] {

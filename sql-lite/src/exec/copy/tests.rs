@@ -24,6 +24,17 @@ proptest! {
     }
 
     #[test]
+    fn special_bytes_are_found_at_any_position_of_long_fields(
+        row in vec("a{0,40}[\\\\\",\t\r\n]{0,2}a{0,20}", 2), piece in 1_usize..200,
+    ) {
+        let rows = vec![row.iter().map(|text| Datum::from(text.as_str())).collect::<Vec<_>>(); 2];
+        for clause in FORMATS {
+            let data = encode(clause, &TEXTS, &rows);
+            prop_assert_eq!(decode(clause, &TEXTS, &data, piece), Ok(rows.clone()), "{}", clause);
+        }
+    }
+
+    #[test]
     fn arbitrary_input_does_not_panic(data in vec(proptest::sample::select(&b"\\.x7\",\t\r\n\0\x01\xff"[..]), 0..16)) {
         for clause in FORMATS {
             let header = if clause == "BINARY" { [SIGNATURE, &[0; 8]].concat() } else { Vec::new() };

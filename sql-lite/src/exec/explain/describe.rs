@@ -1,6 +1,7 @@
 //! Describes each plan node by a title and properties, independently of the output format.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use flotilla_types::{Strength, Wait};
@@ -10,9 +11,10 @@ use super::ExplainOptions;
 use crate::context::Environment;
 use crate::exec::operators::{Profile, Statistics};
 use crate::introspection::VirtualTable;
+use crate::optimize::{Estimate, Estimates};
 use crate::plan::{
-    Action, AggregateCall, Call, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Modify, Plan, Scan,
-    SetOperator, SortKey, Var, Vars, display_expr,
+    Action, AggregateCall, Call, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Modify, Node, Plan,
+    Scan, SetOperator, SortKey, Statement, Var, Vars, display_expr,
 };
 use crate::schema::{Index, KeyPart, Oid, Table, quote_identifier};
 
@@ -29,6 +31,7 @@ pub(super) struct Item<'a> {
     /// What `title` says besides the node type, for JSON.
     pub(super) title_parts: Vec<(&'static str, Value)>,
     pub(super) properties: Vec<(&'static str, Value)>,
+    pub(super) estimate: Option<Estimate>,
     pub(super) statistics: Option<&'a Statistics>,
     pub(super) children: Vec<Self>,
 }
@@ -47,6 +50,16 @@ impl Item<'_> {
         self
     }
 
+    /// Adds the measured requests of the node itself.
+    fn with_requests(self, statistics: Option<&Statistics>) -> Self {
+        let Some(statistics) = statistics else { return self };
+        let unless_zero = |count: u64| Some(count).filter(|count| *count > 0);
+        self.with("Round Trips", statistics.round_trips)
+            .with("Range Requests", unless_zero(statistics.requests))
+            .with("Bytes Received", unless_zero(statistics.bytes_received))
+            .with("Keys Skipped", unless_zero(statistics.keys_skipped))
+    }
+
     fn on(mut self, relation: &str, alias: &str) -> Self {
         self.title += &format!(" on {}", quote_identifier(relation));
         if alias != relation && !alias.is_empty() {
@@ -61,6 +74,8 @@ pub(super) struct Describer<'a> {
     pub(super) vars: &'a Vars,
     pub(super) env: &'a Environment,
     pub(super) profile: &'a Profile,
+    /// Empty if none are to be shown.
+    pub(super) estimates: Estimates,
     pub(super) options: ExplainOptions,
     /// The length of the expressions so far, in bytes.
     pub(super) expression_bytes: Cell<usize>,
@@ -82,25 +97,21 @@ impl<'a> Describer<'a> {
                 item
             }
             // The numbers of rows below the barrier would tell which of the hidden ones satisfy a condition.
-            Plan::Barrier { view, .. } if self.options.analyze && !self.owns(*view) => self.node(plan),
+            Plan::Barrier { view, .. } if self.options.analyze && !owns(*view, self.env) => self.node(plan),
             _ => {
                 Item { children: plan.inputs().into_iter().map(|input| self.item(input)).collect(), ..self.node(plan) }
             }
         };
-        item.statistics = self.profile.get(plan);
+        (item.estimate, item.statistics) = (self.estimates.get(plan), self.profile.get(plan));
         let mut pending = plan.exprs();
         pending.reverse();
         while let Some(expr) = pending.pop() {
-            pending.extend(expr.operands().into_iter().rev());
+            pending.extend(expr.usual_operands().into_iter().rev());
             if let ExprKind::Subquery(subquery) = &expr.kind {
                 item.children.push(self.labelled("SubPlan".to_owned(), &subquery.plan));
             }
         }
         item
-    }
-
-    fn owns(&self, view: Oid) -> bool {
-        self.env.snapshot.get(view).is_some_and(|view| self.env.owns(&self.env.user, view.header()))
     }
 
     fn labelled(&self, label: String, plan: &Plan) -> Item<'a> {
@@ -119,14 +130,14 @@ impl<'a> Describer<'a> {
 
     fn node(&self, plan: &Plan) -> Item<'a> {
         let statistics = self.profile.get(plan);
-        let round_trips = statistics.filter(|_| self.options.analyze).map(|statistics| statistics.round_trips);
+        let measured = statistics.filter(|_| self.options.analyze);
         let vars = |vars: &[Var]| list(vars, |var| self.var(var));
         match plan {
             Plan::Values { rows, .. } if rows.len() > 1 => Item::new("Values Scan"),
             Plan::Values { .. } | Plan::Filter { .. } | Plan::Compute { .. } | Plan::With { .. } => Item::new("Result"),
             Plan::Scan(scan) => {
                 let spans = statistics.and_then(|statistics| statistics.spans.clone());
-                self.scan(scan).with("Spans", spans).with("Round Trips", round_trips)
+                self.scan(scan).with("Spans", spans).with_requests(measured)
             }
             Plan::VirtualScan { table, alias, .. } => {
                 let name = VirtualTable::by_id(*table).map_or(alias.as_str(), |table| table.name);
@@ -160,6 +171,7 @@ impl<'a> Describer<'a> {
                 let name = self.env.snapshot.get(*view).map_or("", |view| view.header().name.as_str());
                 Item::new("Subquery Scan").on(name, name)
             }
+            Plan::Gather { .. } => Item::new("Gather"),
             Plan::CteScan { .. } => Item::new("CTE Scan"),
             Plan::Recursive(_) => Item::new("Recursive Union"),
             Plan::Lock { targets, .. } => {
@@ -170,7 +182,7 @@ impl<'a> Describer<'a> {
                         lock_mode(target.strength, target.wait)
                     )
                 });
-                Item::new("LockRows").with("Lock", locks).with("Round Trips", round_trips)
+                Item::new("LockRows").with("Lock", locks).with_requests(measured)
             }
             Plan::Modify(modify) => self.modify(modify),
         }
@@ -236,9 +248,10 @@ impl<'a> Describer<'a> {
             item.title = format!("{method} {kind} Join");
         }
         item.title_parts.push(("Join Type", kind.into()));
-        if let JoinMethod::Hash { left_keys, right_keys } = &join.method {
+        if let JoinMethod::Hash { left_keys, right_keys, builds_left } = &join.method {
             let equality = |(left, right)| format!("({} = {})", self.expr(left), self.expr(right));
             item = item.with("Hash Cond", connect(left_keys.iter().zip(right_keys).map(equality).collect(), " AND "));
+            item = item.with("Build Side", builds_left.then_some("left"));
         }
         item.with("Join Filter", join.condition.as_ref().map(|condition| self.expr(condition)))
     }
@@ -293,6 +306,32 @@ impl<'a> Describer<'a> {
         self.expression_bytes.set(self.expression_bytes.get() + text.len());
         text
     }
+}
+
+/// Returns the variables of `statement`. If several scans read columns of one name, those have their table's alias.
+pub(super) fn qualified_vars(statement: &Statement) -> Vars {
+    let mut by_name: BTreeMap<&str, BTreeMap<Var, &str>> = BTreeMap::new();
+    for node in Node::Plan(&statement.plan).descendants() {
+        let (alias, columns) = match node {
+            Node::Plan(Plan::Scan(scan)) => (&scan.alias, &scan.columns),
+            Node::Plan(Plan::VirtualScan { alias, columns, .. }) => (alias, columns),
+            _ => continue,
+        };
+        for (_, var) in columns {
+            by_name.entry(&statement.vars.get(*var).name).or_default().insert(*var, alias);
+        }
+    }
+    let mut vars = statement.vars.clone();
+    for (name, aliases) in by_name {
+        if aliases.values().min() != aliases.values().max() {
+            aliases.into_iter().for_each(|(var, alias)| vars.rename(var, format!("{alias}.{name}")));
+        }
+    }
+    vars
+}
+
+pub(super) fn owns(view: Oid, env: &Environment) -> bool {
+    env.snapshot.get(view).is_some_and(|view| env.owns(&env.user, view.header()))
 }
 
 fn list<T>(items: &[T], describe: impl Fn(&T) -> String) -> String {

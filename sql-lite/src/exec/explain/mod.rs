@@ -1,7 +1,7 @@
 //! `EXPLAIN`: describes a plan as a tree in PostgreSQL's layout, as text or JSON.
 //!
-//! There are no cost estimates. Instead, a scan shows the spans of keys that it reads, and `ANALYZE` counts the round
-//! trips to the KV layer. Unlike in PostgreSQL, rows and times are totals over all loops.
+//! A scan also shows the spans of keys that it reads, and `ANALYZE` counts the round trips to the KV layer. Estimates
+//! are for one start of a node. Unlike in PostgreSQL, actual rows and times are totals over all loops.
 
 mod describe;
 
@@ -16,6 +16,7 @@ use super::ExecContext;
 use super::operators::{self, Demand, Profile, Runtime, Statistics, describe_spans, evaluate_spans};
 use crate::error::{Result, SqlError};
 use crate::functions::Volatility;
+use crate::optimize::{Estimate, Estimates};
 use crate::plan::{ExprKind, Node, Plan, Statement};
 use crate::value::Datum;
 
@@ -23,6 +24,7 @@ use crate::value::Datum;
 pub(crate) struct ExplainOptions {
     pub(crate) analyze: bool,
     pub(crate) verbose: bool,
+    pub(crate) costs: bool,
     pub(crate) json: bool,
     pub(crate) timing: bool,
 }
@@ -32,6 +34,7 @@ struct Totals {
     time: Duration,
     round_trips: u64,
     memory_kilobytes: usize,
+    spilled_bytes: u64,
 }
 
 /// Returns the rows of `EXPLAIN`: lines of text, or one JSON document. With `analyze`, runs the statement first.
@@ -49,15 +52,22 @@ pub(crate) async fn explain(
         predict_spans(&statement.plan, &mut runtime).await;
     }
     let profile = runtime.profile.take().unwrap_or_default();
-    let (vars, env) = (&statement.vars, &context.env);
-    let root =
-        Describer { vars, env, profile: &profile, options, expression_bytes: Cell::new(0) }.item(&statement.plan);
+    let (vars, env) = (&describe::qualified_vars(&statement), &context.env);
+    // The estimates above a barrier would tell how common a value is among the hidden rows.
+    let hides_rows = |node| matches!(node, Node::Plan(Plan::Barrier { view, .. }) if !describe::owns(*view, env));
+    let estimates = match options.costs && !Node::Plan(&statement.plan).descendants().any(hides_rows) {
+        true => Estimates::new(&statement, &parameters, env)?,
+        false => Estimates::default(),
+    };
+    let describer = Describer { vars, env, profile: &profile, estimates, options, expression_bytes: Cell::new(0) };
+    let root = describer.item(&statement.plan);
     env.check_canceled()?;
     if options.json { json_document(&root, totals, options) } else { Ok(text_lines(&root, totals, options)) }
 }
 
 async fn analyze<'p>(plan: &'p Plan, context: &ExecContext, runtime: &mut Runtime<'p>) -> Result<Totals> {
     let (start, round_trips) = (context.env.clock.mono(), context.txn().round_trips());
+    let spilled_before = context.env.spill.written_bytes();
     let mut root = operators::Node::new(plan, runtime)?;
     root.open(runtime, Demand::All);
     while root.next(runtime).await? {}
@@ -66,6 +76,7 @@ async fn analyze<'p>(plan: &'p Plan, context: &ExecContext, runtime: &mut Runtim
         time: context.env.clock.mono().saturating_sub(start),
         round_trips: context.txn().round_trips() - round_trips,
         memory_kilobytes: context.memory.peak_bytes().div_ceil(1024),
+        spilled_bytes: context.env.spill.written_bytes() - spilled_before,
     })
 }
 
@@ -92,6 +103,11 @@ fn is_known_in_advance(expr: Node<'_>) -> bool {
     expr.free_vars().is_empty() && expr.volatility() != Volatility::Volatile && !expr.descendants().any(is_subquery)
 }
 
+/// Converts the size of temporary files, which is shown only if there were any.
+fn spilled_kilobytes(bytes: u64) -> Option<u64> {
+    (bytes > 0).then(|| bytes.div_ceil(1024))
+}
+
 fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }
@@ -102,6 +118,7 @@ fn text_lines(root: &Item<'_>, totals: Option<Totals>, options: ExplainOptions) 
     if let Some(totals) = totals {
         lines.push(format!("Round Trips: {}", totals.round_trips));
         lines.push(format!("Peak Memory: {} kB", totals.memory_kilobytes));
+        lines.extend(spilled_kilobytes(totals.spilled_bytes).map(|size| format!("Spilled: {size} kB")));
         if options.timing {
             lines.push(format!("Execution Time: {:.3} ms", milliseconds(totals.time)));
         }
@@ -124,12 +141,17 @@ fn write_item(item: &Item<'_>, mut indent: usize, options: ExplainOptions, lines
         Some(Statistics { loops, rows, .. }) => format!(" (actual rows={rows} loops={loops})"),
     };
     let arrow = if indent == 0 { "" } else { "->  " };
-    lines.push(format!("{:indent$}{arrow}{}{actual}", "", item.title));
+    let estimate = item.estimate.map_or_else(String::new, |Estimate { rows, startup, total }| {
+        format!("  (cost={startup:.2}..{total:.2} rows={rows:.0})")
+    });
+    lines.push(format!("{:indent$}{arrow}{}{estimate}{actual}", "", item.title));
     indent += arrow.len() + 2;
     for (name, value) in &item.properties {
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         lines.push(format!("{:indent$}{name}: {value}", ""));
     }
+    let spilled = item.statistics.and_then(|statistics| spilled_kilobytes(statistics.spilled_bytes));
+    lines.extend(spilled.map(|size| format!("{:indent$}Spilled: {size} kB", "")));
     for child in &item.children {
         write_item(child, indent, options, lines);
     }
@@ -140,6 +162,9 @@ fn json_document(root: &Item<'_>, totals: Option<Totals>, options: ExplainOption
     if let Some(totals) = totals {
         document["Round Trips"] = totals.round_trips.into();
         document["Peak Memory"] = totals.memory_kilobytes.into();
+        if let Some(size) = spilled_kilobytes(totals.spilled_bytes) {
+            document["Spilled"] = size.into();
+        }
         if options.timing {
             document["Execution Time"] = milliseconds(totals.time).into();
         }
@@ -151,12 +176,19 @@ fn json_item(item: &Item<'_>, options: ExplainOptions) -> Value {
     let mut fields = vec![("Node Type", Value::from(item.node_type))];
     fields.extend(item.label.clone().map(|label| ("Subplan Name", label.into())));
     fields.extend(item.title_parts.iter().chain(&item.properties).cloned());
+    if let Some(Estimate { rows, startup, total }) = item.estimate {
+        let cost = |cost: f64| Value::from((cost * 100.0).round() / 100.0);
+        let rows = Value::from(rows.round() as u64);
+        fields.extend([("Startup Cost", cost(startup)), ("Total Cost", cost(total)), ("Plan Rows", rows)]);
+    }
     if options.analyze {
         let unused = Statistics::default();
         let Statistics { loops, rows, time, .. } = item.statistics.unwrap_or(&unused);
         fields.extend([("Actual Rows", (*rows).into()), ("Actual Loops", (*loops).into())]);
         fields.extend(options.timing.then(|| ("Actual Total Time", milliseconds(*time).into())));
     }
+    let spilled = item.statistics.and_then(|statistics| spilled_kilobytes(statistics.spilled_bytes));
+    fields.extend(spilled.map(|size| ("Spilled", size.into())));
     if !item.children.is_empty() {
         fields.push(("Plans", item.children.iter().map(|child| json_item(child, options)).collect()));
     }

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::rows::KeyTable;
-use super::{Demand, Node, Operator, Rows, Runtime, modifies};
+use smallvec::SmallVec;
+
+use super::encoder::Encoder;
+use super::{Demand, Node, Operator, Runtime, modifies};
 use crate::error::{Result, SqlError};
 use crate::plan::{Branch, Cte, CteId, Plan, Recursive, Var};
+use crate::spill::{KeySet, RowReader, RowStore};
+use crate::value::Datum;
 
 /// The current contents of the statement's CTEs and working tables.
 #[derive(Default)]
@@ -15,7 +19,7 @@ pub(super) struct Ctes<'p> {
 }
 
 struct Materialized<'p> {
-    rows: Rows,
+    rows: RowStore,
     /// The plan that yields further rows. `None` if there are none.
     body: Option<&'p Branch>,
     /// The operators of `body`, once it has been started.
@@ -24,7 +28,7 @@ struct Materialized<'p> {
 }
 
 impl<'p> Ctes<'p> {
-    fn define(&mut self, id: CteId, rows: Rows, body: Option<&'p Branch>) {
+    fn define(&mut self, id: CteId, rows: RowStore, body: Option<&'p Branch>) {
         self.definitions += 1;
         self.tables.insert(id, Materialized { rows, body, source: None, version: self.definitions });
     }
@@ -40,7 +44,7 @@ impl<'p> Ctes<'p> {
 }
 
 fn define<'p>(cte: &'p Cte, runtime: &mut Runtime<'p>) {
-    let rows = Rows::new(cte.body.columns.len(), runtime.memory());
+    let rows = RowStore::new(cte.body.columns.len(), runtime.env());
     runtime.ctes.define(cte.id, rows, Some(&cte.body));
 }
 
@@ -60,10 +64,11 @@ async fn extend(id: CteId, demand: Demand, runtime: &mut Runtime<'_>) -> Result<
         runtime.ctes.get(id)?.body = None;
         return Ok(false);
     }
-    let row: Vec<_> = runtime.values(&body.columns).collect();
+    let row: SmallVec<[Datum; 8]> = runtime.values(&body.columns).collect();
     let table = runtime.ctes.get(id)?;
     table.source = Some(source);
-    table.rows.push(row).map(|()| true)
+    table.rows.push(row)?;
+    table.rows.flush().await.map(|()| true)
 }
 
 /// Runs the CTEs of `plan` that modify data to their end, whether or not anything has read them.
@@ -100,6 +105,10 @@ impl<'p> Operator<'p> for With<'p> {
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         self.input.next(runtime).await
     }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        self.input.try_next(runtime)
+    }
 }
 
 pub(super) struct CteScan<'p> {
@@ -107,28 +116,42 @@ pub(super) struct CteScan<'p> {
     vars: &'p [Var],
     demand: Demand,
     position: usize,
+    reader: RowReader,
+    /// Scratch space for one row.
+    row: Vec<Datum>,
 }
 
 impl<'p> CteScan<'p> {
-    pub(super) const fn new(id: CteId, vars: &'p [Var]) -> Self {
-        Self { id, vars, demand: Demand::All, position: 0 }
+    pub(super) fn new(id: CteId, vars: &'p [Var]) -> Self {
+        Self { id, vars, demand: Demand::All, position: 0, reader: RowReader::default(), row: Vec::new() }
     }
 }
 
 impl<'p> Operator<'p> for CteScan<'p> {
     fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
         // Another scan of the same CTE may want more rows.
-        (self.demand, self.position) = (demand.loosened(), 0);
+        (self.demand, self.position, self.reader) = (demand.loosened(), 0, RowReader::default());
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         if self.position >= runtime.ctes.get(self.id)?.rows.len() && !extend(self.id, self.demand, runtime).await? {
             return Ok(false);
         }
-        let row = runtime.ctes.get(self.id)?.rows.get(self.position).to_vec();
-        runtime.load(self.vars, &row);
+        let rows = &runtime.ctes.get(self.id)?.rows;
+        rows.get(self.position, &mut self.reader).await?;
+        Ok(self.try_next(runtime)? == Some(true))
+    }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        let rows = &runtime.ctes.get(self.id)?.rows;
+        if self.position >= rows.len() || !rows.is_cached(self.position, &self.reader) {
+            return Ok(None);
+        }
+        self.row.extend_from_slice(rows.cached(self.position, &mut self.reader)?);
+        runtime.load(self.vars, &self.row);
+        self.row.clear();
         self.position += 1;
-        Ok(true)
+        Ok(Some(true))
     }
 }
 
@@ -138,8 +161,9 @@ pub(super) struct RecursiveUnion<'p> {
     step: Node<'p>,
     is_initial: bool,
     /// The rows of this round, which are the working table of the next one.
-    produced: Rows,
-    seen: KeyTable,
+    produced: RowStore,
+    seen: KeySet,
+    encoder: Encoder,
 }
 
 impl<'p> RecursiveUnion<'p> {
@@ -149,8 +173,9 @@ impl<'p> RecursiveUnion<'p> {
             initial: Node::new(&union.initial.plan, runtime)?,
             step: Node::new(&union.step.plan, runtime)?,
             is_initial: true,
-            produced: Rows::new(union.vars.len(), runtime.memory()),
-            seen: KeyTable::new(runtime.memory()),
+            produced: RowStore::new(union.vars.len(), runtime.env()),
+            seen: KeySet::new(runtime.env()),
+            encoder: Encoder::new(runtime),
         })
     }
 }
@@ -168,16 +193,21 @@ impl<'p> Operator<'p> for RecursiveUnion<'p> {
         loop {
             let (input, branch) = if self.is_initial { (&mut self.initial, initial) } else { (&mut self.step, step) };
             while input.next(runtime).await? {
-                if *all || self.seen.insert_current(&branch.columns, runtime)? {
-                    runtime.copy(&branch.columns, vars);
-                    self.produced.push(runtime.values(vars))?;
-                    return Ok(true);
+                if !all {
+                    self.encoder.start(&branch.columns, runtime)?;
+                    if !self.seen.insert(&self.encoder.key).await? {
+                        continue;
+                    }
                 }
+                runtime.copy(&branch.columns, vars);
+                self.produced.push(runtime.values(vars))?;
+                return self.produced.flush().await.map(|()| true);
             }
-            if self.produced.len() == 0 {
+            if self.produced.is_empty() {
+                self.seen.clear();
                 return Ok(false);
             }
-            let rows = std::mem::replace(&mut self.produced, Rows::new(vars.len(), runtime.memory()));
+            let rows = std::mem::replace(&mut self.produced, RowStore::new(vars.len(), runtime.env()));
             runtime.ctes.define(*working_table, rows, None);
             self.is_initial = false;
             self.step.open(runtime, Demand::All);

@@ -71,6 +71,7 @@ impl<'p> Runtime<'p> {
     }
 
     /// Counts a call of an operator. Returns whether the plan has run as far ahead as it may, and must pause.
+    #[inline]
     pub(super) fn step_ahead(&mut self) -> bool {
         let Some(left) = self.delivery.as_mut().and_then(|delivery| delivery.steps_ahead.as_mut()) else {
             return false;
@@ -87,15 +88,30 @@ impl<'p> Runtime<'p> {
         Ok(())
     }
 
-    /// Makes the snapshot of a READ COMMITTED statement certain. Call this before an effect after which the statement
+    /// Makes the snapshot certain if the statement relies on being repeated. Call this before an effect after which it
     /// cannot be repeated.
     pub(super) async fn before_lasting_effect(&mut self) -> Result<()> {
         let txn = self.context.txn();
         let is_released = self.delivery.as_ref().is_some_and(|delivery| delivery.output.mode() != Mode::Held);
-        if txn.isolation() == Isolation::ReadCommitted && !is_released && reads_tables(self.root) {
+        let is_uncertain = txn.isolation() == Isolation::ReadCommitted || self.has_deferred_limit;
+        if is_uncertain && !is_released && reads_tables(self.root) {
             Box::pin(txn.end_uncertainty()).await?;
         }
+        self.is_restartable = false;
         Ok(())
+    }
+
+    /// Returns whether the session can still repeat the statement.
+    pub(super) fn can_restart(&self) -> bool {
+        self.is_restartable && self.delivery.as_ref().is_none_or(|delivery| !delivery.output.has_left())
+    }
+
+    /// Records that a scan has not waited for the uncertainty limit. No rows may leave before the snapshot is certain.
+    pub(super) fn defer_limit(&mut self) {
+        self.has_deferred_limit = true;
+        if let Some(delivery) = self.delivery.as_ref().filter(|delivery| delivery.output.mode() == Mode::Open) {
+            delivery.output.set_mode(Mode::Held);
+        }
     }
 
     /// Stops holding the output, which gets `mode`, and pauses if it has enough rows.

@@ -9,13 +9,16 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
+use futures::TryFutureExt;
+use smallvec::SmallVec;
 
 use super::recheck::Recheck;
-use super::rows::Buffer;
-use super::{Demand, Operator, Runtime};
+use super::rows::Spool;
+use super::{BATCH_BYTES, Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder};
-use crate::context::{KeyLock, Reservation, Transaction};
+use crate::context::{InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::exec::moves::Moves;
 use crate::exec::output::Mode;
@@ -25,7 +28,7 @@ use crate::value::Datum;
 pub(super) struct Lock<'p> {
     plan: &'p Plan,
     source: &'p Plan,
-    input: Buffer<'p>,
+    input: Spool<'p>,
     /// The targets whose scans take no lock themselves.
     targets: Vec<Target<'p>>,
     is_read_committed: bool,
@@ -57,7 +60,8 @@ struct Target<'p> {
 /// A saved row of the input.
 struct Candidate {
     row: usize,
-    /// The locked table rows that may differ from what was read, each with the position of its target.
+    /// The locked table rows that may differ from what was read, each with the position of its target. A row
+    /// with an empty value did not fit in memory, and has to be read again.
     newer: Vec<(usize, Row)>,
     is_dropped: bool,
 }
@@ -68,6 +72,75 @@ struct Request {
     target: usize,
     key: Key,
     strength: Strength,
+}
+
+/// Decides which of the table rows that a batch has locked keep their values.
+struct Versions {
+    /// The timestamp above which a row may differ from what was read, or `None` if no row can.
+    since: Option<Timestamp>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Versions {
+    fn is_newer(&self, row: &Row) -> bool {
+        self.since.is_some_and(|since| row.timestamp > since)
+    }
+
+    /// Returns `row`, which has `key`, without its value unless that is needed and fits. The result does not keep the
+    /// rest of its response in memory.
+    fn keep(&mut self, key: Key, row: &Row) -> Row {
+        let is_kept = self.is_newer(row) && self.bytes < self.bytes_max;
+        let value = if is_kept { Bytes::copy_from_slice(&row.value) } else { Bytes::new() };
+        self.bytes += value.len();
+        Row { key, value, timestamp: row.timestamp }
+    }
+}
+
+/// Locks the rows of `requests`, and returns one element for each. If it waits, it does so in their order.
+async fn lock_requests(
+    requests: &[Request],
+    wait: Wait,
+    versions: &mut Versions,
+    txn: &Transaction,
+) -> Result<Vec<Option<Row>>> {
+    if wait != Wait::Block || requests.len() <= 1 {
+        return lock_by_strength(requests, wait, versions, txn).await;
+    }
+    let (mut order, mut rows) = (InOrder::new(requests.len()), Vec::with_capacity(requests.len()));
+    while let Some((part, wait)) = order.part() {
+        let request = lock_by_strength(&requests[part], wait, versions, txn).map_ok(Some);
+        rows.extend(order.attempt(Box::pin(request), txn).await?.into_iter().flatten());
+    }
+    Ok(rows)
+}
+
+/// Like [`lock_requests`], but takes all locks of one strength together, so that a mix costs few round trips.
+async fn lock_by_strength(
+    requests: &[Request],
+    wait: Wait,
+    versions: &mut Versions,
+    txn: &Transaction,
+) -> Result<Vec<Option<Row>>> {
+    let (mut rows, mut done) = (vec![None; requests.len()], None);
+    loop {
+        let next = requests.iter().map(|request| request.strength).filter(|strength| Some(*strength) > done).min();
+        let Some(strength) = next else { return Ok(rows) };
+        let keys: Vec<Key> = requests.iter().filter(|it| it.strength == strength).map(|it| it.key.clone()).collect();
+        let (mut rest, mut at) = (&keys[..], 0);
+        while !rest.is_empty() {
+            let found = txn.lock_some(rest, KeyLock::Present(strength), wait).await?;
+            rest = &rest[found.len()..];
+            for row in found {
+                while requests[at].strength != strength {
+                    at += 1;
+                }
+                rows[at] = row.map(|row| versions.keep(requests[at].key.clone(), &row));
+                at += 1;
+            }
+        }
+        done = next;
+    }
 }
 
 impl<'p> Target<'p> {
@@ -86,7 +159,7 @@ impl<'p> Target<'p> {
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
     async fn request(&self, runtime: &mut Runtime<'p>) -> Result<Option<(Key, Strength)>> {
         let LockTarget { table, key, strength, changes_key, .. } = self.lock;
-        let values: Vec<Datum> = runtime.values(key).collect();
+        let values: SmallVec<[Datum; 2]> = runtime.values(key).collect();
         let Some(key) = IndexCodec::new(table, table.primary_index()).unique_key(&values)? else { return Ok(None) };
         let changes_key = changes_key.is_some() && runtime.holds(changes_key.as_ref()).await?;
         Ok(Some((key, if changes_key { Strength::Removal } else { *strength })))
@@ -123,7 +196,7 @@ impl<'p> Lock<'p> {
         Ok(Self {
             plan,
             source,
-            input: Buffer::new(source, runtime)?,
+            input: Spool::new(source, runtime)?,
             targets,
             is_read_committed: txn.isolation() == Isolation::ReadCommitted,
             recheck: None,
@@ -147,7 +220,10 @@ impl<'p> Lock<'p> {
             let detaches = runtime.is_ahead() && runtime.is_detached_by(self.plan);
             while detaches && runtime.is_ahead() && self.input.pull(runtime).await? {}
             let end = self.position + self.demand.lock_size(self.yielded).min(runtime.rows_to_lock(self.plan));
-            self.input.fill(end, runtime).await?;
+            let mut bytes = 0;
+            while self.input.len() < end && bytes < BATCH_BYTES && self.input.pull(runtime).await? {
+                bytes += self.input.vars.iter().map(|var| runtime.get(*var).size_bytes()).sum::<usize>();
+            }
             if !self.is_detached {
                 self.snapshot = runtime.context.txn().read_timestamp().await.unwrap_or_default();
             }
@@ -190,7 +266,7 @@ impl<'p> Lock<'p> {
     ) -> Result<()> {
         let mut requests = Vec::new();
         for (candidate, Candidate { row, .. }) in candidates.iter().enumerate() {
-            self.input.load(*row, runtime);
+            self.input.load(*row, runtime).await?;
             for target in group.clone() {
                 if let Some((key, strength)) = self.targets[target].request(runtime).await? {
                     requests.push(Request { candidate, target, key, strength });
@@ -198,28 +274,27 @@ impl<'p> Lock<'p> {
             }
         }
 
-        let (first, mut rows) = (&self.targets[group.start], Vec::with_capacity(requests.len()));
+        let first = &self.targets[group.start];
         let (txn, wait) = (if group.len() == 1 { &first.txn } else { runtime.context.txn() }, first.lock.wait);
-        while let Some(Request { strength, .. }) = requests.get(rows.len()) {
-            let run = requests[rows.len()..].iter().take_while(|request| request.strength == *strength);
-            let keys = run.map(|request| request.key.clone()).collect();
-            let request = txn.lock_in_order(keys, KeyLock::Present(*strength), wait);
-            let found = runtime.request(self.plan, &first.lock.table, request).await?;
-            self.memory.grow(found.iter().flatten().map(|row| row.value.len()).sum())?;
-            rows.extend(found);
-        }
+        let is_unvalidated = wait == Wait::Skip || self.is_detached;
+        let since =
+            if is_unvalidated { Some(Timestamp::ZERO) } else { self.is_read_committed.then_some(self.snapshot) };
+        let mut versions = Versions { since, bytes: 0, bytes_max: 2 * runtime.env().settings.write_batch_size };
+        let request = Box::pin(lock_requests(&requests, wait, &mut versions, txn));
+        let mut rows = runtime.request(self.plan, &first.lock.table, request).await?;
         for target in group {
             if self.is_read_committed && self.targets[target].follows_moves() {
-                self.follow_moves(target, &requests, &mut rows, runtime.context.txn()).await?;
+                self.follow_moves(target, &requests, &mut rows, &mut versions, runtime.context.txn()).await?;
             }
         }
+        self.memory.grow(versions.bytes)?;
 
         for (Request { candidate, target, .. }, row) in requests.into_iter().zip(rows) {
             let Some(row) = row else {
                 candidates[candidate].is_dropped = true;
                 continue;
             };
-            if wait == Wait::Skip || self.is_detached || (self.is_read_committed && row.timestamp > self.snapshot) {
+            if versions.is_newer(&row) {
                 candidates[candidate].newer.push((target, row));
             }
         }
@@ -232,6 +307,7 @@ impl<'p> Lock<'p> {
         target: usize,
         requests: &[Request],
         rows: &mut [Option<Row>],
+        versions: &mut Versions,
         txn: &Transaction,
     ) -> Result<()> {
         let (lock, since) = (self.targets[target].lock, self.snapshot);
@@ -245,8 +321,7 @@ impl<'p> Lock<'p> {
         }
         for (at, key) in changed.into_iter().zip(keys) {
             let row = moves.follow(key, rows[at].take(), requests[at].strength, lock.wait).await?;
-            self.memory.grow(row.as_ref().map_or(0, |row| row.value.len()))?;
-            rows[at] = row;
+            rows[at] = row.map(|row| versions.keep(row.key.detached(), &row));
         }
         Ok(())
     }
@@ -254,9 +329,17 @@ impl<'p> Lock<'p> {
     /// Writes the newer table rows of the input row in the slots. Returns whether it is still to be yielded.
     async fn load_newer(&mut self, newer: Vec<(usize, Row)>, runtime: &mut Runtime<'p>) -> Result<bool> {
         self.input.mark_overwritten();
+        runtime.newer_rows += 1;
         let mut is_changed = false;
-        for (target, row) in &newer {
-            is_changed |= self.targets[*target].load(row, runtime)?;
+        for (target, mut row) in newer {
+            let target = &self.targets[target];
+            if row.value.is_empty() {
+                let (lock, wait) = (KeyLock::Present(target.lock.strength), target.lock.wait);
+                let found = target.txn.lock_in_order(vec![row.key], lock, wait).await?.pop().flatten();
+                let Some(found) = found else { return Ok(false) };
+                row = found;
+            }
+            is_changed |= target.load(&row, runtime)?;
         }
         if !is_changed {
             return Ok(true);
@@ -289,7 +372,7 @@ impl<'p> Operator<'p> for Lock<'p> {
         }
         loop {
             while let Some(Candidate { row, newer, .. }) = self.locked.next() {
-                self.input.load(row, runtime);
+                self.input.load(row, runtime).await?;
                 if newer.is_empty() || Box::pin(self.load_newer(newer, runtime)).await? {
                     self.yielded += 1;
                     return Ok(true);

@@ -5,14 +5,21 @@
 //! operator that reads ahead and replays earlier rows restores its input's last row before it pulls another one. See
 //! `Buffer`.
 //!
-//! Every row that an operator keeps counts against the statement's memory budget, and every loop yields regularly.
+//! Every row that an operator keeps counts against the statement's memory budget, or is spilled to disk by one of
+//! the containers of `spill`. Every loop yields regularly.
 
 mod aggregate;
+mod batch;
 mod cte;
 mod delivery;
+mod distinct;
+mod encoder;
+mod gather;
 mod join;
+mod liveness;
 mod lock;
 mod modify;
+mod reader;
 mod recheck;
 mod rows;
 mod runtime;
@@ -27,6 +34,7 @@ mod window;
 use futures::future::BoxFuture;
 
 pub(super) use self::delivery::is_detachable;
+pub(crate) use self::gather::{ProgramHeader, run_program};
 pub(super) use self::modify::modifies;
 pub(super) use self::rows::Rows;
 pub(super) use self::runtime::{Profile, Runtime, Statistics};
@@ -37,6 +45,10 @@ use crate::plan::Plan;
 
 /// Maximum number of rows whose keys are read or locked in one request.
 const BATCH_ROWS: usize = 1024;
+/// The demand from which a scan reads ahead, as if all rows were wanted.
+const READ_AHEAD_ROWS: usize = 32 << 10;
+/// The size of the rows at which such a batch ends, in bytes.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// How many rows the consumer of an operator will pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +79,11 @@ impl Demand {
         self.rows().map(|rows| rows.max(1).saturating_mul(8_usize.saturating_pow(requests)))
     }
 
+    /// Like [`Self::read_size`], but returns `None` once so many rows are wanted that reading ahead pays off.
+    fn chunk_rows(self, requests: u32) -> Option<usize> {
+        self.read_size(requests).filter(|rows| *rows < READ_AHEAD_ROWS)
+    }
+
     /// Returns how many rows to lock in the next request, after `yielded` rows. It never exceeds what the consumer is
     /// expected to pull, because a needless lock blocks other transactions.
     fn lock_size(self, yielded: usize) -> usize {
@@ -81,12 +98,19 @@ trait Operator<'p>: Send {
 
     /// Writes the next row to the slots, or returns false at the end. It is not called again after the end.
     fn next(&mut self, runtime: &mut Runtime<'p>) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Like `next`, but returns `None` where that would have to wait. `next` is then called, and continues from the
+    /// state in which this call has left the operator. Most rows come from memory, and need no future in this way.
+    fn try_next(&mut self, _: &mut Runtime<'p>) -> Result<Option<bool>> {
+        Ok(None)
+    }
 }
 
 /// [`Operator`] in a form that can be a trait object.
 trait DynOperator<'p>: Send {
     fn open_dyn(&mut self, runtime: &mut Runtime<'p>, demand: Demand);
     fn next_dyn<'a>(&'a mut self, runtime: &'a mut Runtime<'p>) -> BoxFuture<'a, Result<bool>>;
+    fn try_next_dyn(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>>;
 }
 
 impl<'p, T: Operator<'p>> DynOperator<'p> for T {
@@ -96,6 +120,10 @@ impl<'p, T: Operator<'p>> DynOperator<'p> for T {
 
     fn next_dyn<'a>(&'a mut self, runtime: &'a mut Runtime<'p>) -> BoxFuture<'a, Result<bool>> {
         Box::pin(self.next(runtime))
+    }
+
+    fn try_next_dyn(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        self.try_next(runtime)
     }
 }
 
@@ -118,29 +146,33 @@ impl<'p> Node<'p> {
             Plan::VirtualScan { table, columns, .. } => Box::new(scan::VirtualScan::new(*table, columns)),
             Plan::Filter { input, predicate } => {
                 let is_implied = matches!(&**input, Plan::Scan(scan) if scan.implies(predicate));
-                Box::new(simple::Filter { input: node(input)?, predicate: (!is_implied).then_some(predicate) })
+                Box::new(simple::Filter::new(node(input)?, (!is_implied).then_some(predicate)))
             }
-            Plan::Compute { input, exprs } => Box::new(simple::Compute { input: node(input)?, exprs, memory: None }),
+            Plan::Compute { input, exprs } => Box::new(simple::Compute::new(node(input)?, exprs)),
             Plan::ProjectSet { input, calls, ordinality } => {
                 Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality, runtime))
             }
-            Plan::Join(join) => join::build(join, runtime)?,
+            Plan::Join(join) => join::build(plan, join, runtime)?,
             Plan::Aggregate { input, group_by, aggregates } => {
-                Box::new(aggregate::Aggregate::new(node(input)?, group_by, aggregates))
+                let aggregate = aggregate::Aggregate::new(input, group_by, aggregates, runtime)?;
+                if aggregate.is_grouped() {
+                    Box::new(aggregate)
+                } else {
+                    Box::new(batch::Batched::new(aggregate, plan, runtime)?)
+                }
             }
-            Plan::Distinct { input, on } => Box::new(set::Distinct::new(node(input)?, on, runtime)),
-            Plan::Window(window) => Box::new(window::WindowFunctions::new(window, runtime)?),
-            Plan::Sort { input, keys } => Box::new(sort::Sort::new(input, keys, runtime)?),
+            Plan::Distinct { input, on } => Box::new(distinct::Distinct::of_plan(plan, input, on, runtime)?),
+            Plan::Window(window) => window::build(plan, window, runtime)?,
+            Plan::Sort { input, keys } => Box::new(sort::Sort::new(plan, input, keys, runtime)?),
             Plan::Limit { input, offset, count, ties } => {
                 Box::new(simple::Limit::new(node(input)?, offset.as_ref(), count.as_ref(), ties))
             }
-            Plan::SetOperation { op, all, inputs, vars } => {
-                Box::new(set::SetOperation::new(*op, *all, inputs, vars, runtime)?)
-            }
+            Plan::SetOperation { op, all, inputs, vars } => set::build(*op, *all, inputs, vars, runtime)?,
             Plan::With { ctes, input } => Box::new(cte::With { ctes, input: node(input)? }),
             Plan::CteScan { cte, vars } => Box::new(cte::CteScan::new(*cte, vars)),
             Plan::Recursive(union) => Box::new(cte::RecursiveUnion::new(union, runtime)?),
             Plan::Barrier { input, .. } => Box::new(simple::Barrier(node(input)?)),
+            Plan::Gather { input, columns } => Box::new(gather::Gather::new(input, columns)?),
             Plan::Lock { input, targets } => Box::new(lock::Lock::new(plan, input, targets, runtime)?),
             Plan::Modify(modify) => Box::new(modify::ModifyTable::new(modify, runtime)?),
         };
@@ -154,12 +186,29 @@ impl<'p> Node<'p> {
         self.operator.open_dyn(runtime, demand);
     }
 
+    /// Like [`Self::next`], but returns `None` where that would wait, yield or pause.
+    #[inline]
+    pub(super) fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if self.is_exhausted {
+            return Ok(Some(false));
+        }
+        if !runtime.try_tick() || runtime.step_ahead() {
+            return Ok(None);
+        }
+        let start = runtime.start_timer();
+        let has_row = self.operator.try_next_dyn(runtime)?;
+        runtime.check_memory()?;
+        runtime.record_call(self.plan, start, has_row == Some(true));
+        self.is_exhausted = has_row == Some(false);
+        Ok(has_row)
+    }
+
     /// Writes the next row to the slots, or returns false at the end.
     pub(super) async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        if self.is_exhausted {
-            return Ok(false);
+        if let Some(has_row) = self.try_next(runtime)? {
+            return Ok(has_row);
         }
-        runtime.tick().await;
+        runtime.env().work.yield_if_due().await;
         if runtime.step_ahead() {
             runtime.pause(Mode::Open).await?;
         }

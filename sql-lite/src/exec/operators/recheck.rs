@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 
 use super::Runtime;
 use crate::error::Result;
-use crate::plan::{Expr, Join, JoinKind, JoinMethod, Node, Plan, Var};
+use crate::plan::{Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, Var};
 
 /// The steps that check a row, in the order in which the plan has computed it.
 pub(super) struct Recheck<'p>(Vec<Step<'p>>);
@@ -42,6 +42,10 @@ impl<'p> Recheck<'p> {
         match plan {
             Plan::Filter { input, predicate } => {
                 self.add(input, changed);
+                let predicate = match &predicate.kind {
+                    ExprKind::Decorrelated { original, .. } => &**original,
+                    _ => predicate,
+                };
                 if depends(predicate, changed) {
                     self.0.push(Step::Filter(predicate));
                 }
@@ -79,8 +83,14 @@ impl<'p> Recheck<'p> {
             }
             Plan::Sort { input, .. }
             | Plan::Barrier { input, .. }
+            | Plan::Gather { input, .. }
             | Plan::With { input, .. }
             | Plan::Lock { input, .. } => self.add(input, changed),
+            Plan::Window(_) | Plan::Aggregate { .. } => {
+                if let Some(input) = plan.numbered_input() {
+                    self.add(input, changed);
+                }
+            }
             // The other nodes are scans, or have no table below them whose rows are being locked. For example, the
             // binder rejects a locking clause on an aggregate or on a side of a full join.
             _ => {}
@@ -126,7 +136,7 @@ impl<'p> Recheck<'p> {
 /// Returns whether the current left and right rows still satisfy the join. As in PostgreSQL, no other right row is
 /// tried, even for a semi join. The equalities of a hash join are in its keys, and not in `join.condition`.
 async fn is_match<'p>(join: &'p Join, runtime: &mut Runtime<'p>) -> Result<bool> {
-    if let JoinMethod::Hash { left_keys, right_keys } = &join.method {
+    if let JoinMethod::Hash { left_keys, right_keys, .. } = &join.method {
         for (left, right) in left_keys.iter().zip(right_keys) {
             let left = runtime.eval(left).await?;
             if left.is_null() || left != runtime.eval(right).await? {

@@ -1,11 +1,10 @@
-//! Containers of rows that count against the statement's memory budget.
-
-use std::collections::HashMap;
+//! Saved rows. [`Rows`] and [`Buffer`] stay in memory, so they are for batches of bounded size. A [`Spool`] can spill.
 
 use super::{Demand, Node, Runtime};
 use crate::context::{MemoryBudget, Reservation};
 use crate::error::Result;
 use crate::plan::{Plan, Var};
+use crate::spill::{RowReader, RowStore};
 use crate::value::Datum;
 
 /// A list of rows of equal width, in one allocation.
@@ -13,16 +12,22 @@ pub(in crate::exec) struct Rows {
     width: usize,
     len: usize,
     values: Vec<Datum>,
+    bytes: usize,
     memory: Reservation,
 }
 
 impl Rows {
     pub(in crate::exec) fn new(width: usize, budget: &MemoryBudget) -> Self {
-        Self { width, len: 0, values: Vec::new(), memory: budget.reserve() }
+        Self { width, len: 0, values: Vec::new(), bytes: 0, memory: budget.reserve() }
     }
 
     pub(in crate::exec) const fn len(&self) -> usize {
         self.len
+    }
+
+    /// Returns the size of the rows, including that of values that are shared.
+    pub(in crate::exec) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(in crate::exec) fn get(&self, index: usize) -> &[Datum] {
@@ -30,61 +35,20 @@ impl Rows {
     }
 
     pub(in crate::exec) fn push(&mut self, row: impl IntoIterator<Item = Datum>) -> Result<()> {
+        if self.values.capacity() - self.values.len() < self.width && self.values.len() > 1024 {
+            // Doubling would leave up to half of the memory unused, and that part is not charged.
+            self.values.reserve_exact(self.values.len() / 4 + self.width);
+        }
         self.values.extend(row);
         self.len += 1;
         assert_eq!(self.values.len(), self.len * self.width, "a row has the wrong number of columns");
-        self.memory.hold(&self.values[(self.len - 1) * self.width..])?;
-        // The extra bytes pay for what operators keep for each row, such as its place in a sort order.
-        self.memory.grow(if self.width > 0 { 2 * size_of::<usize>() } else { 0 })
+        let row = &self.values[(self.len - 1) * self.width..];
+        self.bytes += row.iter().map(Datum::size_bytes).sum::<usize>();
+        self.memory.hold(row)
     }
 
     pub(super) fn clear(&mut self) {
-        (self.len, self.values) = (0, Vec::new());
-        self.memory.clear();
-    }
-}
-
-/// Numbers distinct keys from 0, in the order of their insertion. NULL equals NULL.
-pub(super) struct KeyTable {
-    numbers: HashMap<Box<[Datum]>, usize>,
-    memory: Reservation,
-}
-
-impl KeyTable {
-    /// An estimate for an entry of the map with its unused capacity, and for a counter or link that belongs to it.
-    const ENTRY_BYTES: usize = 56;
-
-    pub(super) fn new(budget: &MemoryBudget) -> Self {
-        Self { numbers: HashMap::new(), memory: budget.reserve() }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.numbers.is_empty()
-    }
-
-    pub(super) fn get(&self, key: &[Datum]) -> Option<usize> {
-        self.numbers.get(key).copied()
-    }
-
-    /// Returns the number of `key`, and whether the key is new.
-    pub(super) fn insert(&mut self, key: &[Datum]) -> Result<(usize, bool)> {
-        if let Some(number) = self.get(key) {
-            return Ok((number, false));
-        }
-        self.memory.hold(key)?;
-        self.memory.grow(Self::ENTRY_BYTES)?;
-        let number = self.numbers.len();
-        self.numbers.insert(key.into(), number);
-        Ok((number, true))
-    }
-
-    /// Inserts the current values of `vars`, and returns whether they are new.
-    pub(super) fn insert_current(&mut self, vars: &[Var], runtime: &Runtime<'_>) -> Result<bool> {
-        Ok(self.insert(&runtime.values(vars).collect::<smallvec::SmallVec<[Datum; 4]>>())?.1)
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.numbers = HashMap::new();
+        (self.len, self.values, self.bytes) = (0, Vec::new(), 0);
         self.memory.clear();
     }
 }
@@ -102,17 +66,18 @@ pub(super) struct Buffer<'p> {
 
 impl<'p> Buffer<'p> {
     pub(super) fn new(plan: &'p Plan, runtime: &Runtime<'p>) -> Result<Self> {
-        Self::with_vars(plan, plan.output_vars(), runtime)
-    }
-
-    /// `vars` must include all variables of the plan's rows.
-    pub(super) fn with_vars(plan: &'p Plan, vars: Vec<Var>, runtime: &Runtime<'p>) -> Result<Self> {
+        let vars = runtime.live_vars(plan);
         let (rows, _memory) = (Rows::new(vars.len(), runtime.memory()), runtime.reserve_vars(vars.len())?);
         Ok(Self { input: Node::new(plan, runtime)?, vars, rows, is_overwritten: false, _memory })
     }
 
     pub(super) const fn len(&self) -> usize {
         self.rows.len()
+    }
+
+    /// Returns the size of the saved rows.
+    pub(super) const fn bytes(&self) -> usize {
+        self.rows.bytes()
     }
 
     pub(super) fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
@@ -131,21 +96,10 @@ impl<'p> Buffer<'p> {
         Ok(has_row)
     }
 
-    /// Pulls rows until there are `count`, or the input ends.
-    pub(super) async fn fill(&mut self, count: usize, runtime: &mut Runtime<'p>) -> Result<()> {
-        while self.len() < count && self.pull(runtime).await? {}
-        Ok(())
-    }
-
     /// Writes a saved row to the slots.
     pub(super) fn load(&mut self, index: usize, runtime: &mut Runtime<'p>) {
         self.is_overwritten = index + 1 < self.len();
         runtime.load(&self.vars, self.rows.get(index));
-    }
-
-    /// Records that the caller changes the slots of the saved row that it has loaded.
-    pub(super) const fn mark_overwritten(&mut self) {
-        self.is_overwritten = true;
     }
 
     /// Forgets the saved rows. The input can then continue.
@@ -157,6 +111,99 @@ impl<'p> Buffer<'p> {
     fn restore(&mut self, runtime: &mut Runtime<'p>) {
         if self.is_overwritten {
             self.load(self.len() - 1, runtime);
+        }
+    }
+}
+
+/// Like [`Buffer`], for any number of rows.
+pub(super) struct Spool<'p> {
+    pub(super) input: Node<'p>,
+    pub(super) vars: Vec<Var>,
+    rows: RowStore,
+    reader: RowReader,
+    /// The input's last row, and whether the slots may hold something else.
+    last: Vec<Datum>,
+    is_overwritten: bool,
+    /// The memory of `vars`.
+    _memory: Reservation,
+}
+
+impl<'p> Spool<'p> {
+    pub(super) fn new(plan: &'p Plan, runtime: &Runtime<'p>) -> Result<Self> {
+        let vars = runtime.live_vars(plan);
+        Ok(Self {
+            input: Node::new(plan, runtime)?,
+            rows: RowStore::new(vars.len(), runtime.env()),
+            reader: RowReader::default(),
+            last: Vec::new(),
+            is_overwritten: false,
+            _memory: runtime.reserve_vars(vars.len())?,
+            vars,
+        })
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(super) fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.rows.clear();
+        self.is_overwritten = false;
+        self.input.open(runtime, demand);
+    }
+
+    /// Pulls and saves the next row of the input. Returns false at its end.
+    pub(super) async fn pull(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        self.restore(runtime);
+        let has_row = self.input.next(runtime).await?;
+        if has_row {
+            self.last.clear();
+            self.last.extend(runtime.values(&self.vars));
+            self.rows.push(self.last.iter().cloned())?;
+            self.rows.flush().await?;
+        }
+        Ok(has_row)
+    }
+
+    /// Pulls rows until there are `count`, or the input ends.
+    pub(super) async fn fill(&mut self, count: usize, runtime: &mut Runtime<'p>) -> Result<()> {
+        while self.len() < count && self.pull(runtime).await? {}
+        Ok(())
+    }
+
+    /// Writes a saved row to the slots.
+    pub(super) async fn load(&mut self, index: usize, runtime: &mut Runtime<'p>) -> Result<()> {
+        if !self.try_load(index, runtime)? {
+            let row = self.rows.get(index, &mut self.reader).await?;
+            runtime.load(&self.vars, row);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::load`], but returns false if the row would have to be read from disk.
+    pub(super) fn try_load(&mut self, index: usize, runtime: &mut Runtime<'p>) -> Result<bool> {
+        self.is_overwritten = true;
+        let is_cached = self.rows.is_cached(index, &self.reader);
+        if is_cached {
+            runtime.load(&self.vars, self.rows.cached(index, &mut self.reader)?);
+        }
+        Ok(is_cached)
+    }
+
+    /// Records that the caller changes the slots of the row that it has pulled.
+    pub(super) const fn mark_overwritten(&mut self) {
+        self.is_overwritten = true;
+    }
+
+    /// Forgets the saved rows. The input can then continue.
+    pub(super) fn discard(&mut self, runtime: &mut Runtime<'p>) {
+        self.restore(runtime);
+        self.rows.clear();
+    }
+
+    fn restore(&mut self, runtime: &mut Runtime<'p>) {
+        if std::mem::take(&mut self.is_overwritten) {
+            runtime.load(&self.vars, &self.last);
         }
     }
 }

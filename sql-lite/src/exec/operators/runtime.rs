@@ -7,14 +7,17 @@ use futures::future::BoxFuture;
 
 use super::cte::{self, Ctes};
 use super::delivery::Delivery;
+use super::liveness::Liveness;
 use super::rows::Rows;
+use super::scan::Remaining;
 use super::subquery::{self, Subqueries};
+use crate::codec::RowDecoder;
 use crate::context::{Environment, MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
 use crate::functions::Effect;
-use crate::plan::{Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Statement, Var, Work};
+use crate::plan::{Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Work};
 use crate::schema::{Oid, Table};
 use crate::value::{Datum, check_row_size};
 
@@ -30,20 +33,38 @@ pub(in crate::exec) struct Runtime<'p> {
     /// The error for a value that was written to a slot although it exceeds the budget.
     overflow: Option<SqlError>,
     in_lists: InLists,
+    liveness: Liveness<'p>,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
     writes: Option<StatementWrites>,
+    /// The number of rows for which a `Lock` node has found a version that is newer than the one that was read.
+    pub(super) newer_rows: u64,
+    /// What a scan yields at its next start instead of its ranges, because a `Gather` or a lookup join has begun to
+    /// read those.
+    pub(super) preloaded: Option<(&'p Scan, Remaining)>,
+    /// Whether nothing has happened yet that keeps the session from repeating the statement.
+    pub(super) is_restartable: bool,
+    /// Whether a scan has relied on that, and has not waited for the uncertainty limit.
+    pub(super) has_deferred_limit: bool,
     /// Set while rows go to the client as they are computed.
     pub(super) delivery: Option<Delivery<'p>>,
     /// Set for `EXPLAIN ANALYZE`.
     pub(in crate::exec) profile: Option<Profile>,
 }
 
-/// The statistics of the plan nodes, by their address.
+/// The statistics of the plan nodes, by their address, and the sum of their `spilled_bytes`.
 #[derive(Default)]
-pub(in crate::exec) struct Profile(BTreeMap<usize, Statistics>);
+pub(in crate::exec) struct Profile(BTreeMap<usize, Statistics>, u64);
+
+/// The readings before a request for a row.
+#[derive(Clone, Copy)]
+pub(super) struct CallStart {
+    time: Duration,
+    /// The bytes that the session has spilled, less those that are attributed to a node.
+    unattributed_bytes: u64,
+}
 
 /// What a plan node did, summed over all its starts.
 #[derive(Default)]
@@ -54,6 +75,12 @@ pub(in crate::exec) struct Statistics {
     pub(in crate::exec) time: Duration,
     /// Excludes the round trips of the inputs.
     pub(in crate::exec) round_trips: u64,
+    /// The requests to ranges in those round trips, the size of their results, and the keys that they skipped.
+    pub(in crate::exec) requests: u64,
+    pub(in crate::exec) bytes_received: u64,
+    pub(in crate::exec) keys_skipped: u64,
+    /// The bytes that were written to temporary files. Excludes those of the inputs.
+    pub(in crate::exec) spilled_bytes: u64,
     /// The spans of a scan's first start.
     pub(in crate::exec) spans: Option<String>,
 }
@@ -73,10 +100,15 @@ impl<'p> Runtime<'p> {
             slots: vec![Datum::Null; statement.vars.count()],
             overflow: None,
             in_lists: InLists::default(),
+            liveness: Liveness::new(statement),
             subqueries: Subqueries::default(),
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
             writes: None,
+            newer_rows: 0,
+            preloaded: None,
+            is_restartable: context.is_restartable,
+            has_deferred_limit: false,
             delivery: None,
             profile: None,
         }
@@ -97,12 +129,29 @@ impl<'p> Runtime<'p> {
         self.memory().reserve_bytes(count.saturating_sub(SHORT_MAX) * size_of::<Var>())
     }
 
+    /// Returns the variables that an operator must save for a row of `plan`: those that may be read outside `plan`.
+    pub(super) fn live_vars(&self, plan: &Plan) -> Vec<Var> {
+        let mut vars = plan.output_vars();
+        vars.retain(|var| self.is_live(*var, plan));
+        vars
+    }
+
+    /// Returns whether something outside `plan` may read `var`.
+    pub(super) fn is_live(&self, var: Var, plan: &Plan) -> bool {
+        self.liveness.is_live(var, plan)
+    }
+
+    /// Removes what has been preloaded for `scan`.
+    pub(super) fn take_preloaded(&mut self, scan: &Scan) -> Option<Remaining> {
+        self.preloaded.take_if(|(other, _)| std::ptr::eq(*other, scan)).map(|(_, remaining)| remaining)
+    }
+
     pub(super) fn writes(&mut self) -> &mut StatementWrites {
         self.writes.get_or_insert_with(|| StatementWrites::new(self.context))
     }
 
     /// Completes a statement whose `plan` has yielded its last row: runs the rest of the CTEs that modify data, and
-    /// then writes all changes.
+    /// then writes the remaining changes.
     pub(in crate::exec) async fn finish(&mut self, plan: &'p Plan) -> Result<()> {
         cte::complete_modifications(plan, self).await?;
         match self.writes.take() {
@@ -111,6 +160,7 @@ impl<'p> Runtime<'p> {
         }
     }
 
+    #[inline]
     pub(super) fn get(&self, var: Var) -> &Datum {
         &self.slots[var.0]
     }
@@ -122,6 +172,7 @@ impl<'p> Runtime<'p> {
     }
 
     /// Writes a slot. The value is charged to the statement, because the slot keeps it after its operator has ended.
+    #[inline]
     pub(super) fn set(&mut self, var: Var, value: Datum) {
         self.slots[var.0] = value;
         if let Err(error) = self.context.memory.track(&self.slots[var.0]) {
@@ -129,7 +180,20 @@ impl<'p> Runtime<'p> {
         }
     }
 
+    /// Writes the `columns` of an index entry, for which `decoder` was made, to their slots, and charges them.
+    pub(super) fn decode(
+        &mut self,
+        decoder: &RowDecoder,
+        columns: &[(usize, Var)],
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<()> {
+        decoder.decode_into(key, value, &mut self.slots, |column| columns[column].1.0)?;
+        columns.iter().try_for_each(|(_, var)| self.context.memory.track(&self.slots[var.0]))
+    }
+
     /// Fails if the values that were passed to [`Self::set`] exceed the budget.
+    #[inline]
     pub(super) fn check_memory(&mut self) -> Result<()> {
         self.overflow.take().map_or(Ok(()), Err)
     }
@@ -163,6 +227,41 @@ impl<'p> Runtime<'p> {
         self.env().work.yield_if_due().await;
     }
 
+    /// Counts one row of work. Returns false if it is time to let other tasks run, which [`Self::tick`] does.
+    #[inline]
+    pub(super) fn try_tick(&self) -> bool {
+        self.env().work.add(ROW_STEPS);
+        !self.env().work.is_due()
+    }
+
+    #[inline]
+    fn inputs(&self) -> Inputs<'_> {
+        Inputs { slots: &self.slots, parameters: self.parameters, env: self.env(), in_lists: Some(&self.in_lists) }
+    }
+
+    /// Like [`Self::eval`], for an expression that [`Expr::is_immediate`].
+    #[inline]
+    pub(super) fn eval_now(&self, expr: &Expr) -> Result<Datum> {
+        expr.evaluate_now(self.inputs())
+    }
+
+    /// Like [`Self::eval_into`], for immediate expressions.
+    pub(super) fn eval_into_now(&self, exprs: &[Expr], values: &mut Vec<Datum>) -> Result<()> {
+        evaluate_all(exprs, self.inputs(), values)
+    }
+
+    /// Returns the values of immediate expressions, as [`borrow_or_evaluate`] does.
+    #[inline]
+    pub(super) fn borrow_now<'a>(&'a self, exprs: &[Expr], values: &'a mut Vec<Datum>) -> Result<&'a [Datum]> {
+        borrow_or_evaluate(exprs, self.inputs(), values)
+    }
+
+    /// Like [`Self::holds`], for an immediate condition.
+    #[inline]
+    pub(super) fn holds_now(&self, condition: Option<&Expr>) -> Result<bool> {
+        condition.map_or(Ok(true), |condition| condition.holds_now(self.inputs()))
+    }
+
     /// Evaluates an expression on the current slots.
     pub(super) async fn eval(&mut self, expr: &'p Expr) -> Result<Datum> {
         if let ExprKind::Var(var) = expr.kind {
@@ -171,13 +270,7 @@ impl<'p> Runtime<'p> {
         let mut results = Results::default();
         loop {
             self.env().work.yield_if_due().await;
-            let inputs = Inputs {
-                slots: &self.slots,
-                parameters: self.parameters,
-                env: self.env(),
-                in_lists: Some(&self.in_lists),
-            };
-            let request = match expr.evaluate(inputs, &mut results) {
+            let request = match expr.evaluate(self.inputs(), &mut results) {
                 Ok(value) => return Ok(value),
                 Err(Interrupt::Error(error)) => return Err(error),
                 Err(Interrupt::Request(request)) => request,
@@ -234,16 +327,24 @@ impl<'p> Runtime<'p> {
         }
     }
 
-    pub(super) fn start_timer(&self) -> Option<Duration> {
-        self.profile.as_ref().map(|_| self.env().clock.mono())
+    #[inline]
+    pub(super) fn start_timer(&self) -> Option<CallStart> {
+        let (profile, env) = (self.profile.as_ref()?, self.env());
+        Some(CallStart { time: env.clock.mono(), unattributed_bytes: env.spill.written_bytes() - profile.1 })
     }
 
     /// Records a request for a row of `plan`. `start` is the result of `start_timer` before it.
-    pub(super) fn record_call(&mut self, plan: &Plan, start: Option<Duration>, has_row: bool) {
-        let Some(start) = start else { return };
-        let time = self.env().clock.mono().saturating_sub(start);
+    #[inline]
+    pub(super) fn record_call(&mut self, plan: &Plan, start: Option<CallStart>, has_row: bool) {
+        let Some((start, end)) = start.and_then(|start| Some((start, self.start_timer()?))) else { return };
+        let time = end.time.saturating_sub(start.time);
+        let spilled_bytes = end.unattributed_bytes.saturating_sub(start.unattributed_bytes);
+        if let Some(profile) = &mut self.profile {
+            profile.1 += spilled_bytes;
+        }
         self.record(plan, |statistics| {
             statistics.time += time;
+            statistics.spilled_bytes += spilled_bytes;
             statistics.rows += u64::from(has_row);
         });
     }
@@ -256,11 +357,47 @@ impl<'p> Runtime<'p> {
         request: BoxFuture<'_, Result<T>>,
     ) -> Result<T> {
         let txn = self.context.txn();
-        let before = txn.round_trips();
+        let before = self.profile.as_ref().map(|_| (txn.round_trips(), txn.traffic()));
         let response = request.await.map_err(|error| name_relation(error, &table.header.name))?;
-        self.record(plan, |statistics| statistics.round_trips += txn.round_trips() - before);
+        if let Some((round_trips, before)) = before {
+            let after = txn.traffic();
+            self.record(plan, |statistics| {
+                statistics.round_trips += txn.round_trips() - round_trips;
+                statistics.requests += after.requests - before.requests;
+                statistics.bytes_received += after.bytes_received - before.bytes_received;
+                statistics.keys_skipped += after.keys_skipped - before.keys_skipped;
+            });
+        }
         Ok(response)
     }
+}
+
+/// Returns the values of immediate expressions. They are stored in `values`, unless they are a single variable.
+#[inline]
+pub(super) fn borrow_or_evaluate<'a>(
+    exprs: &[Expr],
+    inputs: Inputs<'a>,
+    values: &'a mut Vec<Datum>,
+) -> Result<&'a [Datum]> {
+    if let [Expr { kind: ExprKind::Var(var), .. }] = exprs {
+        return Ok(std::slice::from_ref(&inputs.slots[var.0]));
+    }
+    evaluate_all(exprs, inputs, values)?;
+    Ok(values)
+}
+
+/// Evaluates immediate expressions, and replaces the contents of `values` with the results.
+#[inline]
+fn evaluate_all(exprs: &[Expr], inputs: Inputs<'_>, values: &mut Vec<Datum>) -> Result<()> {
+    values.clear();
+    let mut bytes = 0;
+    for expr in exprs {
+        let value = expr.evaluate_now(inputs)?;
+        bytes += value.size_bytes();
+        check_row_size(bytes)?;
+        values.push(value);
+    }
+    Ok(())
 }
 
 /// Completes the message of a failed `NOWAIT`, for which the transaction does not know the table.

@@ -1,11 +1,19 @@
 //! Reads tables: stored ones through an index, and virtual ones from the catalog.
+//!
+//! A scan has up to three stages, each of which keeps a bounded batch:
+//!
+//! ```text
+//!   spans ─► entries of the index ─► primary keys ─► entries of the primary index
+//!                                    └──── unless the index covers the scan ────┘
+//! ```
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_kv::Projection;
-use flotilla_types::{Key, KeySpan, Wait};
+use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput, Wait};
 
+use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
 use super::{BATCH_ROWS, Demand, Operator, Rows, Runtime};
 use crate::catalog::sequence_state;
@@ -17,30 +25,70 @@ use crate::plan::{Plan, Scan, Var};
 use crate::schema::{Descriptor, Oid};
 use crate::value::Datum;
 
-/// An entry of the scanned index if that covers the scan's columns, and of the primary index otherwise.
-pub(super) type Entry = (Key, Bytes);
+/// Maximum number of keys whose rows are fetched together.
+const FETCH_KEYS_MAX: usize = 16 << 10;
 
-pub(super) fn entry_bytes((key, value): &Entry) -> usize {
-    size_of::<Entry>() + key.as_bytes().len() + value.len()
+fn key_bytes(key: &Key) -> usize {
+    size_of::<Key>() + key.as_bytes().len()
 }
 
-/// Reads spans in chunks, and consecutive unique keys in batches.
+pub(super) fn entry_bytes((key, value): &Entry) -> usize {
+    key_bytes(key) + size_of::<Bytes>() + value.len()
+}
+
+/// Returns the decoder for the columns of `scan`, and the projection of its reads. That is `None` if the scan uses the
+/// whole row, which may then be written back.
+pub(super) fn decoder_of(scan: &Scan) -> Result<(RowDecoder, Option<Projection>)> {
+    let table = &*scan.table;
+    let positions: Vec<usize> = scan.columns.iter().map(|(position, _)| *position).collect();
+    let decoded = if scan.is_covering() { &table.indexes[scan.index] } else { table.primary_index() };
+    let decoder = IndexCodec::new(table, decoded).decoder(&positions)?;
+    let projection = (positions.len() < table.columns.len()).then(|| decoder.projection()).transpose()?;
+    Ok((decoder, projection))
+}
+
+/// Evaluates the ranges of the scan node `plan` on the current slots, and records them for `EXPLAIN ANALYZE`.
+pub(super) async fn start_spans<'p>(plan: &Plan, scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
+    let spans = evaluate_spans(scan, runtime).await?;
+    runtime.record(plan, |statistics| {
+        statistics.spans.get_or_insert_with(|| describe_spans(scan, &spans));
+    });
+    Ok(spans)
+}
+
+/// The rows that a scan has left to yield, in this order.
+#[derive(Default)]
+pub(super) struct Remaining {
+    /// Entries of the scanned index if that covers the scan's columns, and of the primary index otherwise.
+    pub(super) entries: VecDeque<Entry>,
+    /// The primary keys of rows that have not been fetched.
+    pub(super) references: VecDeque<Key>,
+    pub(super) spans: VecDeque<KeySpan>,
+}
+
+/// Reads spans in chunks, and unique keys in batches.
 pub(super) struct IndexScan<'p> {
     plan: &'p Plan,
     scan: &'p Scan,
     is_covering: bool,
     decoder: RowDecoder,
-    /// The columns that `decoder` uses. `None` if it uses the whole row, which may then be written back.
     projection: Option<Projection>,
     demand: Demand,
-    /// What remains to be read, or `None` if the ranges have not been evaluated.
-    spans: Option<VecDeque<KeySpan>>,
+    /// Whether the ranges have been evaluated.
+    has_started: bool,
+    /// The latest chunk of `reader` for a covering index, and the offset of its next row.
+    chunk: (PackedRows, usize),
+    remaining: Remaining,
+    /// Takes over the remaining spans if there are several, or many rows are wanted.
+    reader: Option<Box<SpanReader>>,
     /// The primary keys of the rows that a scan with `SKIP LOCKED` has fetched.
     fetched: BTreeSet<Key>,
-    /// The memory of `spans` and `fetched`.
+    /// The memory of the spans and of `fetched`.
     spans_memory: Reservation,
-    entries: std::vec::IntoIter<Entry>,
+    references_memory: Reservation,
     entries_memory: Reservation,
+    /// The number of keys whose rows are expected to fit in one batch.
+    fetch_keys: usize,
     /// The number of requests that have returned as many rows as their limit allowed.
     full_requests: u32,
     yielded: usize,
@@ -48,169 +96,303 @@ pub(super) struct IndexScan<'p> {
 
 impl<'p> IndexScan<'p> {
     pub(super) fn new(plan: &'p Plan, scan: &'p Scan, runtime: &Runtime<'p>) -> Result<Self> {
-        let (table, index) = (&*scan.table, &scan.table.indexes[scan.index]);
-        let positions: Vec<usize> = scan.columns.iter().map(|(position, _)| *position).collect();
-        let is_covering = scan.is_covering();
-        let decoded = if is_covering { index } else { table.primary_index() };
-        let decoder = IndexCodec::new(table, decoded).decoder(&positions)?;
-        let projection = (positions.len() < table.columns.len()).then(|| decoder.projection()).transpose()?;
+        let (decoder, projection) = decoder_of(scan)?;
         Ok(Self {
             plan,
             scan,
-            is_covering,
+            is_covering: scan.is_covering(),
             decoder,
             projection,
             demand: Demand::All,
-            spans: None,
+            has_started: false,
+            chunk: Default::default(),
+            remaining: Remaining::default(),
+            reader: None,
             fetched: BTreeSet::new(),
             spans_memory: runtime.memory().reserve(),
-            entries: Vec::new().into_iter(),
+            references_memory: runtime.memory().reserve(),
             entries_memory: runtime.memory().reserve(),
+            fetch_keys: FETCH_KEYS_MAX / 2,
             full_requests: 0,
             yielded: 0,
         })
     }
 
+    pub(super) const fn is_covering(&self) -> bool {
+        self.is_covering
+    }
+
+    /// Returns the number of keys that [`Self::fetch`] is likely to read at once.
+    pub(super) const fn fetch_keys(&self) -> usize {
+        self.fetch_keys
+    }
+
     /// Returns the handle with which to read the scanned index.
-    fn index_txn(&self, runtime: &Runtime<'p>) -> Transaction {
+    pub(super) fn index_txn(&self, runtime: &Runtime<'p>) -> Transaction {
         runtime.context.txn().projected(if self.is_covering { self.projection.clone() } else { Some(existence()) })
     }
 
-    /// Evaluates the ranges on the current slots.
-    pub(super) async fn evaluate_spans(&mut self, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
-        let spans = evaluate_spans(self.scan, runtime).await?;
-        runtime.record(self.plan, |statistics| {
-            statistics.spans.get_or_insert_with(|| describe_spans(self.scan, &spans));
-        });
-        Ok(spans)
+    /// Makes an opened scan yield `remaining`, instead of evaluating its ranges. The caller accounts for its memory.
+    pub(super) fn preload(&mut self, remaining: Remaining) {
+        (self.remaining, self.has_started) = (remaining, true);
     }
 
-    /// Makes an opened scan yield `entries` and then the rows in `spans`, instead of evaluating its ranges.
-    pub(super) fn preload(&mut self, entries: Vec<Entry>, spans: Vec<KeySpan>) {
-        (self.entries, self.spans) = (entries.into_iter(), Some(spans.into()));
-    }
-
-    /// Reads unique keys of the index. Returns one element for each key.
-    pub(super) async fn get(&mut self, keys: Vec<Key>, runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
+    /// Reads, and possibly locks, the first of some unique keys of the index. Returns one value for each of those,
+    /// which are at least one.
+    pub(super) async fn get(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
         let txn = self.index_txn(runtime);
-        let values: Vec<Option<Bytes>> = if let Some(strength) = self.scan.lock_at(txn.isolation()) {
-            runtime.before_effect().await?;
-            let request = txn.lock_in_order(keys.clone(), KeyLock::Present(strength), self.scan.wait);
-            let rows = runtime.request(self.plan, &self.scan.table, request).await?;
-            rows.into_iter().map(|row| row.map(|row| row.value)).collect()
-        } else {
-            let request = txn.get_many(keys.clone(), None, self.scan.wait);
-            runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?
+        let Some(strength) = self.scan.lock_at(txn.isolation()) else {
+            return self.read_keys(&txn, keys, runtime).await;
         };
-        let entries = keys.into_iter().zip(values).map(|(key, value)| Some((key, value?))).collect();
-        self.fetch_rows(entries, runtime).await
+        runtime.before_effect().await?;
+        let request = txn.lock_some(keys, KeyLock::Present(strength), self.scan.wait);
+        let rows = runtime.request(self.plan, &self.scan.table, request).await?;
+        Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
     }
 
-    /// Replaces the entries of an index that lacks some columns with those of the primary index.
-    async fn fetch_rows(
+    /// Reads the first of `keys` without locks: at least one, and as many as fit in a batch.
+    async fn read_keys(
         &mut self,
-        mut entries: Vec<Option<Entry>>,
+        txn: &Transaction,
+        keys: &[Key],
         runtime: &mut Runtime<'p>,
-    ) -> Result<Vec<Option<Entry>>> {
-        if self.is_covering {
-            return Ok(entries);
+    ) -> Result<Vec<Option<Bytes>>> {
+        // A batched get latches each key separately, which is only better for short lists.
+        while keys.len().min(self.fetch_keys) > BATCH_ROWS && self.scan.wait != Wait::Skip {
+            let keys = &keys[..keys.len().min(2 * self.fetch_keys)];
+            let values = Box::pin(self.scan_keys(txn, keys, runtime)).await?;
+            if !values.is_empty() {
+                return Ok(values);
+            }
         }
-        let index = &self.scan.table.indexes[self.scan.index];
-        let codec = IndexCodec::new(&self.scan.table, index);
-        let mut keys = Vec::with_capacity(entries.len());
-        for (key, value) in entries.iter().flatten() {
-            keys.push(codec.primary_key(key, value)?);
+        let request = Box::pin(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
+        let rows = runtime.request(self.plan, &self.scan.table, request).await?;
+        if rows.len() == BATCH_ROWS {
+            self.fetch_keys = self.fetch_keys.max(BATCH_ROWS + 1);
         }
+        Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+    }
+
+    /// Reads `keys` in the order of the index. If they do not fit in a batch, lowers `fetch_keys`, and returns only the
+    /// values of the first ones, which may be none.
+    async fn scan_keys(
+        &mut self,
+        txn: &Transaction,
+        keys: &[Key],
+        runtime: &mut Runtime<'p>,
+    ) -> Result<Vec<Option<Bytes>>> {
+        let mut sorted: Vec<&Key> = keys.iter().collect();
+        sorted.sort_unstable();
+        sorted.dedup();
+        let (count, source) = (sorted.len(), Source { plan: self.plan, scan: self.scan, txn });
+        let spans = sorted.into_iter().cloned().map(KeySpan::point).collect();
+        let bytes_max = batch_bytes(runtime);
+        let Found { entries, unread, is_small, .. } = Found::read(source, spans, false, 0, runtime).await?;
+        // A value counts for each of its keys, because the caller accounts for it in that way.
+        let (mut values, mut bytes) = (Vec::new(), 0);
+        for key in keys {
+            if bytes >= bytes_max || unread.front().is_some_and(|span| *key >= span.start) {
+                break;
+            }
+            let value = entries.binary_search_by(|(other, _)| other.cmp(key)).ok().map(|at| entries[at].1.clone());
+            bytes += value.as_ref().map_or(0, Bytes::len);
+            values.push(value);
+        }
+        if !unread.is_empty() {
+            self.fetch_keys = keys.len() * count.saturating_sub(unread.len()) / count / 4;
+        } else if values.len() < keys.len() {
+            self.fetch_keys = values.len() / 2;
+        } else if is_small {
+            self.fetch_keys = self.fetch_keys.max(2 * keys.len()).min(FETCH_KEYS_MAX);
+        }
+        Ok(values)
+    }
+
+    /// Returns the primary key of the row to which an entry of the scanned index refers.
+    pub(super) fn reference(&self, (key, value): &Entry) -> Result<Key> {
+        IndexCodec::new(&self.scan.table, &self.scan.table.indexes[self.scan.index]).primary_key(key, value)
+    }
+
+    /// Reads the rows of the first of some primary keys, like [`Self::get`]. Only `SKIP LOCKED` may miss a row.
+    pub(super) async fn fetch(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
         let txn = runtime.context.txn().projected(self.projection.clone());
-        let request = txn.get_many(keys.clone(), None, self.scan.wait);
-        let values = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
+        let values = self.read_keys(&txn, keys, runtime).await?;
         if self.scan.wait != Wait::Skip && values.contains(&None) {
+            let index = &self.scan.table.indexes[self.scan.index];
             return Err(error!(DATA_CORRUPTED, "index \"{}\" has an entry for a row that does not exist", index.name)
                 .with_hint("Run CHECK TABLE, and recreate the index."));
         }
-        for (entry, (key, value)) in
-            entries.iter_mut().filter(|entry| entry.is_some()).zip(keys.into_iter().zip(values))
-        {
-            *entry = value.map(|value| (key, value));
-        }
-        Ok(entries)
+        Ok(values)
     }
 
-    /// Reads the next entries, of which there may be none, and removes what it has read from `spans`.
-    async fn read(&mut self, spans: &mut VecDeque<KeySpan>, runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
-        let wanted = self.demand.read_size(self.full_requests);
-        let batch_size = match self.scan.lock_at(runtime.context.txn().isolation()) {
-            Some(_) => self.demand.lock_size(self.yielded),
-            None => wanted.unwrap_or(BATCH_ROWS).min(BATCH_ROWS),
-        };
-        let points = spans.iter().take(batch_size).take_while(|span| span.is_point()).count();
-        if points > 0 {
-            self.full_requests += u32::from(points == batch_size);
-            let keys = spans.drain(..points).map(|span| span.start).collect();
-            return self.get(keys, runtime).await;
+    /// Replaces the first references by their rows.
+    async fn fetch_references(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        let mut keys = std::mem::take(&mut self.remaining.references);
+        let count = keys.len().min(self.fetch_keys.max(BATCH_ROWS));
+        let values = self.fetch(&keys.make_contiguous()[..count], runtime).await?;
+        for (key, value) in keys.drain(..values.len()).zip(values) {
+            let Some(value) = value else { continue };
+            // The reads of `SKIP LOCKED` are not validated, so they can see both the old and the new entry of a row.
+            if self.scan.wait == Wait::Skip {
+                if !self.fetched.insert(key.clone()) {
+                    continue;
+                }
+                self.spans_memory.grow(key_bytes(&key))?;
+            }
+            self.remaining.entries.push_back((key, value));
         }
+        self.remaining.references = keys;
+        Ok(())
+    }
 
-        let Some(mut span) = spans.pop_front() else { return Ok(Vec::new()) };
-        let rows_max = if self.is_covering { wanted.unwrap_or(0) } else { batch_size };
+    /// Adds entries of the scanned index to the remaining rows, of which only spans are left.
+    fn add(&mut self, entries: impl Iterator<Item = Entry>) -> Result<()> {
+        if self.is_covering {
+            self.remaining.entries.extend(entries);
+            return Ok(());
+        }
+        self.references_memory.clear();
+        for entry in entries {
+            let key = self.reference(&entry)?;
+            self.references_memory.grow(key_bytes(&key))?;
+            self.remaining.references.push_back(key);
+        }
+        Ok(())
+    }
+
+    /// Reads the next entries of the index, of which there may be none.
+    async fn read(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        let (wanted, spans) = (self.demand.read_size(self.full_requests), &mut self.remaining.spans);
+        let locks = self.scan.lock_at(runtime.context.txn().isolation()).is_some();
+        let batch_size = if locks { self.demand.lock_size(self.yielded) } else { wanted.unwrap_or(BATCH_ROWS) };
+        let (batch_size, skips) = (batch_size.min(BATCH_ROWS), self.scan.wait == Wait::Skip);
+        let points = spans.iter().take(batch_size).take_while(|span| span.is_point()).count();
+        if points > 0 && (locks || skips || wanted.is_some() || points == spans.len()) {
+            let keys: Vec<Key> = spans.iter().take(points).map(|span| span.start.clone()).collect();
+            let values = self.get(&keys, runtime).await?;
+            self.full_requests += u32::from(values.len() == batch_size);
+            self.remaining.spans.drain(..values.len());
+            return self.add(keys.into_iter().zip(values).filter_map(|(key, value)| Some((key, value?))));
+        }
+        if skips || (spans.len() == 1 && wanted.is_some_and(|rows| rows <= BATCH_ROWS)) {
+            let rows_max = if self.is_covering { wanted.unwrap_or(0) } else { batch_size };
+            return Box::pin(self.read_first_span(rows_max, runtime)).await;
+        }
+        Box::pin(self.read_chunk(runtime)).await
+    }
+
+    /// Reads up to `rows_max` entries of the first span, or 0 for no limit.
+    async fn read_first_span(&mut self, rows_max: usize, runtime: &mut Runtime<'p>) -> Result<()> {
+        let Some(mut span) = self.remaining.spans.pop_front() else { return Ok(()) };
         let txn = self.index_txn(runtime);
-        let request = txn.scan(span.clone(), self.scan.reverse, rows_max as u64, self.scan.wait);
-        let chunk = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
+        let Scan { reverse, wait, .. } = *self.scan;
+        let request = txn.scan_in_statement(span.clone(), reverse, rows_max as u64, runtime.can_restart(), wait);
+        let (chunk, is_deferred) = runtime.request(self.plan, &self.scan.table, Box::pin(request)).await?;
+        if is_deferred {
+            runtime.defer_limit();
+        }
         self.full_requests += u32::from(chunk.rows.len() >= rows_max);
         if let Some(resume) = chunk.resume {
             *(if self.scan.reverse { &mut span.end } else { &mut span.start }) = resume;
-            spans.push_front(span);
+            self.remaining.spans.push_front(span);
         }
-        let entries = chunk.rows.into_iter().map(|row| Some((row.key, row.value))).collect();
-        self.fetch_rows(entries, runtime).await
+        self.add(chunk.rows.into_iter().map(|row| (row.key, row.value)))
     }
 
-    /// Reads until there is an entry. Returns false at the end of the scan.
-    async fn refill(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        let mut spans = match self.spans.take() {
-            Some(spans) => spans,
-            None => {
-                let spans = self.evaluate_spans(runtime).await?;
-                self.spans_memory.grow(spans.iter().skip(1).map(span_bytes).sum())?;
-                spans.into()
+    /// Reads the next chunk of all remaining spans.
+    async fn read_chunk(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        let (txn, rows_max) = (self.index_txn(runtime), self.demand.chunk_rows(self.full_requests));
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            none => {
+                let spans = std::mem::take(&mut self.remaining.spans);
+                none.insert(Box::new(SpanReader::new(spans, self.scan.reverse, None, runtime)?))
             }
         };
-        let mut entries = Vec::new();
-        while entries.is_empty() && !spans.is_empty() {
-            entries.extend(self.read(&mut spans, runtime).await?.into_iter().flatten());
-            if self.scan.wait == Wait::Skip && !self.is_covering {
-                // These reads are not validated, so they can see both the old and the new index entry of a row.
-                entries.retain(|(key, _): &Entry| self.fetched.insert(key.clone()));
-                self.spans_memory.grow(entries.iter().map(|(key, _)| size_of::<Key>() + key.as_bytes().len()).sum())?;
+        let source = Source { plan: self.plan, scan: self.scan, txn: &txn };
+        let Some(ScanOutput::Rows(rows)) = reader.next(source, rows_max, runtime).await? else { return Ok(()) };
+        self.full_requests += u32::from(rows_max.is_some_and(|max| rows.count() >= max as u64));
+        if self.is_covering {
+            self.chunk = (rows, 0);
+            return Ok(());
+        }
+        self.add(rows.entries())
+    }
+
+    fn has_row(&self) -> bool {
+        self.chunk.1 < self.chunk.0.size_bytes() || !self.remaining.entries.is_empty()
+    }
+
+    fn has_unread(&self) -> bool {
+        !self.has_started
+            || !self.remaining.references.is_empty()
+            || !self.remaining.spans.is_empty()
+            || self.reader.as_ref().is_some_and(|reader| !reader.is_done())
+    }
+
+    /// Reads until there is a row or the scan has ended.
+    async fn refill(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        if !self.has_started {
+            match runtime.take_preloaded(self.scan) {
+                Some(remaining) => self.remaining = remaining,
+                None => self.remaining.spans = start_spans(self.plan, self.scan, runtime).await?.into(),
+            }
+            self.spans_memory.grow(self.remaining.spans.iter().skip(1).map(span_bytes).sum())?;
+            self.has_started = true;
+        }
+        self.chunk = Default::default();
+        self.entries_memory.clear();
+        while !self.has_row() && self.has_unread() {
+            if !self.remaining.references.is_empty() {
+                Box::pin(self.fetch_references(runtime)).await?;
+            } else if self.reader.is_some() {
+                Box::pin(self.read_chunk(runtime)).await?;
+            } else {
+                self.read(runtime).await?;
             }
             runtime.tick().await;
         }
+        self.entries_memory.grow(self.remaining.entries.iter().map(entry_bytes).sum())
+    }
+
+    /// Drops all rows that have not been yielded.
+    pub(super) fn release(&mut self) {
+        (self.chunk, self.remaining, self.reader) = Default::default();
+        self.references_memory.clear();
         self.entries_memory.clear();
-        self.entries_memory.grow(entries.iter().map(entry_bytes).sum())?;
-        (self.entries, self.spans) = (entries.into_iter(), Some(spans));
-        Ok(self.entries.len() > 0)
     }
 }
 
 impl<'p> Operator<'p> for IndexScan<'p> {
     fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
-        (self.demand, self.spans, self.entries) = (demand, None, Vec::new().into_iter());
-        (self.full_requests, self.yielded) = (0, 0);
+        self.release();
+        (self.demand, self.has_started, self.full_requests, self.yielded) = (demand, false, 0, 0);
         self.fetched.clear();
         self.spans_memory.clear();
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        let is_done = self.spans.as_ref().is_some_and(VecDeque::is_empty);
-        // The large future of a read is boxed separately, because this one is allocated for every row.
-        if self.entries.len() == 0 && (is_done || !Box::pin(self.refill(runtime)).await?) {
-            self.preload(Vec::new(), Vec::new());
-            self.entries_memory.clear();
-            return Ok(false);
+        if !self.has_row() && self.has_unread() {
+            // The large future of a read is boxed separately, because a lookup join embeds this one.
+            Box::pin(self.refill(runtime)).await?;
         }
-        let Some((key, value)) = self.entries.next() else { return Ok(false) };
-        self.decoder.decode(&key, &value, |column, value| runtime.set(self.scan.columns[column].1, value))?;
+        Ok(self.try_next(runtime)? == Some(true))
+    }
+
+    #[inline]
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if let Some((key, value)) = self.chunk.0.next_row(&mut self.chunk.1) {
+            runtime.decode(&self.decoder, &self.scan.columns, key, value)?;
+        } else if let Some((key, value)) = self.remaining.entries.pop_front() {
+            runtime.decode(&self.decoder, &self.scan.columns, key.as_bytes(), &value)?;
+        } else if self.has_unread() {
+            return Ok(None);
+        } else {
+            self.release();
+            return Ok(Some(false));
+        }
         self.yielded += 1;
-        Ok(true)
+        Ok(Some(true))
     }
 }
 

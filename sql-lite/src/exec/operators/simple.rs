@@ -4,20 +4,36 @@ use super::{Demand, Node, Operator, Runtime};
 use crate::context::Reservation;
 use crate::error::{Result, SqlError, error};
 use crate::functions::{Args, Body, RowSet};
-use crate::plan::{Call, Expr, Var};
+use crate::plan::{Call, Cell, Expr, ExprKind, ValueRows, Var};
 use crate::value::Datum;
 
 pub(super) struct Values<'p> {
     vars: &'p [Var],
-    rows: &'p [Vec<Expr>],
+    rows: &'p ValueRows,
     position: usize,
     /// The memory of the current row's values.
     memory: Reservation,
 }
 
 impl<'p> Values<'p> {
-    pub(super) fn new(vars: &'p [Var], rows: &'p [Vec<Expr>], runtime: &Runtime<'p>) -> Self {
+    pub(super) fn new(vars: &'p [Var], rows: &'p ValueRows, runtime: &Runtime<'p>) -> Self {
         Self { vars, rows, position: 0, memory: runtime.memory().reserve() }
+    }
+
+    async fn next_packed(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        let (rows, position) = (self.rows, self.position);
+        self.position += 1;
+        self.memory.shrink(usize::MAX);
+        for (var, cell) in self.vars.iter().zip(rows.unpack(position)?) {
+            let value = match cell {
+                Cell::Constant(value, _) => value,
+                Cell::Expr(expr) => runtime.eval(expr).await?,
+            };
+            runtime.env().work.add(value.work_steps());
+            self.memory.hold_shared(&value)?;
+            runtime.set(*var, value);
+        }
+        Ok(true)
     }
 }
 
@@ -27,7 +43,9 @@ impl<'p> Operator<'p> for Values<'p> {
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        let Some(row) = self.rows.get(self.position) else { return Ok(false) };
+        let Some(row) = self.rows.plain().get(self.position) else {
+            return Ok(self.position < self.rows.len() && Box::pin(self.next_packed(runtime)).await?);
+        };
         self.position += 1;
         self.memory.shrink(usize::MAX);
         for (var, expr) in self.vars.iter().zip(row) {
@@ -50,12 +68,23 @@ impl<'p> Operator<'p> for Barrier<'p> {
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         self.0.next(runtime).await
     }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        self.0.try_next(runtime)
+    }
 }
 
 pub(super) struct Filter<'p> {
-    pub(super) input: Node<'p>,
+    input: Node<'p>,
     /// `None` if all rows of the input satisfy it.
-    pub(super) predicate: Option<&'p Expr>,
+    predicate: Option<&'p Expr>,
+    is_immediate: bool,
+}
+
+impl<'p> Filter<'p> {
+    pub(super) fn new(input: Node<'p>, predicate: Option<&'p Expr>) -> Self {
+        Self { input, predicate, is_immediate: predicate.is_none_or(Expr::is_immediate) }
+    }
 }
 
 impl<'p> Operator<'p> for Filter<'p> {
@@ -68,35 +97,96 @@ impl<'p> Operator<'p> for Filter<'p> {
             if runtime.holds(self.predicate).await? {
                 return Ok(true);
             }
+            if let Some(has_row) = self.try_next(runtime)? {
+                return Ok(has_row);
+            }
         }
         Ok(false)
+    }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if !self.is_immediate {
+            return Ok(None);
+        }
+        loop {
+            let has_row = self.input.try_next(runtime)?;
+            if has_row != Some(true) || runtime.holds_now(self.predicate)? {
+                return Ok(has_row);
+            }
+        }
     }
 }
 
 pub(super) struct Compute<'p> {
-    pub(super) input: Node<'p>,
-    pub(super) exprs: &'p [(Var, Expr)],
+    input: Node<'p>,
+    exprs: &'p [(Var, Expr)],
+    is_immediate: bool,
+    /// The expressions that remain for the current row, if `try_next` has stopped to yield.
+    remaining: &'p [(Var, Expr)],
     /// The memory of the current row's values. Created for the first row.
-    pub(super) memory: Option<Reservation>,
+    memory: Option<Reservation>,
+}
+
+impl<'p> Compute<'p> {
+    pub(super) fn new(input: Node<'p>, exprs: &'p [(Var, Expr)]) -> Self {
+        let is_immediate = exprs.iter().all(|(_, expr)| expr.is_immediate());
+        Self { input, exprs, is_immediate, remaining: &[], memory: None }
+    }
+
+    fn start_row(&mut self) {
+        self.remaining = self.exprs;
+        self.memory.iter_mut().for_each(|memory| memory.shrink(usize::MAX));
+    }
+
+    /// Stores the value of the first remaining expression.
+    fn store(&mut self, value: Datum, runtime: &mut Runtime<'p>) -> Result<()> {
+        let memory = match &mut self.memory {
+            Some(memory) => memory,
+            // A reservation that begins empty takes 4 KiB, and a union can have thousands of inputs with one short row.
+            none => none.insert(runtime.memory().reserve_bytes(1)?),
+        };
+        memory.hold_shared(&value)?;
+        runtime.set(self.remaining[0].0, value);
+        self.remaining = &self.remaining[1..];
+        Ok(())
+    }
 }
 
 impl<'p> Operator<'p> for Compute<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        self.remaining = &[];
         self.input.open(runtime, demand);
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        if !self.input.next(runtime).await? {
-            return Ok(false);
+        if self.remaining.is_empty() {
+            if !self.input.next(runtime).await? {
+                return Ok(false);
+            }
+            self.start_row();
         }
-        let memory = self.memory.get_or_insert_with(|| runtime.context.memory.reserve());
-        memory.shrink(usize::MAX);
-        for (var, expr) in self.exprs {
+        while let Some((_, expr)) = self.remaining.first() {
             let value = runtime.eval(expr).await?;
-            memory.hold_shared(&value)?;
-            runtime.set(*var, value);
+            self.store(value, runtime)?;
         }
         Ok(true)
+    }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if !self.is_immediate || !self.remaining.is_empty() {
+            return Ok(None);
+        }
+        let has_row = self.input.try_next(runtime)?;
+        if has_row == Some(true) {
+            self.start_row();
+            while let Some((_, expr)) = self.remaining.first() {
+                if runtime.env().work.is_due() {
+                    return Ok(None);
+                }
+                self.store(runtime.eval_now(expr)?, runtime)?;
+            }
+        }
+        Ok(has_row)
     }
 }
 
@@ -121,6 +211,25 @@ impl<'p> ProjectSet<'p> {
         runtime: &Runtime<'p>,
     ) -> Self {
         Self { input, calls, ordinality, sets: Vec::new(), memory: runtime.memory().reserve(), row_steps: 0, count: 0 }
+    }
+
+    /// Writes the next row for the current input row to the slots, if there is one.
+    fn next_of_sets(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        let mut has_row = false;
+        for ((var, _), set) in self.calls.iter().zip(&mut self.sets) {
+            let value = set.next().transpose()?;
+            has_row |= value.is_some();
+            runtime.env().work.add_values(value.as_slice());
+            runtime.set(*var, value.unwrap_or_default());
+        }
+        if has_row {
+            runtime.env().work.add(self.row_steps);
+            self.count += 1;
+            if let Some(var) = self.ordinality {
+                runtime.set(var, self.count.into());
+            }
+        }
+        Ok(has_row)
     }
 
     async fn start_calls(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
@@ -154,7 +263,12 @@ impl<'p> ProjectSet<'p> {
                 self.memory.hold(&rows)?;
                 set = Box::new(rows.into_iter().map(Ok));
             } else {
-                self.memory.hold(&values)?;
+                // A parameter is charged to its portal.
+                for (arg, value) in call.args.iter().zip(&values) {
+                    if !matches!(arg.kind, ExprKind::Parameter(_)) {
+                        self.memory.hold(std::slice::from_ref(value))?;
+                    }
+                }
             }
             self.sets.push(set.fuse());
         }
@@ -169,27 +283,17 @@ impl<'p> Operator<'p> for ProjectSet<'p> {
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        loop {
-            let mut has_row = false;
-            for ((var, _), set) in self.calls.iter().zip(&mut self.sets) {
-                let value = set.next().transpose()?;
-                has_row |= value.is_some();
-                runtime.env().work.add_values(value.as_slice());
-                runtime.set(*var, value.unwrap_or_default());
-            }
-            if has_row {
-                runtime.env().work.add(self.row_steps);
-                self.count += 1;
-                if let Some(var) = self.ordinality {
-                    runtime.set(var, self.count.into());
-                }
-                return Ok(true);
-            }
+        while !self.next_of_sets(runtime)? {
             if !self.input.next(runtime).await? {
                 return Ok(false);
             }
             self.start_calls(runtime).await?;
         }
+        Ok(true)
+    }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        Ok(self.next_of_sets(runtime)?.then_some(true))
     }
 }
 
@@ -268,6 +372,13 @@ impl<'p> Operator<'p> for Limit<'p> {
         if remaining == 1 && !self.ties.is_empty() {
             self.last = Some(runtime.values(self.ties).collect());
         }
+        Ok(has_row)
+    }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        let Some(remaining @ 2..) = self.remaining else { return Ok(None) };
+        let has_row = self.input.try_next(runtime)?;
+        self.remaining = Some(remaining - usize::from(has_row.is_some()));
         Ok(has_row)
     }
 }

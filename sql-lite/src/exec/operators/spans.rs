@@ -6,7 +6,7 @@ use flotilla_types::KeySpan;
 
 use super::Runtime;
 use crate::codec::{IndexCodec, display_key};
-use crate::error::{Result, error};
+use crate::error::Result;
 use crate::plan::{Expr, KeyRange, KeyValues, Scan};
 use crate::value::Datum;
 
@@ -22,12 +22,6 @@ pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Ru
     let mut spans = Vec::new();
     for range in &scan.ranges {
         let Some(values) = RangeValues::evaluate(range, runtime).await? else { continue };
-        if scan.lock_at(runtime.context.txn().isolation()).is_some() && values.prefix.len() < range.prefix.len() {
-            return Err(error!(
-                PROGRAM_LIMIT_EXCEEDED,
-                "cannot lock more than {COMBINATIONS_MAX} combinations of keys"
-            ));
-        }
         for number in 0..values.combinations {
             if let Some(span) = values.span(number, &codec)? {
                 // A single span is too small to matter, and is the common case.
@@ -116,7 +110,7 @@ async fn bound<'p>(bound: &'p Bound<Expr>, runtime: &mut Runtime<'p>) -> Result<
 }
 
 /// Sorts spans, and replaces those that overlap with their union.
-fn merge(spans: &mut Vec<KeySpan>) {
+pub(super) fn merge(spans: &mut Vec<KeySpan>) {
     spans.sort_unstable();
     spans.dedup_by(|next, kept| {
         let overlaps = next.start < kept.end;

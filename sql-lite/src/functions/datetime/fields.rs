@@ -1,7 +1,5 @@
 //! `extract`, `date_part` and `date_trunc` (PostgreSQL manual, sections 9.9.1 and 9.9.2).
 
-use bigdecimal::BigDecimal;
-
 use super::zone;
 use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
@@ -60,7 +58,7 @@ fn unsupported(name: &str, ty: BaseType) -> SqlError {
 
 /// Returns `digits` with a decimal point before the last `scale` of them.
 fn decimal(digits: impl Into<i128>, scale: i64) -> Numeric {
-    Numeric::Finite(BigDecimal::new(digits.into().into(), scale))
+    Numeric::scaled(digits.into(), scale)
 }
 
 pub(super) fn extract(args: Args<'_>) -> Result<Datum> {

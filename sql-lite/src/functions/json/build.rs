@@ -9,7 +9,7 @@ use crate::functions::aggregate::aggregate;
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Accumulator, Args, Body, Function};
-use crate::value::{BaseType, Datum, FormatContext, Json, Numeric, Type, check_value_size, datetime, to_text};
+use crate::value::{BaseType, Datum, FormatContext, Json, Type, check_value_size, datetime, to_text};
 
 macro_rules! builders {
     ($($prefix:literal $ty:ident)*) => {
@@ -59,7 +59,7 @@ pub(crate) fn write_value(value: &Datum, ty: Type, env: &dyn FormatContext, out:
         Datum::Bool(value) => append(out, if *value { "true" } else { "false" }),
         Datum::Int(value) if matches!(ty.base, Int2 | Int4 | Int8) => append(out, &value.to_string()),
         Datum::Float(number) if number.is_finite() => append(out, &to_text(value, ty, env)?),
-        Datum::Numeric(number) if matches!(**number, Numeric::Finite(_)) => append(out, &number.to_string()),
+        Datum::Numeric(number) if number.is_finite() => append(out, &number.to_string()),
         Datum::Text(text) if ty.base == BaseType::Json => append(out, text),
         Datum::Jsonb(json) => append(out, &json.to_string()),
         Datum::Array(array) => {

@@ -107,7 +107,7 @@ fn rounded(args: Args<'_>, decimals: usize) -> Result<String> {
             Ok(format!("{value:.decimals$}"))
         }
         value => match value.as_numeric() {
-            Ok(value @ Numeric::Finite(_)) => exact(value),
+            Ok(value) if value.is_finite() => exact(value),
             _ => Err(SqlError::unsupported("to_char of NaN or infinity")),
         },
     }

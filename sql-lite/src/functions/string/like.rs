@@ -46,6 +46,14 @@ impl Mode {
     fn equal(self, a: u8, b: u8) -> bool {
         a == b || (self == Self::AnyCase && a.eq_ignore_ascii_case(&b))
     }
+
+    /// Returns the number of bytes at the start of `input` at which no match of `pattern` can begin.
+    fn mismatches(self, input: &[u8], pattern: &[u8]) -> usize {
+        match pattern {
+            [] | [b'%' | b'_' | b'\\', ..] => 0,
+            [first, ..] => input.iter().position(|byte| self.equal(*byte, *first)).unwrap_or(input.len()),
+        }
+    }
 }
 
 fn like(args: Args<'_>, mode: Mode) -> Result<bool> {
@@ -70,7 +78,12 @@ fn matches(mut input: &[u8], mut pattern: &[u8], mode: Mode, env: &Environment) 
             ([actual, tail @ ..], [b'\\', byte, rest @ ..]) if mode.equal(*actual, *byte) => (tail, rest),
             ([actual, tail @ ..], [byte, rest @ ..]) if *byte != b'\\' && mode.equal(*actual, *byte) => (tail, rest),
             _ => match after_wildcard {
-                Some((start, rest)) => *after_wildcard.insert((mode.skip_character(start), rest)),
+                Some((start, rest)) => {
+                    let start = mode.skip_character(start);
+                    let skipped = mode.mismatches(start, rest);
+                    limit.add(skipped)?;
+                    *after_wildcard.insert((&start[skipped..], rest))
+                }
                 None => return Ok(false),
             },
         };

@@ -58,7 +58,10 @@ pub(crate) fn from_text(text: &str, ty: Type, context: &dyn FormatContext) -> Re
     let parsed = match text.trim_ascii() {
         text if text.len() > INPUT_BYTES_MAX => Err(Invalid::Syntax),
         text if ty.base == BaseType::Interval => interval_input::parse(text, ty.modifier).map(Datum::Interval),
-        text => parse(&text.to_ascii_lowercase(), ty.base, context),
+        text if text.bytes().any(|byte| byte.is_ascii_uppercase()) => {
+            parse(&text.to_ascii_lowercase(), ty.base, context)
+        }
+        text => parse(text, ty.base, context),
     };
     apply_modifier(parsed.map_err(|invalid| invalid.into_error(text, ty.base))?, ty)
 }

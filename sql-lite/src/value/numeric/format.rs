@@ -15,6 +15,8 @@ use crate::value::binary::Reader;
 use crate::value::text::{invalid_syntax, trim_space};
 
 const GROUP_BASE: u16 = 10_000;
+/// Any number of this many digits fits in 128 bits.
+const I128_DIGITS: usize = 38;
 
 const POSITIVE: u16 = 0x0000;
 const NEGATIVE: u16 = 0x4000;
@@ -48,12 +50,16 @@ impl Numeric {
         }
 
         let scale = fraction.len() as i64 - i64::from(exponent.parse::<i32>().map_err(|_| overflow())?);
+        if (0..=SCALE_MAX).contains(&scale) && integer.len() + fraction.len() <= I128_DIGITS {
+            let magnitude = digits().fold(0, |number: i128, digit| number * 10 + i128::from(digit - b'0'));
+            return Ok(Self::scaled(if sign == Sign::Minus { -magnitude } else { magnitude }, scale));
+        }
         let significant: Vec<u8> = digits().map(|byte| byte - b'0').skip_while(|digit| *digit == 0).collect();
         if scale > SCALE_MAX || (!significant.is_empty() && significant.len() as i64 - scale > INTEGER_DIGITS_MAX) {
             return Err(overflow());
         }
         let coefficient = BigInt::from_radix_be(sign, &significant, 10).ok_or_else(invalid)?;
-        Ok(Self::Finite(rounded(&BigDecimal::new(coefficient, scale), scale.max(0))))
+        Ok(rounded(&BigDecimal::new(coefficient, scale), scale.max(0)).into())
     }
 
     pub(in crate::value) fn read_binary(reader: &mut Reader<'_>) -> Result<Self> {
@@ -87,12 +93,14 @@ impl Numeric {
     }
 
     pub(in crate::value) fn write_binary(&self, out: &mut Vec<u8>) {
-        let (sign, (position, groups)) = match self {
-            Self::Finite(value) => (if value.sign() == Sign::Minus { NEGATIVE } else { POSITIVE }, groups(value)),
-            Self::NaN => (NAN, Default::default()),
-            Self::Infinity => (INFINITY, Default::default()),
-            Self::NegativeInfinity => (NEGATIVE_INFINITY, Default::default()),
+        let sign = match self {
+            Self::NaN => NAN,
+            Self::Infinity => INFINITY,
+            Self::NegativeInfinity => NEGATIVE_INFINITY,
+            _ if self.sign() == Sign::Minus => NEGATIVE,
+            _ => POSITIVE,
         };
+        let (position, groups) = self.decimal().map(|value| groups(&value)).unwrap_or_default();
         // The limits of the type make each of these fit in 16 bits.
         let header = [groups.len() as u16, position as u16, sign, self.scale().unwrap_or(0) as u16];
         out.extend(header.into_iter().chain(groups).flat_map(u16::to_be_bytes));
@@ -114,7 +122,8 @@ impl fmt::Display for Numeric {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (coefficient, scale) = match self {
             Self::NegativeInfinity => return f.write_str("-Infinity"),
-            Self::Finite(value) => value.as_bigint_and_scale(),
+            Self::Small(value) => return fmt::Display::fmt(value, f),
+            Self::Large(value) => value.as_bigint_and_scale(),
             Self::Infinity => return f.write_str("Infinity"),
             Self::NaN => return f.write_str("NaN"),
         };

@@ -3,15 +3,23 @@
 //! A finite value is an integer, the coefficient, divided by ten to the power of its scale. Every value is within the
 //! limits below, and every operation checks the size of its result before it builds a much larger number, so the cost
 //! of an operation is bounded. Ties are rounded away from zero.
+//!
+//! Most values are small enough for machine integers (`small`). The general algorithms convert them first.
 
 mod format;
+mod small;
 mod transcendental;
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 use bigdecimal::num_bigint::{BigInt, Sign};
 use bigdecimal::{BigDecimal, Signed, ToPrimitive, Zero};
 
+pub(crate) use self::small::NumericSum;
+use self::small::Small;
 use super::BaseType;
 use crate::error::{Result, SqlError, error};
 
@@ -26,12 +34,14 @@ const INEXACT_SCALE_MAX: i64 = 1000;
 /// PostgreSQL stores digits in groups of four. That shows in the binary format and in the scales of inexact results.
 const GROUP_DIGITS: i64 = 4;
 
-/// A `numeric` value. The variants are in ascending order.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A `numeric` value. Cloning is cheap. The scale of a finite value is the number of digits shown after the decimal
+/// point, and is never negative.
+#[derive(Debug, Clone)]
 pub(crate) enum Numeric {
     NegativeInfinity,
-    /// The scale is the number of digits shown after the decimal point. It is never negative.
-    Finite(BigDecimal),
+    Small(Small),
+    /// A finite value that has no small form. Use `Numeric::from` to get the right variant.
+    Large(Arc<BigDecimal>),
     Infinity,
     NaN,
 }
@@ -46,6 +56,9 @@ pub(crate) enum Rounding {
 }
 
 impl Numeric {
+    /// Maximum scale of [`Self::Small`].
+    pub(crate) const SMALL_SCALE_MAX: u8 = small::SCALE_MAX;
+
     /// Returns a finite value, or fails if it is too large.
     fn finite(value: BigDecimal) -> Result<Self> {
         // A digit takes more than three bits, so most values need no exact count.
@@ -53,11 +66,41 @@ impl Numeric {
         if may_overflow && exponent(&value) >= INTEGER_DIGITS_MAX {
             return Err(overflow());
         }
-        Ok(Self::Finite(value))
+        Ok(value.into())
+    }
+
+    /// Returns `coefficient / 10^scale`.
+    #[inline]
+    pub(crate) fn scaled(coefficient: i128, scale: i64) -> Self {
+        Small::new(coefficient, scale)
+            .map_or_else(|| Self::Large(Arc::new(BigDecimal::new(coefficient.into(), scale))), Self::Small)
     }
 
     fn zero(scale: i64) -> Self {
-        Self::Finite(BigDecimal::new(BigInt::ZERO, scale))
+        Self::scaled(0, scale)
+    }
+
+    pub(crate) const fn is_finite(&self) -> bool {
+        matches!(self, Self::Small(_) | Self::Large(_))
+    }
+
+    /// Returns the value in the form for general arithmetic, if it is finite.
+    pub(crate) fn decimal(&self) -> Option<Cow<'_, BigDecimal>> {
+        match self {
+            Self::Small(value) => Some(Cow::Owned(value.to_decimal())),
+            Self::Large(value) => Some(Cow::Borrowed(&**value)),
+            _ => None,
+        }
+    }
+
+    /// Returns the position of the kind of value in the order of all values.
+    const fn rank(&self) -> u8 {
+        match self {
+            Self::NegativeInfinity => 0,
+            Self::Small(_) | Self::Large(_) => 1,
+            Self::Infinity => 2,
+            Self::NaN => 3,
+        }
     }
 
     /// Returns the infinity with `sign`, or NaN for the product of zero and infinity.
@@ -73,40 +116,56 @@ impl Numeric {
     fn sign(&self) -> Sign {
         match self {
             Self::NegativeInfinity => Sign::Minus,
-            Self::Finite(value) => value.sign(),
+            Self::Small(value) => match value.coefficient() {
+                ..0 => Sign::Minus,
+                0 => Sign::NoSign,
+                1.. => Sign::Plus,
+            },
+            Self::Large(value) => value.sign(),
             Self::Infinity => Sign::Plus,
             Self::NaN => Sign::NoSign,
         }
     }
 
     pub(crate) fn is_zero(&self) -> bool {
-        matches!(self, Self::Finite(value) if value.is_zero())
+        self.is_finite() && self.sign() == Sign::NoSign
     }
 
     /// Returns the number of digits shown after the decimal point, if the value is finite.
     pub(crate) fn scale(&self) -> Option<i64> {
         match self {
-            Self::Finite(value) => Some(scale(value)),
+            Self::Small(value) => Some(value.scale()),
+            Self::Large(value) => Some(scale(value)),
             _ => None,
         }
     }
 
     /// Estimates the memory of the value, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
-        let bits = match self {
-            Self::Finite(value) => value.as_bigint_and_scale().0.bits(),
-            _ => 0,
-        };
-        size_of::<Self>() + bits.div_ceil(8) as usize
+        size_of::<Self>() + self.heap_bytes()
     }
 
-    /// Estimates the number of digits that the value is written with.
+    /// Estimates the memory outside the value itself, in bytes.
+    #[inline]
+    pub(crate) fn heap_bytes(&self) -> usize {
+        const ARC_HEADER: usize = 16;
+        let Self::Large(value) = self else { return 0 };
+        ARC_HEADER + size_of::<BigDecimal>() + value.as_bigint_and_scale().0.bits().div_ceil(8) as usize
+    }
+
+    /// Estimates the number of digits that the value is written with. It is at most one too low.
+    #[inline]
     fn digits_estimate(&self) -> usize {
-        let Self::Finite(value) = self else { return 0 };
-        (value.as_bigint_and_scale().0.bits() / 3).max(scale(value).unsigned_abs()) as usize
+        let (bits, scale) = match self {
+            Self::Small(value) => ((64 - value.coefficient().unsigned_abs().leading_zeros()).into(), value.scale()),
+            Self::Large(value) => (value.as_bigint_and_scale().0.bits(), scale(value)),
+            _ => return 0,
+        };
+        (bits / 3).max(scale.unsigned_abs()) as usize
     }
 
     /// Estimates the work of arithmetic on the value. Division and conversion to text take quadratic time.
+    #[inline]
     pub(super) fn work_steps(&self) -> usize {
         let digits = self.digits_estimate();
         digits + digits * digits / 2048
@@ -114,7 +173,8 @@ impl Numeric {
 
     pub(crate) fn neg(&self) -> Self {
         match self {
-            Self::Finite(value) => Self::Finite(-value),
+            Self::Small(value) => Self::scaled(-i128::from(value.coefficient()), value.scale()),
+            Self::Large(value) => (-&**value).into(),
             special => Self::infinity(-special.sign()),
         }
     }
@@ -133,26 +193,43 @@ impl Numeric {
         }
     }
 
+    #[inline]
     pub(crate) fn add(&self, other: &Self) -> Result<Self> {
-        match (self, other) {
-            (Self::Finite(a), Self::Finite(b)) => {
-                let (a, b, scale) = align(a, b);
+        let (Self::Small(a), Self::Small(b)) = (self, other) else { return self.add_any(other) };
+        let (a, b, scale) = a.align(*b);
+        Ok(Self::scaled(a + b, scale))
+    }
+
+    fn add_any(&self, other: &Self) -> Result<Self> {
+        match (self.decimal(), other.decimal()) {
+            (Some(a), Some(b)) => {
+                let (a, b, scale) = align(&a, &b);
                 Self::finite(BigDecimal::new(a + b, scale))
             }
-            (Self::Finite(_), special) | (special, Self::Finite(_)) => Ok(special.clone()),
-            (a, b) => Ok(if a == b { a.clone() } else { Self::NaN }),
+            (Some(_), None) => Ok(other.clone()),
+            (None, Some(_)) => Ok(self.clone()),
+            (None, None) => Ok(if self == other { self.clone() } else { Self::NaN }),
         }
     }
 
+    #[inline]
     pub(crate) fn sub(&self, other: &Self) -> Result<Self> {
-        self.add(&other.neg())
+        let (Self::Small(a), Self::Small(b)) = (self, other) else { return self.add_any(&other.neg()) };
+        let (a, b, scale) = a.align(*b);
+        Ok(Self::scaled(a - b, scale))
     }
 
+    #[inline]
     pub(crate) fn mul(&self, other: &Self) -> Result<Self> {
-        let (Self::Finite(a), Self::Finite(b)) = (self, other) else {
+        let (Self::Small(a), Self::Small(b)) = (self, other) else { return self.mul_any(other) };
+        Ok(Self::scaled(i128::from(a.coefficient()) * i128::from(b.coefficient()), a.scale() + b.scale()))
+    }
+
+    fn mul_any(&self, other: &Self) -> Result<Self> {
+        let (Some(a), Some(b)) = (self.decimal(), other.decimal()) else {
             return Ok(Self::infinity(self.sign() * other.sign()));
         };
-        let product = multiply(a, b);
+        let product = multiply(&a, &b);
         Self::finite(if scale(&product) > SCALE_MAX { rounded(&product, SCALE_MAX) } else { product })
     }
 
@@ -166,27 +243,27 @@ impl Numeric {
     }
 
     fn divide_with(&self, other: &Self, finite: fn(&BigDecimal, &BigDecimal) -> BigDecimal) -> Result<Self> {
-        match (self, other) {
-            (Self::NaN, _) | (_, Self::NaN) => Ok(Self::NaN),
+        match (self.decimal(), other.decimal()) {
+            _ if *self == Self::NaN || *other == Self::NaN => Ok(Self::NaN),
             _ if other.is_zero() => Err(SqlError::division_by_zero()),
-            (Self::Finite(a), Self::Finite(b)) => Self::finite(finite(a, b)),
-            (Self::Finite(_), _) => Ok(Self::zero(0)),
-            (_, Self::Finite(_)) => Ok(Self::infinity(self.sign() * other.sign())),
-            _ => Ok(Self::NaN),
+            (Some(a), Some(b)) => Self::finite(finite(&a, &b)),
+            (Some(_), None) => Ok(Self::zero(0)),
+            (None, Some(_)) => Ok(Self::infinity(self.sign() * other.sign())),
+            (None, None) => Ok(Self::NaN),
         }
     }
 
     /// Returns the remainder, which has the sign of `self`.
     pub(crate) fn rem(&self, other: &Self) -> Result<Self> {
-        match (self, other) {
-            (Self::NaN, _) | (_, Self::NaN) => Ok(Self::NaN),
+        match (self.decimal(), other.decimal()) {
+            _ if *self == Self::NaN || *other == Self::NaN => Ok(Self::NaN),
             _ if other.is_zero() => Err(SqlError::division_by_zero()),
-            (Self::Finite(a), Self::Finite(b)) => {
-                let (a, b, scale) = align(a, b);
-                Ok(Self::Finite(BigDecimal::new(a % b, scale)))
+            (Some(a), Some(b)) => {
+                let (a, b, scale) = align(&a, &b);
+                Ok(BigDecimal::new(a % b, scale).into())
             }
-            (Self::Finite(_), _) => Ok(self.clone()),
-            _ => Ok(Self::NaN),
+            (Some(_), None) => Ok(self.clone()),
+            (None, _) => Ok(Self::NaN),
         }
     }
 
@@ -194,8 +271,8 @@ impl Numeric {
     pub(crate) fn gcd(&self, other: &Self) -> Result<Self> {
         /// The algorithm takes quadratic time and cannot be cancelled. This is about 10,000 digits.
         const BITS_MAX: u64 = 1 << 15;
-        let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return Ok(Self::NaN) };
-        let (mut a, mut b, scale) = align(a, b);
+        let (Some(a), Some(b)) = (self.decimal(), other.decimal()) else { return Ok(Self::NaN) };
+        let (mut a, mut b, scale) = align(&a, &b);
         if a.bits().min(b.bits()) > BITS_MAX {
             return Err(too_many_digits());
         }
@@ -203,7 +280,7 @@ impl Numeric {
             a %= &b;
             std::mem::swap(&mut a, &mut b);
         }
-        Ok(Self::Finite(BigDecimal::new(a.abs(), scale)))
+        Ok(BigDecimal::new(a.abs(), scale).into())
     }
 
     /// Returns the least common multiple.
@@ -216,17 +293,25 @@ impl Numeric {
     /// Rounds to `digits` after the decimal point, or before it if `digits` is negative. `Ceiling` and `Floor`
     /// do not allow the latter.
     pub(crate) fn round(&self, digits: i64, rounding: Rounding) -> Result<Self> {
-        let Self::Finite(value) = self else { return Ok(self.clone()) };
+        if let Self::Small(value) = self
+            && let Some(coefficient) = value.round(digits, rounding)
+        {
+            return Ok(Self::scaled(coefficient, digits));
+        }
+        let Some(value) = self.decimal() else { return Ok(self.clone()) };
         // Rounding far above the first digit would compute a huge power of ten, for the same result.
         let digits = digits.clamp(-(self.digits_estimate() as i64) - 2, SCALE_MAX);
-        let coefficient = coefficient_at(value, digits, rounding);
+        let coefficient = coefficient_at(&value, digits, rounding);
         Self::finite(BigDecimal::new(shift_left(&coefficient, -digits), digits.max(0)))
     }
 
     /// Removes the zeros at the end of the fraction.
     pub(crate) fn trim_scale(&self) -> Self {
-        let Self::Finite(value) = self else { return self.clone() };
-        Self::Finite(rounded(value, scale(&value.normalized()).max(0)))
+        match self {
+            Self::Small(value) => Self::Small(value.trimmed()),
+            Self::Large(value) => rounded(value, scale(&value.normalized()).max(0)).into(),
+            _ => self.clone(),
+        }
     }
 
     /// Converts to `numeric(precision, scale)`.
@@ -235,9 +320,10 @@ impl Numeric {
         let result = self.round(scale, Rounding::Nearest)?;
         let rule = match &result {
             Self::NaN => return Ok(result),
-            Self::Finite(value) if value.is_zero() || exponent(value) < digits => return Ok(result),
-            Self::Finite(_) if digits == 0 => "must round to an absolute value less than 1".to_owned(),
-            Self::Finite(_) => format!("must round to an absolute value less than 10^{digits}"),
+            Self::Small(value) if value.has_precision(digits + value.scale()) => return Ok(result),
+            Self::Large(value) if value.is_zero() || exponent(value) < digits => return Ok(result),
+            _ if result.is_finite() && digits == 0 => "must round to an absolute value less than 1".to_owned(),
+            _ if result.is_finite() => format!("must round to an absolute value less than 10^{digits}"),
             _ => "cannot hold an infinite value".to_owned(),
         };
         Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "numeric field overflow")
@@ -248,7 +334,8 @@ impl Numeric {
     pub(crate) fn to_int(&self, ty: BaseType) -> Result<i64> {
         let name = ty.info().sql_name;
         match self {
-            Self::Finite(value) => ty.check_range(coefficient_at(value, 0, Rounding::Nearest).to_i64()),
+            Self::Small(value) => ty.check_range(value.round(0, Rounding::Nearest).and_then(|it| it.try_into().ok())),
+            Self::Large(value) => ty.check_range(coefficient_at(value, 0, Rounding::Nearest).to_i64()),
             Self::NaN => Err(error!(FEATURE_NOT_SUPPORTED, "cannot convert NaN to {name}")),
             _ => Err(error!(FEATURE_NOT_SUPPORTED, "cannot convert infinity to {name}")),
         }
@@ -256,6 +343,11 @@ impl Numeric {
 
     /// Returns the nearest float, or fails if the value is beyond the range of floats.
     pub(crate) fn to_f64(&self) -> Result<f64> {
+        if let Self::Small(value) = self
+            && let Some(float) = value.to_f64()
+        {
+            return Ok(float);
+        }
         super::float::parse(&self.to_string(), BaseType::Float8)
     }
 
@@ -269,7 +361,49 @@ impl Numeric {
 
 impl From<i128> for Numeric {
     fn from(value: i128) -> Self {
-        Self::Finite(value.into())
+        Self::scaled(value, 0)
+    }
+}
+
+impl From<BigDecimal> for Numeric {
+    fn from(value: BigDecimal) -> Self {
+        let small = value.as_bigint_and_scale().0.to_i64().and_then(|it| Small::new(it.into(), scale(&value)));
+        small.map_or_else(|| Self::Large(Arc::new(value)), Self::Small)
+    }
+}
+
+impl Ord for Numeric {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Small(a), Self::Small(b)) => a.compare(*b),
+            _ => self.rank().cmp(&other.rank()).then_with(|| self.decimal().cmp(&other.decimal())),
+        }
+    }
+}
+
+impl PartialOrd for Numeric {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Numeric {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Numeric {}
+
+impl Hash for Numeric {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        // Equal values have the same form once their scales are trimmed.
+        match self.trim_scale() {
+            Self::Small(value) => (value.coefficient(), value.scale()).hash(state),
+            Self::Large(value) => value.as_bigint_and_scale().hash(state),
+            special => state.write_u8(special.rank()),
+        }
     }
 }
 

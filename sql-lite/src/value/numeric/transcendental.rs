@@ -33,27 +33,28 @@ impl Numeric {
         if self.sign() == Sign::Minus {
             return Err(SqlError::negative_square_root());
         }
-        let Self::Finite(value) = self else { return Ok(self.clone()) };
+        let decimal = self.decimal();
+        let Some(value) = decimal.as_deref() else { return Ok(self.clone()) };
         let scale = inexact_scale((leading_group(value).0 + 1) * GROUP_DIGITS / 2 - 1, &[value]);
         // The integer root is truncated, so one more digit decides the rounding.
         let root = coefficient_at(value, 2 * (scale + 1), Rounding::TowardZero).sqrt();
-        Ok(Self::Finite(rounded(&BigDecimal::new(root, scale + 1), scale)))
+        Ok(rounded(&BigDecimal::new(root, scale + 1), scale).into())
     }
 
     pub(crate) fn exp(&self) -> Result<Self> {
-        let value = match self {
-            Self::Finite(value) => value,
-            Self::NegativeInfinity => return Ok(Self::zero(0)),
-            _ => return Ok(self.clone()),
+        let decimal = self.decimal();
+        let Some(value) = decimal.as_deref() else {
+            return Ok(if *self == Self::NegativeInfinity { Self::zero(0) } else { self.clone() });
         };
         exponential(estimate(value), &[value], |_| Ok(value.clone()))
     }
 
     pub(crate) fn ln(&self) -> Result<Self> {
         self.check_logarithm()?;
-        let Self::Finite(value) = self else { return Ok(self.clone()) };
+        let decimal = self.decimal();
+        let Some(value) = decimal.as_deref() else { return Ok(self.clone()) };
         let scale = inexact_scale(ln_exponent(value), &[value]);
-        Ok(Self::Finite(rounded(&ln(value, scale)?, scale)))
+        Ok(rounded(&ln(value, scale)?, scale).into())
     }
 
     pub(crate) fn log(&self, base: &Self) -> Result<Self> {
@@ -62,10 +63,11 @@ impl Numeric {
         }
         base.check_logarithm()?;
         self.check_logarithm()?;
-        let (value, base) = match (self, base) {
-            (Self::Finite(value), Self::Finite(base)) => (value, base),
-            (Self::Finite(_), _) => return Ok(Self::zero(0)),
-            (_, Self::Finite(_)) => return Ok(Self::Infinity),
+        let decimals = (self.decimal(), base.decimal());
+        let (value, base) = match (decimals.0.as_deref(), decimals.1.as_deref()) {
+            (Some(value), Some(base)) => (value, base),
+            (Some(_), None) => return Ok(Self::zero(0)),
+            (None, Some(_)) => return Ok(Self::Infinity),
             _ => return Ok(Self::NaN),
         };
         let base_exponent = ln_exponent(base);
@@ -91,14 +93,15 @@ impl Numeric {
         if self.is_zero() && power.sign() == Sign::Minus {
             return Err(SqlError::zero_to_negative_power());
         }
-        if is_negative && matches!(power, Self::Finite(power) if !power.is_integer()) {
+        let finite = power.decimal();
+        if is_negative && finite.as_deref().is_some_and(|power| !power.is_integer()) {
             return Err(SqlError::complex_power());
         }
-        let magnitude = match (self, power) {
-            (Self::Finite(base), Self::Finite(power)) => finite_power(&base.abs(), power)?,
+        let magnitude = match (self.decimal().as_deref(), finite.as_deref()) {
+            (Some(base), Some(power)) => finite_power(&base.abs(), power)?,
             _ => special_power(self, power),
         };
-        let is_odd = matches!(power, Self::Finite(power) if coefficient_at(power, 0, Rounding::TowardZero).bit(0));
+        let is_odd = finite.is_some_and(|power| coefficient_at(&power, 0, Rounding::TowardZero).bit(0));
         Ok(if is_negative && is_odd { magnitude.neg() } else { magnitude })
     }
 }

@@ -1,6 +1,6 @@
 //! The nested loop join, for which every right row is a candidate.
 
-use super::super::rows::Buffer;
+use super::super::rows::Spool;
 use super::super::{Demand, Node, Runtime};
 use super::{Method, inner_demand};
 use crate::error::Result;
@@ -10,7 +10,7 @@ pub(super) struct NestedLoop<'p> {
     kind: JoinKind,
     left: Node<'p>,
     /// Unless it is lateral, the right side runs once, and only as far as some left row needs it.
-    right: Buffer<'p>,
+    right: Spool<'p>,
     is_lateral: bool,
     right_demand: Demand,
     position: usize,
@@ -22,7 +22,7 @@ impl<'p> NestedLoop<'p> {
         Ok(Self {
             kind: join.kind,
             left: Node::new(&join.left, runtime)?,
-            right: Buffer::new(&join.right, runtime)?,
+            right: Spool::new(&join.right, runtime)?,
             is_lateral: !used.is_empty() && join.left.output_vars().iter().any(|var| used.contains(var)),
             right_demand: Demand::All,
             position: 0,
@@ -51,17 +51,25 @@ impl<'p> Method<'p> for NestedLoop<'p> {
     async fn next_candidate(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<usize>> {
         let number = self.position;
         self.position += 1;
-        Ok(self.load_inner(number, runtime).await?.then_some(number))
+        self.load_inner(number, runtime).await
     }
 
-    async fn load_inner(&mut self, number: usize, runtime: &mut Runtime<'p>) -> Result<bool> {
+    fn try_next_candidate(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<Option<usize>>> {
+        let number = self.position;
+        if number >= self.right.len() || !self.right.try_load(number, runtime)? {
+            return Ok(None);
+        }
+        self.position += 1;
+        Ok(Some(Some(number)))
+    }
+
+    async fn load_inner(&mut self, number: usize, runtime: &mut Runtime<'p>) -> Result<Option<usize>> {
         if self.is_lateral {
-            return self.right.input.next(runtime).await;
+            return Ok(self.right.input.next(runtime).await?.then_some(number));
         }
         if number >= self.right.len() {
-            return self.right.pull(runtime).await;
+            return Ok(self.right.pull(runtime).await?.then_some(number));
         }
-        self.right.load(number, runtime);
-        Ok(true)
+        self.right.load(number, runtime).await.map(|()| Some(number))
     }
 }

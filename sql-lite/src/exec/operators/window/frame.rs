@@ -1,49 +1,20 @@
-//! Partitions, peer groups and frames (PostgreSQL manual, section 4.2.8).
+//! The edges of frames (PostgreSQL manual, section 4.2.8).
 
-use std::ops::Range;
-
-use super::super::sort::SortColumn;
-use super::super::{Rows, Runtime};
+use super::super::Runtime;
+use super::partition::Partition;
 use crate::error::{Result, SqlError, error};
-use crate::plan::{Expr, FrameBound, FrameUnit};
+use crate::plan::{Expr, FrameBound, FrameUnit, SortKey};
+use crate::spill::RowReader;
 use crate::value::{Datum, Numeric};
-
-/// The rows of one partition in their order. Rows with equal sort keys are *peers*, and form a *group*.
-#[derive(Default)]
-pub(super) struct Partition {
-    /// The index in the input of the row at each position.
-    pub(super) rows: Vec<usize>,
-    /// The position at which each group starts.
-    group_starts: Vec<usize>,
-}
-
-impl Partition {
-    pub(super) fn push(&mut self, row: usize, is_peer_of_previous: bool) {
-        if !is_peer_of_previous {
-            self.group_starts.push(self.rows.len());
-        }
-        self.rows.push(row);
-    }
-
-    /// Returns the number of the group that contains `position`.
-    pub(super) fn group(&self, position: usize) -> usize {
-        self.group_starts.partition_point(|start| *start <= position) - 1
-    }
-
-    pub(super) fn peers(&self, position: usize) -> Range<usize> {
-        let group = self.group(position);
-        self.group_start(group)..self.group_start(group + 1)
-    }
-
-    fn group_start(&self, group: usize) -> usize {
-        self.group_starts.get(group).copied().unwrap_or(self.rows.len())
-    }
-}
 
 /// The start or the exclusive end of a frame.
 pub(super) struct Edge<'p> {
     distance: Distance<'p>,
     is_end: bool,
+    /// With `Distance::Value`, the first group after the edge of the previous row.
+    group: usize,
+    /// For the groups before and after the edge, which can be in different blocks.
+    readers: (RowReader, RowReader),
 }
 
 /// How far an edge is from the current row. Counts are negative for `PRECEDING`.
@@ -52,14 +23,15 @@ enum Distance<'p> {
     Rows(isize),
     Groups(isize),
     /// The edge is where the sort key has the value of this expression.
-    Value(&'p Expr),
+    Value(&'p Expr, &'p SortKey),
 }
 
 impl<'p> Edge<'p> {
-    /// Evaluates and checks the offset of a bound.
+    /// Evaluates and checks the offset of a bound. `key` is the first sort key.
     pub(super) async fn new(
         unit: FrameUnit,
         bound: &'p FrameBound,
+        key: Option<&'p SortKey>,
         is_end: bool,
         runtime: &mut Runtime<'p>,
     ) -> Result<Self> {
@@ -85,37 +57,57 @@ impl<'p> Edge<'p> {
             }
             FrameBound::Value { offset, value } => {
                 check_range_offset(&not_null(runtime.eval(offset).await?)?)?;
-                Distance::Value(value)
+                let no_key = || SqlError::internal("a RANGE frame with an offset has no sort key");
+                Distance::Value(value, key.ok_or_else(no_key)?)
             }
         };
-        Ok(Self { distance, is_end })
+        Ok(Self { distance, is_end, group: 0, readers: Default::default() })
     }
 
-    /// Returns the position of the edge for the row at `position`, which is in the slots. `key` is the first sort key.
-    pub(super) async fn locate(
-        &self,
+    /// Returns the position of the edge for the current row, which is in the slots.
+    pub(super) async fn locate(&mut self, partition: &Partition, runtime: &mut Runtime<'p>) -> Result<usize> {
+        let is_end = self.is_end;
+        let moved = |from: usize, by: isize| (from + usize::from(is_end)).saturating_add_signed(by);
+        let group = match self.distance {
+            Distance::Unbounded => return Ok(if is_end { partition.rows.len() } else { 0 }),
+            Distance::Rows(count) => return Ok(moved(partition.position, count).min(partition.rows.len())),
+            Distance::Groups(0) => return Ok(if is_end { partition.peers.end } else { partition.peers.start }),
+            Distance::Groups(count) => moved(partition.group, count),
+            Distance::Value(value, key) => Box::pin(self.search(value, key, partition, runtime)).await?,
+        };
+        partition.group_start(group, &mut self.readers.1).await
+    }
+
+    /// Returns the first group after the edge, which is where `key` has the value `value`.
+    ///
+    /// The search starts at the previous row's edge, because a binary search would read many blocks for each row. The
+    /// edge can also move back: January 30 at 23:00 plus a month is later than January 31 at 01:00 plus a month.
+    async fn search(
+        &mut self,
+        value: &'p Expr,
+        key: &SortKey,
         partition: &Partition,
-        position: usize,
-        rows: &Rows,
-        key: Option<SortColumn>,
         runtime: &mut Runtime<'p>,
     ) -> Result<usize> {
-        let moved = |from: usize, by: isize| (from + usize::from(self.is_end)).saturating_add_signed(by);
-        Ok(match self.distance {
-            Distance::Unbounded if self.is_end => partition.rows.len(),
-            Distance::Unbounded => 0,
-            Distance::Rows(count) => moved(position, count).min(partition.rows.len()),
-            Distance::Groups(count) => partition.group_start(moved(partition.group(position), count)),
-            Distance::Value(value) => {
-                let key = key.ok_or_else(|| SqlError::internal("a RANGE frame with an offset has no sort key"))?;
-                // The value is NULL if the key is, so the frame of such a row ends with its peers.
-                let value = runtime.eval(value).await?;
-                partition.rows.partition_point(|row| {
-                    let order = key.compare(&rows.get(*row)[key.column], &value);
-                    if self.is_end { order.is_le() } else { order.is_lt() }
-                })
-            }
-        })
+        // The value is NULL if the key is, so the frame of such a row ends with its peers.
+        let (value, is_end, groups) = (runtime.eval(value).await?, self.is_end, &partition.groups);
+        let is_before_edge = |group: &[Datum]| {
+            let is_reversed = if group[1].is_null() || value.is_null() { key.nulls_first } else { key.descending };
+            let order = if is_reversed { value.cmp(&group[1]) } else { group[1].cmp(&value) };
+            if is_end { order.is_le() } else { order.is_lt() }
+        };
+        if partition.position == 0 {
+            self.group = 0;
+        }
+        while self.group > 0 && !is_before_edge(groups.get(self.group - 1, &mut self.readers.0).await?) {
+            self.group -= 1;
+            runtime.tick().await;
+        }
+        while self.group < groups.len() && is_before_edge(groups.get(self.group, &mut self.readers.1).await?) {
+            self.group += 1;
+            runtime.tick().await;
+        }
+        Ok(self.group)
     }
 }
 
@@ -123,7 +115,7 @@ fn check_range_offset(offset: &Datum) -> Result<()> {
     let is_invalid = match offset {
         Datum::Int(offset) => *offset < 0,
         Datum::Float(offset) => offset.is_nan() || *offset < 0.0,
-        Datum::Numeric(offset) => **offset == Numeric::NaN || **offset < Numeric::from(0_i128),
+        Datum::Numeric(offset) => *offset == Numeric::NaN || *offset < Numeric::from(0_i128),
         Datum::Interval(offset) => offset.total_micros() < 0,
         _ => false,
     };

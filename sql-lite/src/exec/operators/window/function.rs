@@ -2,76 +2,126 @@
 
 use std::ops::Range;
 
-use super::super::aggregate::{accumulate, new_accumulator};
-use super::super::{Rows, Runtime};
-use super::frame::Partition;
+use super::super::Runtime;
+use super::super::aggregate::{accumulate, is_ignored, new_states};
+use super::partition::Partition;
 use crate::context::Reservation;
 use crate::error::{Result, error};
-use crate::functions::{Accumulator, Body, WindowFunction};
-use crate::plan::AggregateCall;
+use crate::functions::{Args, Body, States, WindowFunction};
+use crate::plan::{AggregateCall, Expr};
+use crate::spill::{RowReader, RowStore};
 use crate::value::Datum;
 
-/// One call, for one partition.
+/// One call, for the current partition.
 pub(super) struct FunctionState<'p> {
     function: &'p AggregateCall,
-    /// The arguments for each position, followed by whether the row passes the `FILTER` clause.
-    arguments: Rows,
-    /// An aggregate's state, and the positions that have been added to it.
-    accumulated: Option<(Box<dyn Accumulator>, Range<usize>)>,
-    /// The result of `accumulated`, which peers share.
+    /// Whether the arguments and the filter can be evaluated without waiting.
+    is_immediate: bool,
+    /// The arguments for each position. With a `FILTER` clause, they are followed by whether the row passes it.
+    arguments: RowStore,
+    /// The readers for the current row or the start of the frame, and for the row whose value is taken or added.
+    readers: (RowReader, RowReader),
+    /// Scratch space for the arguments of one row.
+    values: Vec<Datum>,
+    /// An aggregate's state as the only group of a list, and the positions that it covers.
+    states: Option<Box<dyn States>>,
+    added: Option<Range<usize>>,
+    /// The result for `added`, which peers share.
     result: Datum,
     memory: Reservation,
 }
 
 impl<'p> FunctionState<'p> {
     pub(super) fn new(function: &'p AggregateCall, runtime: &Runtime<'p>) -> Self {
-        let arguments = Rows::new(function.call.args.len() + 1, runtime.memory());
-        Self { function, arguments, accumulated: None, result: Datum::Null, memory: runtime.memory().reserve() }
+        let width = function.call.args.len() + usize::from(function.filter.is_some());
+        Self {
+            function,
+            is_immediate: function.call.args.iter().chain(&function.filter).all(Expr::is_immediate),
+            arguments: RowStore::new(width, runtime.env()),
+            readers: Default::default(),
+            values: Vec::new(),
+            states: None,
+            added: None,
+            result: Datum::Null,
+            memory: runtime.memory().reserve(),
+        }
+    }
+
+    pub(super) fn needs_frame(&self) -> bool {
+        use WindowFunction::{FirstValue, LastValue, NthValue};
+        matches!(self.function.call.function.body, Body::Aggregate(_) | Body::Window(FirstValue | LastValue | NthValue))
+    }
+
+    pub(super) fn needs_groups(&self) -> bool {
+        use WindowFunction::{CumeDist, DenseRank, PercentRank, Rank};
+        matches!(self.function.call.function.body, Body::Window(Rank | DenseRank | PercentRank | CumeDist))
+    }
+
+    /// Prepares for the next partition.
+    pub(super) fn clear(&mut self) {
+        self.arguments.clear();
+        self.added = None;
     }
 
     /// Evaluates the arguments for the next row of the partition, which is in the slots.
     pub(super) async fn add_row(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        let args = &self.function.call.args;
-        let mut values = vec![Datum::Null; args.len()];
-        let passes = runtime.holds(self.function.filter.as_ref()).await?;
-        if passes {
-            runtime.eval_into(args, &mut values).await?;
+        let (args, filter) = (&self.function.call.args, self.function.filter.as_ref());
+        let passes = if self.is_immediate { runtime.holds_now(filter)? } else { runtime.holds(filter).await? };
+        if !passes {
+            self.values.resize(args.len(), Datum::Null);
+        } else if self.is_immediate {
+            runtime.eval_into_now(args, &mut self.values)?;
+        } else {
+            runtime.eval_into(args, &mut self.values).await?;
         }
-        self.arguments.push(values.into_iter().chain([passes.into()]))
+        self.arguments.push(self.values.drain(..).chain(filter.map(|_| Datum::Bool(passes))))?;
+        self.arguments.flush().await
     }
 
-    /// Returns the result for the row at `position`.
+    /// Returns the result for the current row.
     pub(super) async fn compute(
         &mut self,
         partition: &Partition,
-        position: usize,
         mut frame: Range<usize>,
         runtime: &mut Runtime<'p>,
     ) -> Result<Datum> {
         let Body::Window(function) = self.function.call.function.body else {
             return self.aggregate(frame, runtime).await;
         };
-        let ordinal = |index: usize| Datum::Int(index as i64 + 1);
-        let fraction = |part: usize, whole: usize| Datum::Float(part as f64 / whole.max(1) as f64);
-        let count = partition.rows.len();
-        Ok(match function {
-            WindowFunction::RowNumber => ordinal(position),
-            WindowFunction::Rank => ordinal(partition.peers(position).start),
-            WindowFunction::DenseRank => ordinal(partition.group(position)),
-            WindowFunction::PercentRank => fraction(partition.peers(position).start, count - 1),
-            WindowFunction::CumeDist => fraction(partition.peers(position).end, count),
-            WindowFunction::Ntile => match self.arguments(0)[0] {
-                Datum::Int(buckets @ 1..) => ordinal(bucket(position, count, buckets as usize)),
-                Datum::Null => Datum::Null,
+        let ordinal = |index: usize| Ok(Datum::Int(index as i64 + 1));
+        let fraction = |part: usize, whole: usize| Ok(Datum::Float(part as f64 / whole.max(1) as f64));
+        let (position, count) = (partition.position, partition.rows.len());
+        let own = if function == WindowFunction::Ntile { 0 } else { position };
+        let arguments = self.arguments.get(own, &mut self.readers.0).await?;
+        // The remaining functions return the first argument of another row.
+        let target = match function {
+            WindowFunction::RowNumber => return ordinal(position),
+            WindowFunction::Rank => return ordinal(partition.peers.start),
+            WindowFunction::DenseRank => return ordinal(partition.group),
+            WindowFunction::PercentRank => return fraction(partition.peers.start, count - 1),
+            WindowFunction::CumeDist => return fraction(partition.peers.end, count),
+            WindowFunction::Ntile => match arguments[0] {
+                Datum::Int(buckets @ 1..) => return ordinal(bucket(position, count, buckets as usize)),
+                Datum::Null => None,
                 _ => return Err(error!(INVALID_ARGUMENT_FOR_NTILE, "argument of ntile must be greater than zero")),
             },
-            WindowFunction::Lag => self.shifted(position, -1)?,
-            WindowFunction::Lead => self.shifted(position, 1)?,
-            WindowFunction::FirstValue => self.value_at(frame.next()),
-            WindowFunction::LastValue => self.value_at(frame.next_back()),
-            WindowFunction::NthValue => match self.arguments(position)[1] {
-                Datum::Int(nth @ 1..) => self.value_at(frame.nth(nth as usize - 1)),
-                Datum::Null => Datum::Null,
+            WindowFunction::Lag | WindowFunction::Lead => {
+                let offset = match arguments.get(1) {
+                    None => 1,
+                    Some(Datum::Null) => return Ok(Datum::Null),
+                    Some(offset) => offset.as_int()? as isize,
+                };
+                let offset = if function == WindowFunction::Lag { offset.saturating_neg() } else { offset };
+                match position.checked_add_signed(offset) {
+                    Some(target) if target < count => Some(target),
+                    _ => return Ok(arguments.get(2).cloned().unwrap_or_default()),
+                }
+            }
+            WindowFunction::FirstValue => frame.next(),
+            WindowFunction::LastValue => frame.next_back(),
+            WindowFunction::NthValue => match arguments[1] {
+                Datum::Int(nth @ 1..) => frame.nth(nth as usize - 1),
+                Datum::Null => None,
                 _ => {
                     return Err(error!(
                         INVALID_ARGUMENT_FOR_NTH_VALUE,
@@ -79,56 +129,57 @@ impl<'p> FunctionState<'p> {
                     ));
                 }
             },
-        })
-    }
-
-    fn arguments(&self, position: usize) -> &[Datum] {
-        &self.arguments.get(position)[..self.function.call.args.len()]
-    }
-
-    fn value_at(&self, position: Option<usize>) -> Datum {
-        position.map_or(Datum::Null, |position| self.arguments(position)[0].clone())
-    }
-
-    /// Computes `lead` if `direction` is 1, and `lag` if it is -1.
-    fn shifted(&self, position: usize, direction: isize) -> Result<Datum> {
-        let arguments = self.arguments(position);
-        let offset = match arguments.get(1) {
-            None => 1,
-            Some(Datum::Null) => return Ok(Datum::Null),
-            Some(offset) => offset.as_int()? as isize,
         };
-        Ok(match position.checked_add_signed(offset.saturating_mul(direction)) {
-            Some(target) if target < self.arguments.len() => self.value_at(Some(target)),
-            _ => arguments.get(2).cloned().unwrap_or_default(),
-        })
+        let Some(target) = target else { return Ok(Datum::Null) };
+        Ok(self.arguments.get(target, &mut self.readers.1).await?[0].clone())
     }
 
     async fn aggregate(&mut self, frame: Range<usize>, runtime: &mut Runtime<'p>) -> Result<Datum> {
-        if self.accumulated.as_ref().is_some_and(|(_, added)| *added == frame) {
+        if self.added.as_ref() == Some(&frame) {
             return Ok(self.result.clone());
         }
-        let call = &self.function.call;
-        let (mut accumulator, from) = match self.accumulated.take() {
-            Some((accumulator, added)) if added.start == frame.start && added.end < frame.end => {
-                (accumulator, added.end)
-            }
-            _ => {
-                self.memory.clear();
-                (new_accumulator(call, &mut self.memory)?, frame.start)
-            }
+        let (function, env) = (self.function, runtime.env());
+        let states = match &mut self.states {
+            Some(states) => states,
+            none => none.insert(new_states(&function.call)?),
         };
-        for position in from..frame.end {
-            if let Some((Datum::Bool(true), values)) = self.arguments.get(position).split_last() {
-                accumulate(&mut *accumulator, call, values, runtime.env(), &mut self.memory)?;
+        let mut previous = self.added.take().filter(|added| added.contains(&frame.start) && added.end <= frame.end);
+        while let Some(added) = &mut previous
+            && added.start < frame.start
+        {
+            let row = self.arguments.get(added.start, &mut self.readers.0).await?;
+            added.start += 1;
+            if let Some(values) = added_values(function, row)
+                && !states.get(0).remove(Args { values, types: &function.call.types, env })?
+            {
+                previous = None;
             }
             runtime.tick().await;
         }
-        self.result = accumulator.result(runtime.env())?;
-        runtime.env().work.add(self.result.work_steps());
-        self.accumulated = Some((accumulator, frame));
+        if previous.is_none() {
+            states.start(0, &mut self.memory)?;
+            if frame.start > 0 {
+                states.get(0).expect_removals();
+            }
+        }
+        for position in previous.map_or(frame.start, |added| added.end)..frame.end {
+            if let Some(values) = added_values(function, self.arguments.get(position, &mut self.readers.1).await?) {
+                accumulate(&mut **states, 0, &function.call, values, env, &mut self.memory)?;
+            }
+            runtime.tick().await;
+        }
+        self.memory.resize(states.get(0).size_bytes())?;
+        self.result = states.get(0).result(env)?;
+        env.work.add(self.result.work_steps());
+        self.added = Some(frame);
         Ok(self.result.clone())
     }
+}
+
+/// Returns the arguments in a saved row of an aggregate, unless the aggregate skips that row.
+fn added_values<'a>(function: &AggregateCall, row: &'a [Datum]) -> Option<&'a [Datum]> {
+    let (values, passes) = row.split_at(function.call.args.len());
+    (passes.iter().all(Datum::is_true) && !is_ignored(&function.call, values)).then_some(values)
 }
 
 /// Returns the bucket, from 0, of the row at `position` out of `count`. The first buckets hold the extra rows.

@@ -1,123 +1,181 @@
 //! Window functions.
 //!
-//! The input is sorted in memory. For each partition, the arguments of all rows are evaluated first, and the results
-//! are computed as the rows are pulled. An aggregate continues from the previous row's state while the frame only grows
-//! at its end, as the default frame does. Otherwise it is computed again for each row.
+//! The input is sorted. Each partition is then saved with the arguments of its rows, on disk if it is large, and the
+//! results are computed as the rows are pulled. An aggregate continues from the previous row's state if the frame has
+//! only grown at its end, as the default frame does, or if it can also remove the rows that have left the frame.
+//! Otherwise it is computed again for each row. A window that only numbers or ranks its rows has a simpler operator.
 
 mod frame;
 mod function;
+mod partition;
+mod ranking;
 
-use std::ops::Range;
-
-use self::frame::{Edge, Partition};
+use self::frame::Edge;
 use self::function::FunctionState;
-use super::rows::Buffer;
-use super::sort::{SortColumn, column_of, compare_rows, sorted_order};
-use super::{Demand, Operator, Runtime};
+use self::partition::Partition;
+use self::ranking::Ranking;
+use super::batch::Batched;
+use super::encoder::{Encoder, decode_into};
+use super::{BoxedOperator, Demand, Node, Operator, Runtime};
+use crate::context::Reservation;
 use crate::error::Result;
-use crate::plan::Window;
+use crate::plan::{FrameBound, FrameUnit, Plan, Var, Window};
+use crate::spill::{RowReader, Sorted, Sorter};
+use crate::value::Datum;
 
-pub(super) struct WindowFunctions<'p> {
+/// Returns the operator for `plan`, which is `window`.
+pub(super) fn build<'p>(plan: &'p Plan, window: &'p Window, runtime: &Runtime<'p>) -> Result<BoxedOperator<'p>> {
+    if Ranking::supports(window) {
+        return Ok(Box::new(Ranking::new(plan, window, runtime)?));
+    }
+    Ok(Box::new(Batched::new(WindowFunctions::new(window, runtime)?, plan, runtime)?))
+}
+
+/// Reads the input of `window`, and returns the values of `vars` by partition and then in the window's order.
+async fn sort_input<'p>(
+    window: &Window,
+    input: &mut Node<'p>,
+    vars: &[Var],
+    runtime: &mut Runtime<'p>,
+) -> Result<Sorted> {
+    let (mut sorter, mut encoder) = (Sorter::new(runtime.env()), Encoder::new(runtime));
+    while input.next(runtime).await? {
+        encoder.start(&window.partition_by, runtime)?;
+        encoder.add_sort_keys(&window.order_by, runtime)?;
+        encoder.add_values(vars, runtime)?;
+        sorter.push(&encoder.key, &encoder.value)?;
+        sorter.flush().await?;
+    }
+    sorter.finish().await
+}
+
+struct WindowFunctions<'p> {
     window: &'p Window,
-    input: Buffer<'p>,
-    /// The partition keys, followed by the sort keys.
-    keys: Vec<SortColumn>,
-    /// The start and end of the frame, or `None` before the first row.
-    edges: Option<[Edge<'p>; 2]>,
-    /// The sorted rows after the current partition.
-    remaining: std::vec::IntoIter<usize>,
+    input: Node<'p>,
+    /// The variables that are saved with each row, and their memory.
+    vars: Vec<Var>,
+    _memory: Reservation,
+    /// `None` before the first row and after the last.
+    state: Option<Box<State<'p>>>,
+}
+
+struct State<'p> {
+    /// The rows after the current partition.
+    remaining: Sorted,
     partition: Partition,
+    reader: RowReader,
+    /// The start and the end of the frame, unless no function depends on it.
+    edges: Option<(Edge<'p>, Edge<'p>)>,
     functions: Vec<FunctionState<'p>>,
-    /// The position of the next row in its partition.
-    position: usize,
+    needs_groups: bool,
+    /// The sort key whose values the edges of the frame search, if they do.
+    searched: Option<Var>,
+    /// Its key is that of the current partition, and its value the whole sort key of the last group.
+    encoder: Encoder,
 }
 
 impl<'p> WindowFunctions<'p> {
-    pub(super) fn new(window: &'p Window, runtime: &Runtime<'p>) -> Result<Self> {
-        let mut vars = window.input.output_vars();
-        let mut keys: Vec<_> =
-            window.partition_by.iter().map(|var| SortColumn::ascending(column_of(*var, &mut vars))).collect();
-        keys.extend(window.order_by.iter().map(|key| SortColumn::new(column_of(key.var, &mut vars), key)));
-        Ok(Self {
-            window,
-            input: Buffer::with_vars(&window.input, vars, runtime)?,
-            keys,
-            edges: None,
-            remaining: Vec::new().into_iter(),
-            partition: Partition::default(),
-            functions: Vec::new(),
-            position: 0,
-        })
+    fn new(window: &'p Window, runtime: &Runtime<'p>) -> Result<Self> {
+        let vars = runtime.live_vars(&window.input);
+        let _memory = runtime.reserve_vars(vars.len())?;
+        Ok(Self { window, input: Node::new(&window.input, runtime)?, vars, _memory, state: None })
     }
 
-    async fn start(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        let frame = &self.window.frame;
-        let start = Edge::new(frame.unit, &frame.start, false, runtime).await?;
-        self.edges = Some([start, Edge::new(frame.unit, &frame.end, true, runtime).await?]);
-        self.input.fill(usize::MAX, runtime).await?;
-        self.remaining = sorted_order(&self.input.rows, &self.keys, runtime).await.into_iter();
-        Ok(())
-    }
+    /// Reads and sorts the input.
+    async fn start(&mut self, runtime: &mut Runtime<'p>) -> Result<Box<State<'p>>> {
+        let Window { order_by, frame, calls, .. } = self.window;
+        let start = Edge::new(frame.unit, &frame.start, order_by.first(), false, runtime).await?;
+        let end = Edge::new(frame.unit, &frame.end, order_by.first(), true, runtime).await?;
+        let remaining = sort_input(self.window, &mut self.input, &self.vars, runtime).await?;
 
+        let functions: Vec<_> = calls.iter().map(|(_, call)| FunctionState::new(call, runtime)).collect();
+        let edges = functions.iter().any(FunctionState::needs_frame).then_some((start, end));
+        let bounds = [&frame.start, &frame.end];
+        let is_bounded = bounds.iter().any(|bound| !matches!(bound, FrameBound::Unbounded));
+        let frame_needs_groups = edges.is_some() && is_bounded && frame.unit != FrameUnit::Rows;
+        let is_searched = bounds.iter().any(|bound| matches!(bound, FrameBound::Value { .. }));
+        Ok(Box::new(State {
+            remaining,
+            partition: Partition::new(self.vars.len(), runtime.env()),
+            reader: RowReader::default(),
+            edges,
+            needs_groups: frame_needs_groups || functions.iter().any(FunctionState::needs_groups),
+            functions,
+            searched: order_by.first().filter(|_| is_searched).map(|key| key.var),
+            encoder: Encoder::new(runtime),
+        }))
+    }
+}
+
+impl<'p> State<'p> {
     /// Moves to the next partition, which is empty at the end of the input.
-    async fn next_partition(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        if self.edges.is_none() {
-            self.start(runtime).await?;
-        }
-        (self.partition, self.position) = (Partition::default(), 0);
-        self.functions = self.window.calls.iter().map(|(_, call)| FunctionState::new(call, runtime)).collect();
-        let (partition_keys, sort_keys) = self.keys.split_at(self.window.partition_by.len());
-        while let Some(&row) = self.remaining.as_slice().first() {
-            let (rows, previous) = (&self.input.rows, self.partition.rows.last().copied());
-            let differs = |keys| previous.map(|previous| compare_rows(keys, rows.get(previous), rows.get(row)).is_ne());
-            if differs(partition_keys) == Some(true) {
+    async fn next_partition(&mut self, window: &Window, vars: &[Var], runtime: &mut Runtime<'p>) -> Result<()> {
+        let Self { remaining, partition, functions, encoder, .. } = self;
+        partition.clear();
+        functions.iter_mut().for_each(FunctionState::clear);
+        while let Some((key, row)) = remaining.peek() {
+            let is_first = partition.rows.is_empty();
+            if !is_first && !key.starts_with(&encoder.key) {
                 break;
             }
-            self.partition.push(row, differs(sort_keys) == Some(false));
-            self.remaining.next();
-            self.input.load(row, runtime);
-            for function in &mut self.functions {
+            decode_into(row, vars, runtime)?;
+            if is_first {
+                encoder.start(&window.partition_by, runtime)?;
+            }
+            if self.needs_groups && (is_first || key != encoder.value) {
+                key.clone_into(&mut encoder.value);
+                partition.start_group(self.searched.map_or(Datum::Null, |var| runtime.get(var).clone()))?;
+                partition.groups.flush().await?;
+            }
+            partition.rows.push(runtime.values(vars))?;
+            partition.rows.flush().await?;
+            for function in functions.iter_mut() {
                 function.add_row(runtime).await?;
             }
-            runtime.tick().await;
+            remaining.advance().await?;
         }
         Ok(())
     }
 
-    /// Returns the frame of the current row, which is in the slots.
-    async fn frame(&mut self, runtime: &mut Runtime<'p>) -> Result<Range<usize>> {
-        let key = self.keys.get(self.window.partition_by.len()).copied();
-        let mut positions = [0; 2];
-        for (position, edge) in positions.iter_mut().zip(self.edges.iter().flatten()) {
-            *position = edge.locate(&self.partition, self.position, &self.input.rows, key, runtime).await?;
+    /// Writes the current row of the partition and its results to the slots.
+    async fn next_row(&mut self, window: &Window, vars: &[Var], runtime: &mut Runtime<'p>) -> Result<()> {
+        let partition = &mut self.partition;
+        let row = partition.rows.get(partition.position, &mut self.reader).await?;
+        runtime.load(vars, row);
+        partition.find_peers().await?;
+        let mut frame = 0..0;
+        if let Some((start, end)) = &mut self.edges {
+            frame.start = start.locate(partition, runtime).await?;
+            frame.end = end.locate(partition, runtime).await?.max(frame.start);
         }
-        Ok(positions[0]..positions[1].max(positions[0]))
+        for (index, function) in self.functions.iter_mut().enumerate() {
+            let value = function.compute(partition, frame.clone(), runtime).await?;
+            runtime.set(window.calls[index].0, value);
+        }
+        partition.position += 1;
+        Ok(())
     }
 }
 
 impl<'p> Operator<'p> for WindowFunctions<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, _: Demand) {
-        (self.edges, self.partition, self.position) = (None, Partition::default(), 0);
-        self.remaining = Vec::new().into_iter();
+        self.state = None;
         self.input.open(runtime, Demand::All);
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        if self.position == self.partition.rows.len() {
-            Box::pin(self.next_partition(runtime)).await?;
-        }
-        let Some(&row) = self.partition.rows.get(self.position) else {
-            self.remaining = Vec::new().into_iter();
-            self.input.discard(runtime);
-            return Ok(false);
+        let mut state = match self.state.take() {
+            Some(state) => state,
+            None => Box::pin(self.start(runtime)).await?,
         };
-        self.input.load(row, runtime);
-        let frame = self.frame(runtime).await?;
-        for ((var, _), function) in self.window.calls.iter().zip(&mut self.functions) {
-            let value = function.compute(&self.partition, self.position, frame.clone(), runtime).await?;
-            runtime.set(*var, value);
+        if state.partition.position == state.partition.rows.len() {
+            Box::pin(state.next_partition(self.window, &self.vars, runtime)).await?;
         }
-        self.position += 1;
+        if state.partition.rows.is_empty() {
+            return Ok(false);
+        }
+        state.next_row(self.window, &self.vars, runtime).await?;
+        self.state = Some(state);
         Ok(true)
     }
 }

@@ -1,0 +1,124 @@
+//! Runs the programs that gateways send with their scans (docs/design/sql.md, "Pushdown").
+//!
+//! A request is treated like a short statement of its user on this node. It takes memory from the user's share, can be
+//! evicted, and gets the user's part of the CPU time. The node drops it when its gateway stops waiting, and it ends
+//! with its timeout at the latest.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+
+use flotilla_kv::{Clock, LocalScan};
+use flotilla_types::{RangeError, RangeReply};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand_chacha::ChaCha12Rng;
+
+use super::CancelHandle;
+use super::engine::NodeState;
+use super::interrupt::catch_panic;
+use super::temporaries::Temporaries;
+use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, WorkMeter};
+use crate::error::{Result, SqlError};
+use crate::exec::{ProgramHeader, run_program};
+use crate::schema::{Oid, Snapshot, Statistics};
+use crate::value::{BaseType, Datum};
+
+/// Runs programs for an [`Engine`](super::Engine), which it does not keep alive.
+#[derive(Clone)]
+pub struct ScanProcessor(pub(super) Weak<NodeState>);
+
+impl ScanProcessor {
+    /// Returns the response to a request with a program. If that cannot be run to a result, the response declines it.
+    /// The future needs a stack of [`STACK_BYTES`](crate::STACK_BYTES), and may be dropped at any time.
+    #[must_use]
+    pub fn process(&self, scan: LocalScan) -> BoxFuture<'static, Result<RangeReply, RangeError>> {
+        let node = self.0.upgrade();
+        Box::pin(async move {
+            let Some(node) = node else { return Ok(LocalScan::declined()) };
+            let response = catch_panic(Box::pin(run(node, scan))).await;
+            // The error's message may contain values of rows.
+            if let Err(error) = &response {
+                tracing::debug!(state = error.state.code(), "declined the program of a scan");
+            }
+            let result = if response.is_ok() { "processed" } else { "declined" };
+            metrics::counter!("flotilla_sql_pushdown_requests_total", "result" => result).increment(1);
+            response.unwrap_or_else(|_| Ok(LocalScan::declined()))
+        })
+    }
+}
+
+async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply, RangeError>> {
+    let ProgramHeader { user, statement_memory, extra_float_digits } = ProgramHeader::decode(scan.program())?;
+    let (memory, clock) = (node.memory.begin_job(&user), Arc::clone(node.router.clock()));
+    // Each class has its own queue, so that nothing waits behind a thread with a lower priority.
+    let turns = node.catalog.scheduler().turns(&format!("{user}\0{:?}", scan.origin().class));
+    let (budget, mut settings) = (memory.budget.clone(), Settings::default());
+    settings.extra_float_digits = extra_float_digits;
+    let (cancel, temporaries) =
+        (CancelHandle::new(Arc::clone(&turns)), Temporaries::new(Arc::clone(&node), budget.clone()));
+    let task = Arc::new(Task { cancel, temporaries, memory, clock: Arc::clone(&clock) });
+    // The expressions are immutable, so the other fields have placeholder values.
+    let env = Environment {
+        snapshot: Snapshot::default(),
+        statistics: Statistics::default(),
+        database: Oid::NONE,
+        later: None,
+        awaits_repair: false,
+        session_user: Arc::clone(&user),
+        user,
+        roles: node.roles.current(),
+        settings: Arc::new(settings),
+        transaction_time: 0,
+        statement_time: 0,
+        clock: Arc::clone(&clock),
+        rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
+        session: Arc::<Task>::clone(&task),
+        statement_memory: budget.for_statement(statement_memory),
+        spill: node.memory.spill.account(&budget.consumer()),
+        memory: budget,
+        work: WorkMeter::new(turns),
+    };
+    let deadline = scan.deadline();
+    let mut work = pin!(run_program(scan, &env));
+    let measured = poll_fn(|context| {
+        let _measurement = task.temporaries.begin_poll();
+        work.poll_unpin(context)
+    });
+    task.cancel.race(&*clock, Some(deadline), measured).await
+}
+
+/// Takes the place of a session for one request.
+struct Task {
+    cancel: CancelHandle,
+    temporaries: Temporaries,
+    memory: Arc<JobMemory>,
+    clock: Arc<dyn Clock>,
+}
+
+impl SessionState for Task {
+    fn process_id(&self) -> i32 {
+        0
+    }
+
+    fn check_canceled(&self) -> Result<()> {
+        if self.temporaries.charge().is_err() || self.memory.check().is_err() {
+            self.cancel.evict_statement();
+        }
+        self.cancel.check_running(&*self.clock)
+    }
+
+    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
+        Vec::new()
+    }
+
+    fn object_oid(&self, _: BaseType, _: &str, _: &Environment) -> Result<u32> {
+        Err(SqlError::internal("a program has no catalog"))
+    }
+
+    fn object_name(&self, _: BaseType, _: u32, _: &Environment) -> Option<String> {
+        None
+    }
+}
