@@ -124,6 +124,14 @@ impl Client {
     /// # Errors
     /// See [`Error`]. After any error, some keys may have been deleted. Call again to delete the rest.
     pub async fn delete_range(&self, span: Span) -> Result<u64, Error> {
+        self.delete_range_with_progress(span, |_| ()).await
+    }
+
+    /// Like [`Self::delete_range`], and calls `progress` with the number of keys deleted so far after each request.
+    ///
+    /// # Errors
+    /// See [`Self::delete_range`].
+    pub async fn delete_range_with_progress(&self, span: Span, mut progress: impl FnMut(u64)) -> Result<u64, Error> {
         let (mut start, end) = (span.start, span.end);
         let (mut removed, mut renewed) = (0, false);
         loop {
@@ -146,6 +154,7 @@ impl Client {
             let response = outcome?;
             self.observe_timestamp(response.timestamp.as_ref());
             removed += response.keys.unwrap_or_default();
+            progress(removed);
             match response.resume {
                 Some(resume) if resume >= start => start = resume,
                 Some(_) => {

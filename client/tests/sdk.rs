@@ -342,7 +342,9 @@ async fn scan_resumes_at_same_timestamp(streams: bool) {
     }
     let some = client.scan(Span::all(), ScanOptions { rows_max: 3, ..ScanOptions::default() });
     assert_eq!(some.collect().await.unwrap().len(), 3);
-    assert_eq!(client.delete_range(Span::all()).await.unwrap(), 9);
+    let mut progress = Vec::new();
+    assert_eq!(client.delete_range_with_progress(Span::all(), |keys| progress.push(keys)).await.unwrap(), 9);
+    assert_eq!(progress, [3, 6, 9]);
     assert!(client.scan(Span::all(), ScanOptions::default()).collect().await.unwrap().is_empty());
 }
 

@@ -71,6 +71,8 @@ services:
     entrypoint: [sh, -c]
     command: ["exec flotilla gateway --advertise $$HOSTNAME:26257"]
     environment: *server-environment
+    # An anonymous volume for the SQL statements that spill to disk.
+    volumes: [/var/tmp]
     mem_limit: ${GATEWAY_MEMORY:-512m}
     memswap_limit: ${GATEWAY_MEMORY:-512m}
 

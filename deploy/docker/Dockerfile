@@ -14,6 +14,7 @@ COPY --from=files /image /
 # A new volume that is mounted on one of these directories gets its owner.
 COPY --from=files --chown=65532:65532 /empty /var/lib/flotilla
 COPY --from=files --chown=65532:65532 /empty /var/lib/flotilla-faults
+COPY --from=files --chown=65532:65532 /empty /var/tmp
 LABEL org.opencontainers.image.title="Flotilla" \
       org.opencontainers.image.description="A sharded, replicated, transactional key-value store" \
       org.opencontainers.image.licenses="Apache-2.0"

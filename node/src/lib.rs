@@ -49,6 +49,7 @@ pub mod ports;
 mod rate_limit;
 pub mod rpc;
 pub mod run;
+mod scan_threads;
 mod sql_threads;
 pub mod stderr;
 pub mod store;

@@ -144,9 +144,17 @@ pub(crate) struct SqlThreads {
 impl SqlThreads {
     /// Starts `count` threads called `name`.
     pub(crate) fn start(name: &str, count: usize) -> io::Result<Self> {
+        Self::start_with(name, count, || {})
+    }
+
+    /// Like [`Self::start`], and calls `setup` on each new thread.
+    pub(crate) fn start_with(name: &str, count: usize, setup: impl Fn() + Send + Sync + 'static) -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
         builder.event_interval(EVENT_INTERVAL).max_blocking_threads(RELEASED_THREADS_MAX);
-        builder.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_start(|| STACK_TOP.set(Some(stack_address())));
+        builder.thread_keep_alive(IDLE_THREAD_TIMEOUT).on_thread_start(move || {
+            STACK_TOP.set(Some(stack_address()));
+            setup();
+        });
         let runtime =
             builder.worker_threads(count).thread_name(name).thread_stack_size(STACK_BYTES).enable_all().build()?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })

@@ -231,7 +231,7 @@ async fn assert_the_memory_of_a_running_statement_is_visible(node: &Node) {
     let url = format!("postgresql://root@{}/flotilla", node.sql_address().unwrap());
     let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
     let sleeps_after_sorting =
-        "SELECT g, pg_sleep(600) FROM (SELECT g FROM generate_series(1, 100000) g ORDER BY -g) s";
+        "SELECT g, pg_sleep(600) FROM (SELECT g FROM generate_series(1, 150000) g ORDER BY -g) s";
     // Dropping the connection afterwards ends the statement.
     tokio::select! {
         result = connection => panic!("the connection ended: {result:?}"),

@@ -121,7 +121,7 @@ async fn expired_versions_are_unreadable_and_garbage_collected() {
         world::write(&handle, put("busy", "x")).await;
         // The GC threshold only rises after the protected timestamps have been read. Report that there are none.
         let as_of = world::request_until_ok(handles, world::get_request("busy")).await.timestamp;
-        handle.protections(Protections { as_of, list: Vec::new() });
+        handle.protections(Protections { as_of, list: Vec::new() }, flotilla_types::GcTtls::default());
         let threshold = handle.inspect_range(world::USER).await.unwrap().gc_threshold;
         if threshold >= last {
             break threshold;
@@ -359,7 +359,7 @@ fn store_of_a_development_build_is_rejected_and_not_modified() {
         let entries = ["", "kv", "log"].into_iter().flat_map(|part| fs::read_dir(dir.path().join(part)).unwrap());
         entries.map(|entry| entry.unwrap().path()).map(|path| (path.clone(), fs::read(path).ok())).collect()
     };
-    for format in ["format 1", "format 3", "format 9", "cluster version 2", "cluster version 8"] {
+    for format in ["format 1", "format 3", "format 9", "cluster version 2", "cluster version 10"] {
         fs::write(dir.path().join("FORMAT"), format!("flotilla store, {format}\n")).unwrap();
         let before = files();
         let error = open_error(dir.path());

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use flotilla_proto::v1::ReplicaMinimum;
+use flotilla_types::GcTtl;
 
 use super::{Common, Encoding, SpanArgs};
 
@@ -130,6 +131,9 @@ pub struct PolicyOptions {
     /// Keep the leaders in this locality. Repeat to name fallbacks, best first.
     #[arg(long, value_name = "LOCALITY")]
     pub pin_leaders: Vec<String>,
+    /// Keep overwritten and deleted versions for this long, for example 10m. Default: the cluster setting gc.ttl.
+    #[arg(long, value_name = "DURATION", value_parser = gc_ttl)]
+    pub gc_ttl: Option<GcTtl>,
     /// Comma-separated options to clear. Clearing `leaders` spreads them again.
     #[arg(long, value_name = "OPTIONS", value_delimiter = ',')]
     pub clear: Vec<PolicyField>,
@@ -163,6 +167,7 @@ pub enum PolicyField {
     NonVotersIn,
     Survive,
     Leaders,
+    GcTtl,
 }
 
 /// The characters of which keys consist after their common prefix.
@@ -176,6 +181,10 @@ pub enum Alphabet {
     Decimal,
     /// a-z.
     Lowercase,
+}
+
+fn gc_ttl(text: &str) -> Result<GcTtl, String> {
+    GcTtl::new(humantime::parse_duration(text).map_err(|_| "expected a duration such as 10m or 4h")?)
 }
 
 fn minimum(text: &str) -> Result<ReplicaMinimum, &'static str> {

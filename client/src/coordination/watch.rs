@@ -151,6 +151,8 @@ pub struct Watch {
 pub struct TableWatch {
     stream: ResumingStream<v1::WatchTableRequest, v1::WatchTableResponse>,
     cursor: Cursor,
+    /// The beginning of a line that is too long for one response.
+    incomplete: String,
 }
 
 impl Client {
@@ -186,7 +188,7 @@ impl Client {
             progress_interval_ms: milliseconds(options.progress_interval).max(1),
         };
         let mut stream = ResumingStream::new(self, request, options.idle_max(self), rpc!(WatchesClient::watch_table));
-        Ok(TableWatch { cursor: Cursor::from_wire(stream.next().await?.cursor)?, stream })
+        Ok(TableWatch { cursor: Cursor::from_wire(stream.next().await?.cursor)?, stream, incomplete: String::new() })
     }
 }
 
@@ -229,10 +231,22 @@ impl TableWatch {
     /// The same as [`Watch::next`].
     pub async fn next(&mut self) -> Result<Changes<String>, Error> {
         self.stream.request.after = Some(self.cursor.to_wire());
-        let response = self.stream.next().await?;
-        self.stream.record_progress(response.cursor != self.stream.request.after);
-        self.cursor = Cursor::from_wire(response.cursor)?;
-        Ok(Changes { events: response.changes, cursor: self.cursor.clone() })
+        let v1::WatchTableResponse { mut changes, cursor, line_offset, incomplete } = self.stream.next().await?;
+        self.stream.record_progress(cursor != self.stream.request.after || incomplete);
+        if let Some(first) = changes.first_mut() {
+            let beginning = std::mem::take(&mut self.incomplete);
+            if line_offset > 0 {
+                if line_offset != beginning.len() as u64 {
+                    return Err(Error::BadResponse { message: "a part of a line does not continue the previous one" });
+                }
+                *first = beginning + first.as_str();
+            }
+        }
+        if incomplete {
+            self.incomplete = changes.pop().unwrap_or_default();
+        }
+        self.cursor = Cursor::from_wire(cursor)?;
+        Ok(Changes { events: changes, cursor: self.cursor.clone() })
     }
 
     /// Returns the position after the changes that have been returned.

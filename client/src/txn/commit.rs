@@ -54,6 +54,7 @@ impl OpenTxn {
     /// Commits the transaction and returns its commit timestamp.
     ///
     /// The commit sends the buffered writes, and waits for their locks for up to half of the client's timeout.
+    /// Unless that timeout is a hard one, a large transaction gets another second for each MiB that it has transferred.
     ///
     /// If the response is lost, the client queries the outcome, which may take one second beyond the deadline.
     ///

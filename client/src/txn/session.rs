@@ -48,6 +48,8 @@ pub(super) struct Session {
     /// Whether the gateway buffers writes, so that the commit may have to wait for locks.
     buffers_writes: bool,
     began: Instant,
+    /// The size of all steps and their replies, in bytes.
+    exchanged_bytes: usize,
     /// The deadline for all steps. If `None`, each step has the client's timeout.
     deadline: Option<Instant>,
     /// Whether a step was sent and its response has not been received.
@@ -136,6 +138,7 @@ impl Session {
             handle: None,
             buffers_writes: !options.unbuffered,
             began: Instant::now(),
+            exchanged_bytes: 0,
             deadline,
             step_in_flight: false,
             failures: 0,
@@ -194,7 +197,9 @@ impl Session {
         }
         let Some(reply) = response.reply else { return Err(self.unexpected_reply()) };
         self.step_in_flight = false;
-        if !self.client.hard_timeout && bytes + reply.encoded_len() > PIECE_BYTES {
+        let bytes = bytes + reply.encoded_len();
+        self.exchanged_bytes += bytes;
+        if !self.client.hard_timeout && bytes > PIECE_BYTES {
             // The transfer must not use up the time of the remaining steps.
             self.deadline = self.deadline.map(|deadline| deadline + began.elapsed());
         }
@@ -263,6 +268,9 @@ impl Session {
         let (left, attempt_timeout) = (self.time_left(), self.client.shared.options.attempt_timeout);
         let needed = if self.buffers_writes && self.handle.is_some() { left } else { self.began.elapsed() };
         let timeout = left.min(attempt_timeout.max(needed.min(left / 2)));
+        // The refresh of millions of keys can exceed the timeout of any other step, so each MiB adds a second.
+        let allowance = if self.client.hard_timeout { 0 } else { self.exchanged_bytes >> 20 };
+        let timeout = if timeout.is_zero() { timeout } else { timeout + Duration::from_secs(allowance as u64) };
         let commit = v1::TxnCommit { failures: self.failures };
         let (error, response_lost) = match self.execute(Step::Commit(commit), Wait::Block, timeout).await {
             Ok(Reply::Committed(committed)) => {

@@ -165,7 +165,7 @@ impl Txn {
     /// Deletes all keys in a span and returns their number.
     ///
     /// # Errors
-    /// `TXN_TOO_LARGE` if the span has more keys than a transaction may lock. See also [`Txn`] and [`Error`].
+    /// `TXN_TOO_LARGE` if the span has more keys than `--txn-bytes-max` allows. See also [`Txn`] and [`Error`].
     pub async fn delete_range(&self, span: Span) -> Result<u64, Error> {
         let delete = v1::TxnDeleteRange { start: span.start, end: span.end };
         let extract = |reply| match reply {

@@ -1,4 +1,4 @@
-//! Polls the protected timestamps and passes them to this store's leaders.
+//! Polls the protected timestamps and the GC TTLs of spans, and passes them to this store's leaders.
 //!
 //! A leader raises its GC threshold only as far as the last successful read allows (docs/design/durability.md,
 //! "Protected timestamps"). While the protections cannot be read, old MVCC versions are therefore kept.
@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use flotilla_kv::Router;
+use flotilla_system::policies;
 use tokio::time::MissedTickBehavior;
 
 use crate::store::StoreHandle;
@@ -20,10 +21,10 @@ pub(super) async fn poll(router: Router, store: StoreHandle, gc_interval: Durati
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        match router.protections(router.clock().mono() + READ_TIMEOUT).await {
-            Ok(protections) => {
+        match policies::read_gc_limits(&router, router.clock().mono() + READ_TIMEOUT).await {
+            Ok((protections, ttls)) => {
                 metrics::gauge!("flotilla_protections").set(protections.list.len() as f64);
-                store.protections(protections);
+                store.protections(protections, ttls);
             }
             Err(error) => {
                 metrics::counter!("flotilla_protection_read_errors_total").increment(1);

@@ -9,8 +9,8 @@ use flotilla_types::Locality;
 use humantime::parse_duration;
 
 use super::{
-    ConfigError, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs, ShutdownArgs, check_address,
-    check_serving, join_addresses,
+    ConfigError, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs, ShutdownArgs, SpillArgs,
+    check_address, check_serving, join_addresses,
 };
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
@@ -49,6 +49,9 @@ pub struct GatewayArgs {
     /// The memory budget.
     #[command(flatten)]
     pub memory: MemoryArgs,
+    /// The temporary file of SQL statements.
+    #[command(flatten)]
+    pub spill: SpillArgs,
     /// The limits on requests and transactions.
     #[command(flatten)]
     pub requests: RequestArgs,
@@ -85,6 +88,8 @@ pub struct GatewayConfig {
     pub locality: Locality,
     /// The memory budget. Its share for requests takes effect through `admission`.
     pub memory: MemoryBudget,
+    /// The temporary file of SQL statements.
+    pub spill: SpillArgs,
     /// How long [`Gateway::stop`](crate::run::Gateway::stop) keeps serving after the gateway has become not ready.
     pub drain_wait: Duration,
     /// How long open SQL transactions may continue at shutdown.
@@ -118,6 +123,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             profiling: args.process.profiling,
             locality: args.locality,
             memory,
+            spill: args.spill,
             drain_wait: args.shutdown.drain_wait,
             sql_drain_timeout: args.shutdown.sql_drain_timeout,
             max_offset: args.max_offset,
@@ -147,6 +153,7 @@ impl GatewayConfig {
             profiling: false,
             locality: Locality::default(),
             memory: MemoryBudget::for_gateway(4 << 30),
+            spill: SpillArgs::default(),
             drain_wait: Duration::ZERO,
             sql_drain_timeout: Duration::from_secs(10),
             max_offset: Duration::from_millis(250),

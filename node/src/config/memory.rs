@@ -46,8 +46,8 @@ pub struct MemoryArgs {
     /// 256MiB.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub request_memory: Option<ByteSize>,
-    /// Maximum memory held by all SQL statements, for sorts, joins, aggregates and pending writes. A statement that
-    /// needs more fails. Default: 1/16 of --memory.
+    /// Maximum memory held by all SQL statements, for sorts, joins, aggregates and pending writes. Rows that do not
+    /// fit are spilled to disk. Default: 1/16 of --memory.
     #[arg(long, env = "FLOTILLA_SQL_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub sql_memory: Option<ByteSize>,
 }

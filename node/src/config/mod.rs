@@ -11,6 +11,7 @@ mod process;
 mod requests;
 mod shutdown;
 mod single_node;
+mod spill;
 mod summary;
 
 use std::net::SocketAddr;
@@ -38,6 +39,7 @@ pub use self::requests::RequestArgs;
 pub(crate) use self::shutdown::ROLLBACK_TIMEOUT;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 pub use self::single_node::SingleNodeArgs;
+pub use self::spill::SpillArgs;
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
 use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
@@ -103,6 +105,9 @@ pub struct StartArgs {
     /// size.
     #[arg(long, env = "FLOTILLA_DISK_RESERVE", value_name = "SIZE", help_heading = "Storage")]
     pub disk_reserve: Option<ByteSize>,
+    /// The temporary file of SQL statements.
+    #[command(flatten)]
+    pub spill: SpillArgs,
     /// How long a store's leases stay valid after its last acknowledged heartbeat (1s to 10s). Failover takes about
     /// this long.
     #[arg(long, env = "FLOTILLA_SUPPORT_DURATION", value_name = "TIME")]
@@ -216,6 +221,8 @@ pub struct NodeConfig {
     pub on_failure: OnFailure,
     /// Disk space reserved for the Raft log, in bytes. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
+    /// The temporary file of SQL statements.
+    pub spill: SpillArgs,
     /// Support duration and heartbeat interval of store liveness.
     pub liveness: LivenessConfig,
     /// Maximum clock offset between any two nodes.
@@ -368,6 +375,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             fault: args.fault,
             on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
+            spill: args.spill,
             liveness: LivenessConfig {
                 support_duration: args.support_duration,
                 heartbeat_interval: args.heartbeat_interval,
@@ -422,6 +430,7 @@ impl NodeConfig {
             fault: FaultArgs::default(),
             on_failure: OnFailure::print_only(),
             reserve_bytes: Some(64 << 20),
+            spill: SpillArgs::default(),
             liveness: LivenessConfig::default(),
             max_offset: Duration::from_millis(250),
             gc: GcConfig::default(),

@@ -18,13 +18,9 @@ const MEMORY_PER_WATCHER: usize = 128 << 10;
 /// The options that limit the requests which a node or a gateway accepts from its clients.
 #[derive(Debug, Clone, Args)]
 pub struct RequestArgs {
-    /// Maximum number of keys that one transaction may lock.
-    #[arg(long, env = "FLOTILLA_TXN_LOCKS_MAX", value_name = "COUNT")]
-    #[arg(default_value_t = TxnConfig::default().locks_max, help_heading = "Transactions")]
-    pub txn_locks_max: usize,
-    /// Maximum total size of the keys and values that one transaction may write.
+    /// Maximum total size of the keys and values that one transaction may write or lock.
     #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE")]
-    #[arg(default_value = "64MiB", help_heading = "Transactions")]
+    #[arg(default_value = "64GiB", help_heading = "Transactions")]
     pub txn_bytes_max: ByteSize,
     /// Maximum size of the writes that one transaction buffers until its commit. 0 turns buffering off.
     #[arg(long, env = "FLOTILLA_TXN_BUFFER_MAX", value_name = "SIZE")]
@@ -73,7 +69,6 @@ pub struct RequestArgs {
 impl RequestArgs {
     pub(super) fn txn(&self, memory: &MemoryBudget) -> TxnConfig {
         TxnConfig {
-            locks_max: self.txn_locks_max,
             bytes_max: bytes(self.txn_bytes_max),
             buffer_bytes_max: bytes(self.txn_buffer_max),
             buffer_memory_max: memory.write_buffers,

@@ -13,7 +13,7 @@ use super::ConnectionLimits;
 /// The lowest supported limit. It is the default soft limit on Linux.
 const LIMIT_MIN: usize = 1024;
 /// Descriptors for everything else: standard streams, event queues, listening sockets, the connection that each port
-/// is about to reject, name resolution, and reads of certificates and of /proc.
+/// is about to reject, name resolution, the temporary file of SQL, and reads of certificates and of /proc.
 const PROCESS_FILES: usize = 32;
 /// Bounds of the share for each direction of peer connections. A node keeps two connections to each peer, and opens
 /// others briefly for snapshots and RPCs.

@@ -94,6 +94,7 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
             .collect(),
         request_sent_ns: nanoseconds(heartbeat.request_sent_at),
         disk_headroom: heartbeat.disk_headroom,
+        has_many_requests: heartbeat.has_many_requests,
     }
 }
 
@@ -109,6 +110,7 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
             .collect(),
         request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),
         disk_headroom: heartbeat.disk_headroom,
+        has_many_requests: heartbeat.has_many_requests,
     })
 }
 

@@ -48,6 +48,7 @@ pub(super) enum RaftItem {
     Release { range: RangeId, replica: ReplicaId, term: Term },
     Removed { range: RangeId, next: ReplicaId },
     Request(Box<ForwardedRequest>),
+    Cancel { request: u64 },
     Flush,
 }
 
@@ -62,7 +63,7 @@ impl ByteSize for RaftItem {
     fn byte_size(&self) -> usize {
         match self {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
-            Self::Release { .. } | Self::Removed { .. } | Self::Flush => 48,
+            Self::Release { .. } | Self::Removed { .. } | Self::Cancel { .. } | Self::Flush => 48,
             Self::Request(request) => 48 + request.encoded_len(),
         }
     }
@@ -214,7 +215,7 @@ impl Link {
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (response, outcome) = oneshot::channel();
-        let owner = ResultOwner::of(&request);
+        let (owner, has_program) = (ResultOwner::of(&request), request.needs_processing());
         self.waiting.lock().insert(id, Waiting { response, owner, progress, frame: None });
         let request =
             ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
@@ -226,7 +227,7 @@ impl Link {
             let reason = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
             self.fail(id, SendError::NotSent(format!("{}: {reason}", self.peer)));
         }
-        (Pending { link: self, id }, outcome)
+        (Pending { link: self, id, has_program }, outcome)
     }
 
     /// Records that the link is so slow that a response should have at most `bytes`. A larger one could outlast the
@@ -238,10 +239,13 @@ impl Link {
     /// Lowers the size limit of a scan to what the link can carry. The router continues at the response's resume key.
     /// The limit grows with time, so that the link's recovery is noticed.
     pub(super) fn fit_scan(&self, command: &mut Command, mono: impl FnOnce() -> Duration) {
-        if let Command::Read { read: Read::Scan { bytes_max, .. }, .. }
-        | Command::Txn { op: TxnOp::Scan { bytes_max, .. }, .. } = command
-            && let Some((bytes, measured_at)) = *self.scan_limit.lock()
-        {
+        let bytes_max = match command {
+            Command::Read { read: Read::Scan { bytes_max, .. }, .. }
+            | Command::Txn { op: TxnOp::Scan { bytes_max, .. }, .. } => bytes_max,
+            Command::Txn { op: TxnOp::ScanMany(scan), .. } => &mut scan.bytes_max,
+            _ => return,
+        };
+        if let Some((bytes, measured_at)) = *self.scan_limit.lock() {
             let doublings = mono().saturating_sub(measured_at).as_secs() / SCAN_LIMIT_DOUBLING.as_secs();
             *bytes_max = bytes.saturating_mul(1 << doublings.min(32)).min(*bytes_max);
         }
@@ -355,15 +359,20 @@ impl Link {
     }
 }
 
-/// A guard that removes a pending request from its link when dropped.
+/// A guard that removes a pending request from its link when dropped, and makes the peer stop its program.
 pub(super) struct Pending<'a> {
     link: &'a Link,
     id: u64,
+    has_program: bool,
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        self.link.waiting.lock().remove(&self.id);
+        let was_waiting = self.link.waiting.lock().remove(&self.id).is_some();
+        if was_waiting && self.has_program {
+            // If the queue is full, the program ends with its timeout. If it is shut, it ends with the connection.
+            self.link.raft.push([RaftItem::Cancel { request: self.id }]);
+        }
     }
 }
 
@@ -411,6 +420,21 @@ mod tests {
         drop(pending);
         assert!(link.waiting.lock().is_empty());
         link.complete(2, Err(SendError::Lost(String::new())), &RangeMemory::default());
+    }
+
+    #[test]
+    fn only_a_program_without_a_response_is_cancelled() {
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
+        let incarnation = link.open_raft();
+        let pending = [false, true, true].map(|has_program| {
+            let (mut pending, _) = link.forward(request(), None, AttemptProgress::default());
+            pending.has_program = has_program;
+            pending
+        });
+        link.complete(2, Err(SendError::Lost(String::new())), &RangeMemory::default());
+        drop(pending);
+        let items = link.raft.take_now(incarnation, usize::MAX).unwrap();
+        assert!(matches!(items[3..], [RaftItem::Cancel { request: 3 }]));
     }
 
     #[tokio::test]

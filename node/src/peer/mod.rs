@@ -74,6 +74,7 @@ use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
 use crate::ports::{Network, SnapshotSink};
+use crate::scan_threads::ScanThreads;
 use crate::store::{RangeMemory, StoreHandle};
 
 pub(crate) use self::connection::connect;
@@ -142,6 +143,7 @@ pub struct Peers {
     /// Total size of the responses that are queued for all peers and gateways.
     queued_response_bytes: Arc<AtomicUsize>,
     range_memory: OnceLock<RangeMemory>,
+    scan_threads: OnceLock<ScanThreads>,
 }
 
 impl Peers {
@@ -183,6 +185,7 @@ impl Peers {
             queue_bytes_max: AtomicUsize::new(link::RAFT_BYTES_DEFAULT),
             queued_response_bytes: Arc::default(),
             range_memory: OnceLock::new(),
+            scan_threads: OnceLock::new(),
         })
     }
 
@@ -196,7 +199,26 @@ impl Peers {
         let _ = self.range_memory.set(memory);
     }
 
-    /// Returns those budgets, which the node's store shares.
+    /// Makes the scans of this node's ranges run their programs. Until then, they return their rows.
+    pub(crate) fn set_scan_threads(&self, threads: ScanThreads) {
+        let _ = self.scan_threads.set(threads);
+    }
+
+    /// Executes a request from `gateway` on this node's `store`.
+    async fn execute(
+        &self,
+        store: &StoreHandle,
+        gateway: StoreId,
+        request: RangeRequest,
+    ) -> Result<RangeReply, SendError> {
+        let result = match self.scan_threads.get().filter(|_| request.needs_processing()) {
+            Some(threads) => Box::pin(threads.process(store, gateway, request, self.range_memory())).await,
+            None => store.request_from(gateway, request).await,
+        };
+        result.map_err(SendError::Range)
+    }
+
+    /// Returns the budgets for range requests and their results, which the node's store shares.
     pub(crate) fn range_memory(&self) -> &RangeMemory {
         self.range_memory.get_or_init(RangeMemory::default)
     }
@@ -720,7 +742,7 @@ impl flotilla_kv::Transport for PeerNetwork {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             if let Some(store) = peers.store().filter(|store| store.store() == to) {
-                return store.request(request).await.map_err(SendError::Range);
+                return peers.execute(&store, to, request).await;
             }
             peers.forward(to, request, None, progress).await
         })

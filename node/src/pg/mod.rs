@@ -21,6 +21,7 @@ mod frontend;
 pub mod fuzz;
 mod input;
 mod scram;
+mod spill;
 mod startup;
 
 use std::io;
@@ -39,11 +40,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::cancel::CancelLimiter;
+pub(crate) use self::spill::SpillFile;
 use crate::clock::NodeClock;
 use crate::cluster::Cluster;
 use crate::listener::Listener;
 use crate::peer::{Peers, SqlInstance};
 use crate::rpc::{Buffers, NodeContext};
+use crate::scan_threads::ScanThreads;
 use crate::sql_threads::{SqlThreads, release_thread, thread_bytes};
 use crate::system::{CatalogCache, System};
 
@@ -59,6 +62,8 @@ const RETRY_HINT: &str = "Connect to another node, or retry shortly.";
 pub(crate) struct SqlConfig {
     /// The memory of all statements, in bytes.
     pub(crate) memory_bytes: usize,
+    /// The file for what does not fit in that memory.
+    pub(crate) spill: Arc<SpillFile>,
     /// How long open transactions may continue once the sessions have been signalled to close.
     pub(crate) drain_timeout: Duration,
 }
@@ -107,13 +112,17 @@ impl Server {
             events,
             range_ids: Arc::clone(cluster.range_ids()),
             stores: Arc::new(stores),
+            spill: Arc::clone(&self.config.spill) as _,
         };
         let (memory_bytes, seed) = (self.config.memory_bytes, rand::random());
-        let engine = Engine::new(services, EngineConfig { memory_bytes, seed, release_thread, thread_bytes });
+        let spill_bytes = self.config.spill.quota_bytes();
+        let engine =
+            Engine::new(services, EngineConfig { memory_bytes, spill_bytes, seed, release_thread, thread_bytes });
         if let Some(plan) = plan {
             engine.set_applied_plan(plan);
         }
         cancel::exchange_signals(&engine, peers);
+        peers.set_scan_threads(ScanThreads::new(engine.scan_processor()));
         let instance = peers.sql_instance().expect("the peer layer is attached");
         assert!(self.engine.set((engine.clone(), instance)).is_ok(), "the SQL engine was started twice");
         engine

@@ -31,8 +31,9 @@ use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
 use crate::listener::{FileBudget, Sockets, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
-use crate::pg::{self, SqlConfig};
+use crate::pg::{self, SpillFile, SqlConfig};
 use crate::rpc::NodeContext;
+use crate::sql_threads::SqlThreads;
 
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the nodes may disagree with the clock before the gateway exits. The HLC never steps back, so only a restart
@@ -89,7 +90,8 @@ impl Gateway {
             sockets.certificate_status(),
             config.summary(),
         );
-        let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
+        let spill = SpillFile::start(&config.spill, None).map_err(NodeError::SqlThreads)?;
+        let sql_config = SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, _) =
             listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;
@@ -184,12 +186,14 @@ impl Lifecycle {
             return Ok(());
         };
         tracing::info!(cluster = %id, "gateway has found its cluster");
+        let analyze_thread = SqlThreads::start("analyze", 1).map_err(NodeError::SqlThreads)?;
         self.peers.attach_gateway(id, self.contact.clone());
         let watch = self.config.admission.watch(self.config.memory.watches);
         let (router, background) = start_router(&self.peers, &self.clock, self.config.txn, watch);
         let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
         let engine = self.sql_server.start_engine(&cluster, &self.peers, None);
+        cluster.system().run_auto_analyze(&engine, &mut tasks, analyze_thread.handle());
         self.context.set_components(None, &router, &cluster, engine, None);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };

@@ -114,7 +114,7 @@ impl Member {
         Ok(Self { store, router, cluster, owner, tasks, background, rollback_timeout, saver, store_dir })
     }
 
-    /// Starts the node's job runner with all kinds of job on `thread`, and the scheduler of backups.
+    /// Starts the node's job runner and the automatic `ANALYZE` on `thread`, and the scheduler of backups.
     pub(super) fn run_jobs(&mut self, engine: &Engine, backups: &Backups, thread: &SqlThreads) {
         let system = self.cluster.system();
         let mut runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
@@ -122,6 +122,7 @@ impl Member {
         engine.register_jobs(&mut runner);
         backups.register_jobs(&mut runner);
         system.run_jobs(runner, &mut self.tasks, thread.handle());
+        system.run_auto_analyze(engine, &mut self.tasks, thread.handle());
         self.tasks.spawn(system.clone().schedule_backups(self.store.clone(), backups.clone()));
     }
 

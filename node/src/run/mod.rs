@@ -50,7 +50,7 @@ use crate::config::{ConfigError, MemoryBudget, NodeConfig};
 use crate::listener::{CertificateStatus, FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::{self, Peers};
-use crate::pg::{self, SqlConfig};
+use crate::pg::{self, SpillFile, SqlConfig};
 use crate::rpc::{self, ServeError};
 use crate::sql_threads::SqlThreads;
 use crate::store::{DirError, FaultError, Opened, RangeMemory, StartError, StoreDir};
@@ -247,7 +247,9 @@ impl Node {
         }
 
         let job_thread = SqlThreads::start("jobs", 1).map_err(NodeError::SqlThreads)?;
-        let sql_config = SqlConfig { memory_bytes: config.memory.sql, drain_timeout: config.sql_drain_timeout };
+        let spill = SpillFile::start(&config.spill, Some((config.store.as_path(), config.reserve_bytes)));
+        let spill = spill.map_err(NodeError::SqlThreads)?;
+        let sql_config = SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, forwarded) =
             listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;

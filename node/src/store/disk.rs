@@ -69,7 +69,7 @@ pub fn default_reserve(total: u64) -> u64 {
 /// Returns the free space below which user writes are rejected: 4 % of the disk up to 8 GiB, clamped to between 3 and 8
 /// times the reserve. The remaining space must hold the acknowledged writes that are still in memtables, and one
 /// compaction. A small reserve implies a small store, and so lowers the watermark.
-fn watermark(total: u64, reserve: u64) -> u64 {
+pub(crate) fn watermark(total: u64, reserve: u64) -> u64 {
     (total / 25).min(8 * GIB).clamp(reserve.saturating_mul(3), reserve.saturating_mul(8))
 }
 

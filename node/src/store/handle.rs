@@ -13,7 +13,7 @@ use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_types::{
-    CheckId, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
+    CheckId, Command, GcTtls, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
 use metrics::Counter;
@@ -195,9 +195,9 @@ impl StoreHandle {
         self.shared.mailbox.pushed(range, number, result);
     }
 
-    /// Reports the latest read of the cluster's protected timestamps.
-    pub fn protections(&self, protections: Protections) {
-        self.shared.mailbox.protections(protections);
+    /// Reports the latest read of the cluster's protected timestamps, and of the GC TTLs of its spans.
+    pub fn protections(&self, protections: Protections, ttls: GcTtls) {
+        self.shared.mailbox.protections(protections, ttls);
     }
 
     /// Reports the latest read of the cluster settings. The store raises no GC threshold and advises no split before

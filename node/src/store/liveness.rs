@@ -178,6 +178,8 @@ pub(crate) struct LivenessLoop {
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     /// Number of raftstore iterations so far.
     pub(crate) iterations: Arc<AtomicU64>,
+    /// Whether the raftstore serves many foreground requests.
+    pub(crate) has_many_requests: Arc<AtomicBool>,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<LowSpace>,
     pub(crate) watch: ClockWatch,
@@ -212,6 +214,7 @@ impl LivenessLoop {
             events.push(LivenessEvent::Tick);
             self.liveness.set_unacknowledged(self.network.unacknowledged());
             self.liveness.set_disk_headroom(self.low_space.headroom());
+            self.liveness.set_has_many_requests(self.has_many_requests.load(Ordering::Relaxed));
             let mut effects = Vec::new();
             for event in events {
                 let now = self.now();

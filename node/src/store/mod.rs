@@ -38,6 +38,7 @@ use flotilla_storage::log::writer::LogWriter;
 
 pub use command::StoreCommand;
 pub use config::StoreConfig;
+pub(crate) use disk::watermark;
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
 pub use fatal::{Failure, OnFailure};
 pub use fault_marker::{Fault, FaultError, FaultMarkers};

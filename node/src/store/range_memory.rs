@@ -118,6 +118,9 @@ fn measure(reply: &mut Reply) -> Option<(usize, &mut Bytes)> {
     match reply {
         Reply::Get(row) | Reply::Txn { result: TxnOpResult::Row(row), .. } => measure_rows(row.iter_mut()),
         Reply::Scan(found) | Reply::Txn { result: TxnOpResult::Rows(found), .. } => measure_rows(found.rows.iter_mut()),
+        Reply::Txn { result: TxnOpResult::Scanned(scanned), .. } => {
+            scanned.output.buffer_mut().map(|buffer| (buffer.len(), buffer))
+        }
         Reply::Write(WriteResult::ConditionalTxn { rows, .. }) => measure_rows(rows.iter_mut().flatten().flatten()),
         Reply::Write(WriteResult::ConditionFailed { actual })
         | Reply::Txn { result: TxnOpResult::Compared { actual, .. }, .. } => {
@@ -180,7 +183,7 @@ mod tests {
         let large = || {
             [
                 Reply::Get(Some(row())),
-                Reply::Scan(ScanResult { rows: vec![row()], resume: None }),
+                Reply::Scan(ScanResult { rows: vec![row()], ..ScanResult::default() }),
                 Reply::Write(WriteResult::ConditionFailed { actual: Some(value.clone()) }),
                 transacted(),
             ]

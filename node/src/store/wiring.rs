@@ -55,6 +55,8 @@ pub(crate) struct Wiring {
     pub(crate) marks: Arc<FlushMarks>,
     /// Number of raftstore iterations so far. The liveness thread uses it to detect a stuck raftstore.
     pub(crate) iterations: Arc<AtomicU64>,
+    /// Whether the raftstore serves many foreground requests. The liveness thread reports it to the peers.
+    pub(crate) has_many_requests: Arc<AtomicBool>,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<LowSpace>,
     /// The disk space at the latest check, and its watermark in bytes.
@@ -94,6 +96,7 @@ impl Wiring {
             hashes: Arc::default(),
             marks: Arc::default(),
             iterations: Arc::default(),
+            has_many_requests: Arc::default(),
             low_space: Arc::default(),
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
@@ -191,6 +194,7 @@ impl Wiring {
             background,
             flush,
             iterations: Arc::clone(&self.iterations),
+            has_many_requests: Arc::clone(&self.has_many_requests),
             on_failure: self.config.on_failure.clone(),
             leaderless: Arc::clone(&self.leaderless),
             metrics: metrics::RaftStoreMetrics::new(),
@@ -209,6 +213,7 @@ impl Wiring {
             network: Arc::clone(&self.ports.network),
             view: Arc::clone(&self.view),
             iterations: Arc::clone(&self.iterations),
+            has_many_requests: Arc::clone(&self.has_many_requests),
             low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),
             suspended: Arc::clone(&self.suspended),

@@ -17,6 +17,7 @@ use std::time::Duration;
 use flotilla_backup::Backups;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::Router;
+use flotilla_sql_lite::Engine;
 use flotilla_system::SystemError;
 use flotilla_system::events::{self, EventLog};
 use flotilla_system::jobs::{JobRunner, Jobs};
@@ -107,6 +108,13 @@ impl System {
             stop.run_until_cancelled(runner.run()).await;
         });
         tasks.spawn_on(run, runtime);
+    }
+
+    /// Spawns the automatic `ANALYZE` of `engine` into `tasks`, on the threads of `runtime`.
+    pub(crate) fn run_auto_analyze(&self, engine: &Engine, tasks: &mut JoinSet<()>, runtime: &Handle) {
+        let settings = self.settings();
+        let is_enabled = move || settings.borrow().is_some_and(|settings| settings.auto_analyze);
+        tasks.spawn_on(engine.analyze_automatically(Box::new(is_enabled)), runtime);
     }
 
     /// Hands this node's jobs to other nodes and writes its queued events, as far as that is possible in a second.

@@ -86,6 +86,11 @@ async fn sql_works_across_nodes_and_gateways() {
     let (gateway, impatient) = tokio::join!(ready_gateway(config(HOUR)), ready_gateway(config(Duration::ZERO)));
     let root = Session::open(&certs, gateway.sql_address().unwrap(), "root").await;
     schema_changes_work_beside_open_bulk_loads(&certs, &root).await;
+    // A gateway has no store, and can spill nevertheless.
+    let sort = "SET LOCAL flotilla.spill_rows = 3; SELECT g FROM generate_series(1, 20) g ORDER BY -g";
+    root.run(sort).await;
+    let limited = root.client.batch_execute(&format!("SET LOCAL temp_file_limit = 0; {sort}")).await;
+    assert_eq!(state(limited), SqlState::CONFIGURATION_LIMIT_EXCEEDED);
 
     let second = certs
         .start(|config| {
@@ -131,9 +136,10 @@ async fn schema_changes_work_beside_open_bulk_loads(certs: &Certs, root: &Sessio
 
     // The job of each load waits until the transaction ends.
     let loader = Session::open(certs, root.address, "root").await;
+    loader.run("SET write_batch_size = 1; SET flotilla.bulk_batch_rows = 1").await;
     loader.run("BEGIN").await;
     for n in 0..RunnerConfig::default().running_max {
-        loader.run(&format!("CREATE TABLE load_{n} AS SELECT 1 AS id")).await;
+        loader.run(&format!("CREATE TABLE load_{n} AS SELECT generate_series(1, 3) AS id")).await;
     }
     root.run("CREATE UNIQUE INDEX by_v ON t (v)").await;
     loader.run("ROLLBACK").await;

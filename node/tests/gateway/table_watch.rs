@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use flotilla_client::{Access, Connector, Reason, Span};
+use flotilla_client::{Access, Connector, Reason, Span, WatchOptions};
 use flotilla_node::config::GatewayConfig;
 use flotilla_proto::v1::watches_client::WatchesClient;
 use flotilla_proto::v1::{WatchCursor, WatchTableRequest, WatchTableResponse};
@@ -82,12 +82,24 @@ async fn a_table_watch_needs_only_sql_privileges_and_a_fence_needs_a_grant() {
     run("REVOKE SELECT ON t FROM ann").await;
     assert_eq!(reason(&next_changes(&mut idle).await.unwrap_err()), Reason::PermissionDenied);
 
+    // Each character is escaped as six, so the line needs two responses.
+    let client = certs.client(&server.node, "root").await;
+    let mut watch = client.watch_table("", "t", WatchOptions::default()).await.unwrap();
+    run("INSERT INTO t VALUES (1, repeat(chr(1), 2900000), 0), (2, 'x', 0)").await;
+    let mut lines = Vec::new();
+    while lines.len() < 2 {
+        lines.extend(soon("a long line", watch.next()).await.unwrap().events);
+    }
+    let values = lines[0].split_once(r#""after":{"k":1,"v":""#).unwrap().1;
+    assert!(values.strip_prefix(&"\\u0001".repeat(2_900_000)).is_some_and(|rest| rest.starts_with(r#"","n":0},"#)));
+    assert!(lines[1].contains(r#""after":{"k":2,"v":"x","n":0}"#), "{}", lines[1]);
+
     let (ann, _) = certs.sql(sql_address, "ann", Some("ann"), "").await.unwrap();
     ann.execute("SET flotilla.fence = 'job@1.000000000,0'", &[]).await.unwrap();
     let state = async || ann.execute("SELECT 1", &[]).await.unwrap_err().code().cloned();
     assert_eq!(state().await, Some(SqlState::INSUFFICIENT_PRIVILEGE));
     let name = Span { start: text("job"), end: Some(text("job\0")) };
-    certs.client(&server.node, "root").await.grant(Access::Read, &name, "ann").await.unwrap();
+    client.grant(Access::Read, &name, "ann").await.unwrap();
     let is_fenced = |state: &SqlState| *state == SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE;
     eventually("the grant to reach the gateway", async || state().await.filter(is_fenced)).await;
 }

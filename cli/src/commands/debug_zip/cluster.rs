@@ -120,7 +120,7 @@ fn policy(entry: &v1::SpanPolicy, redactor: &Redactor) -> Value {
         "replicas": policy.replicas, "non_voters": policy.non_voters, "allow": policy.allow, "deny": policy.deny,
         "voters_in": array(&policy.voters_in, minimum), "non_voters_in": array(&policy.non_voters_in, minimum),
         "survive": policy.survive().as_str_name(),
-        "leaders": leaders.mode().as_str_name(), "pin_leaders": leaders.pinned,
+        "leaders": leaders.mode().as_str_name(), "pin_leaders": leaders.pinned, "gc_ttl_ms": policy.gc_ttl_ms,
         "unsatisfiable": redactor.text(entry.unsatisfiable()),
     })
 }

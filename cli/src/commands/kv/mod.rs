@@ -8,6 +8,7 @@ mod import;
 mod rows;
 
 use std::io::Read;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanOptions, Span, Swap, Timestamp};
@@ -16,10 +17,13 @@ use serde_json::json;
 
 use crate::args::{Encoding, Kv, KvCommand};
 use crate::failure::{Failure, Outcome, printed};
-use crate::output::{Output, counted, size};
+use crate::output::{Output, counted, print_stderr, size};
+use crate::progress;
 
 /// Number of rows that a scan prints without `--limit`.
 const DEFAULT_SCAN_ROWS: u64 = 100;
+/// Interval at which a deletion reports its progress if standard error is not a terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let (client, encoding) = (&kv.fences.apply(client), kv.encoding);
@@ -39,7 +43,7 @@ pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Res
             if end <= start {
                 return Err(Failure::Usage("the span is empty: --to must be greater than <KEY>".to_owned()));
             }
-            let keys = client.delete_range(Span { start, end: Some(end) }).await?;
+            let keys = delete_span(client, Span { start, end: Some(end) }, output.json).await?;
             output.result(&json!({ "keys": keys }), || format!("deleted {}", counted(keys, "key")))?;
             Ok(Outcome::Done)
         }
@@ -52,6 +56,44 @@ pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Res
         KvCommand::Cas { key, expect, set } => cas(client, encoding, &key, expect, set, output).await,
         KvCommand::Import(args) => import::run(client, encoding, &args, output).await,
         KvCommand::Export(args) => export::run(client, encoding, &args, output).await,
+    }
+}
+
+/// Deletes the keys of `span`, and shows on standard error how many are done: with a spinner on a terminal, and
+/// otherwise with a line every few seconds.
+async fn delete_span(client: &Client, span: Span, is_quiet: bool) -> Result<u64, Failure> {
+    let (bar, began) = (progress::bar(None, is_quiet), Instant::now());
+    let mut lines = ProgressLines::new(bar.is_hidden() && !is_quiet);
+    let show = |keys: u64| {
+        if let Some(line) = lines.line(keys, began.elapsed()) {
+            print_stderr(&line);
+        }
+        bar.set_message(deleted_so_far(keys));
+        bar.tick();
+    };
+    let result = client.delete_range_with_progress(span, show).await;
+    bar.finish_and_clear();
+    Ok(result?)
+}
+
+fn deleted_so_far(keys: u64) -> String {
+    format!("deleted {} so far", counted(keys, "key"))
+}
+
+/// Decides when a deletion prints a line.
+struct ProgressLines {
+    /// The time since the start from which the next line is due, or `None` if there are no lines.
+    due: Option<Duration>,
+}
+
+impl ProgressLines {
+    fn new(is_enabled: bool) -> Self {
+        Self { due: is_enabled.then_some(PROGRESS_LINE_INTERVAL) }
+    }
+
+    fn line(&mut self, keys: u64, elapsed: Duration) -> Option<String> {
+        *self.due.as_mut().filter(|due| elapsed >= **due)? = elapsed + PROGRESS_LINE_INTERVAL;
+        Some(deleted_so_far(keys))
     }
 }
 
@@ -150,4 +192,19 @@ pub(super) fn read_value(encoding: Encoding, name: &str, argument: &str) -> Resu
         )));
     }
     Ok(value.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_deletion_prints_its_count_every_two_seconds_and_a_short_one_nothing() {
+        let printed = |is_enabled: bool| -> Vec<String> {
+            let mut lines = ProgressLines::new(is_enabled);
+            (0..6).filter_map(|second| lines.line(second * 100, Duration::from_secs(second))).collect()
+        };
+        assert_eq!(printed(true), ["deleted 200 keys so far", "deleted 400 keys so far"]);
+        assert!(printed(false).is_empty());
+    }
 }

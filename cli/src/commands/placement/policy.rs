@@ -1,10 +1,12 @@
 //! `flotilla policy`: sets, lists and removes placement policies.
 
+use std::time::Duration;
+
 use clap::ValueEnum as _;
 use flotilla_client::json::field::{key_span, policy_span};
 use flotilla_client::{Client, Error};
 use flotilla_proto::v1::{self, FailureDomain, LeaderMode};
-use flotilla_types::keys;
+use flotilla_types::{GcTtl, keys, milliseconds};
 use serde_json::{Value, json};
 
 use crate::args::{Encoding, Leaders, PolicyCommand, PolicyField, PolicyOptions, Survive};
@@ -48,7 +50,7 @@ pub(crate) async fn run(
     if output.json {
         policies.iter().try_for_each(|entry| output.result(&object(entry), String::new))?;
     } else {
-        let header = ["span", "replicas", "non-voters", "survive", "leaders", "constraints", "unsatisfiable"];
+        let header = ["span", "replicas", "non-voters", "survive", "leaders", "constraints", "gc-ttl", "unsatisfiable"];
         output.list(&header, &policies.iter().map(row).collect::<Vec<_>>(), Vec::clone)?;
     }
     Ok(Outcome::Done)
@@ -65,6 +67,7 @@ fn change(options: PolicyOptions) -> Result<(v1::Policy, Vec<&'static str>), Fai
         (!options.non_voters_in.is_empty(), Some(PolicyField::NonVotersIn)),
         (options.survive.is_some(), Some(PolicyField::Survive)),
         (options.leaders.is_some() || !options.pin_leaders.is_empty(), Some(PolicyField::Leaders)),
+        (options.gc_ttl.is_some(), Some(PolicyField::GcTtl)),
     ];
     let mut fields = Vec::new();
     for (is_set, field) in given {
@@ -100,6 +103,7 @@ fn change(options: PolicyOptions) -> Result<(v1::Policy, Vec<&'static str>), Fai
         non_voters_in: options.non_voters_in,
         survive: survive.into(),
         leaders: Some(v1::Leaders { mode: mode.into(), pinned: options.pin_leaders }),
+        gc_ttl_ms: options.gc_ttl.map_or(0, |ttl| milliseconds(ttl.get())),
     };
     Ok((policy, fields))
 }
@@ -113,6 +117,7 @@ const fn field_name(field: PolicyField) -> &'static str {
         PolicyField::NonVotersIn => "non_voters_in",
         PolicyField::Survive => "survive",
         PolicyField::Leaders => "leaders",
+        PolicyField::GcTtl => "gc_ttl_ms",
     }
 }
 
@@ -133,6 +138,7 @@ fn object(entry: &v1::SpanPolicy) -> Value {
         "survive": survive_name(policy.survive()),
         "leaders": mode_name(leaders.mode()),
         "pin_leaders": leaders.pinned,
+        "gc_ttl": gc_ttl(&policy),
         "unsatisfiable": entry.unsatisfiable,
     })
 }
@@ -158,8 +164,13 @@ fn row(entry: &v1::SpanPolicy) -> Vec<String> {
         survive_name(policy.survive()).unwrap_or("-").to_owned(),
         [vec![mode_name(leaders.mode()).to_owned()], leaders.pinned].concat().join(" "),
         if constraints.is_empty() { "-".to_owned() } else { constraints.join("; ") },
+        gc_ttl(&policy).unwrap_or_else(|| "-".to_owned()),
         entry.unsatisfiable.clone().unwrap_or_else(|| "-".to_owned()),
     ]
+}
+
+fn gc_ttl(policy: &v1::Policy) -> Option<String> {
+    GcTtl::new(Duration::from_millis(policy.gc_ttl_ms)).ok().map(|ttl| ttl.to_string())
 }
 
 const fn survive_name(domain: FailureDomain) -> Option<&'static str> {

@@ -69,7 +69,10 @@ spec:
           {{- include "flotilla.resources" .Values.gateways | nindent 10 }}
           volumeMounts:
             {{- include "flotilla.certsMount" . | nindent 12 }}
+            # For the SQL statements that spill to disk.
+            - {name: spill, mountPath: /var/tmp}
       volumes:
+        - {name: spill, emptyDir: {}}
         {{- include "flotilla.certsVolume" (list . "node") | nindent 8 }}
 ---
 apiVersion: v1

@@ -81,14 +81,14 @@ impl<M: Message + Default> Decoder for ProtoCodec<M> {
 
 /// Returns whether `response` is the result of a request that had no side effects, and so can be discarded and retried.
 fn is_read_only(response: &RangeReply) -> bool {
-    use TxnOpResult::{Deleted, Row, Rows};
+    use TxnOpResult::{Deleted, Row, Rows, Scanned};
     // A DeleteRange that took no lock found nothing to delete.
     matches!(
         &response.reply,
         Reply::Get(_)
             | Reply::Scan(_)
             | Reply::Feed(_)
-            | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
+            | Reply::Txn { result: Row(_) | Rows(_) | Scanned(_) | Deleted { .. }, locked: None }
     )
 }
 

@@ -1,6 +1,7 @@
 //! The accepting side of a Raft connection. It delivers messages to the store, executes or relays forwarded
 //! requests, and sends back acknowledgements and responses.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,10 +13,12 @@ use flotilla_range::message::PeerMessage;
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{PREFACE, ProtoCodec, is_read_only};
@@ -111,6 +114,7 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connecti
         incarnation,
         last_received,
         last_acknowledged,
+        programs: Programs::default(),
     })
 }
 
@@ -152,6 +156,37 @@ struct Admitted {
     request: RangeRequest,
     /// The store to which the request is passed on, if it is not for this one.
     relay_to: Option<StoreId>,
+    /// Set for a request with a program.
+    cancellation: Option<CancellationToken>,
+}
+
+/// The requests with a program that are in flight, by their id. Only these can run for long enough to be cancelled.
+#[derive(Default)]
+struct Programs(Mutex<HashMap<u64, CancellationToken>>);
+
+impl Programs {
+    fn add(&self, id: u64) -> CancellationToken {
+        self.0.lock().entry(id).or_default().clone()
+    }
+
+    /// Makes [`Self::run`] drop the work of a request, unless that has ended.
+    fn cancel(&self, id: u64) {
+        if let Some(cancellation) = self.0.lock().get(&id) {
+            cancellation.cancel();
+        }
+    }
+
+    /// Runs the request `id`, for which [`Self::add`] has returned `cancellation`.
+    async fn run(
+        &self,
+        id: u64,
+        cancellation: CancellationToken,
+        work: impl Future<Output = Result<RangeReply, SendError>>,
+    ) -> Result<RangeReply, SendError> {
+        let result = cancellation.run_until_cancelled(work).await;
+        self.0.lock().remove(&id);
+        result.unwrap_or_else(|| Err(SendError::Lost("the request was cancelled".to_owned())))
+    }
 }
 
 /// The server's state for one accepted connection.
@@ -169,6 +204,7 @@ struct Connection {
     last_received: AtomicU64,
     /// Number of the latest frame whose acknowledgement has been sent.
     last_acknowledged: AtomicU64,
+    programs: Programs,
 }
 
 impl Connection {
@@ -320,11 +356,14 @@ impl Connection {
             }
             match required(request, "a forwarded request").and_then(RangeRequest::try_from) {
                 Ok(request) => {
-                    admitted.push(Admitted { id, request, relay_to: (relay_to != 0).then_some(StoreId(relay_to)) })
+                    let cancellation = request.needs_processing().then(|| self.programs.add(id));
+                    let relay_to = (relay_to != 0).then_some(StoreId(relay_to));
+                    admitted.push(Admitted { id, request, relay_to, cancellation });
                 }
                 Err(error) => self.reject(id, RangeError::Invalid { message: error.to_string() })?,
             }
         }
+        frame.cancelled.into_iter().for_each(|id| self.programs.cancel(id));
         Ok(admitted)
     }
 
@@ -344,18 +383,31 @@ impl Connection {
         &self,
         source: StoreId,
         clock: Option<FrameClock>,
-        Admitted { id, request, relay_to }: Admitted,
+        Admitted { id, request, relay_to, cancellation }: Admitted,
     ) -> (u64, Result<RangeReply, SendError>) {
+        let Some(cancellation) = cancellation else {
+            return (id, self.respond(source, clock, request, relay_to).await);
+        };
+        (id, Box::pin(self.programs.run(id, cancellation, self.respond(source, clock, request, relay_to))).await)
+    }
+
+    async fn respond(
+        &self,
+        source: StoreId,
+        clock: Option<FrameClock>,
+        request: RangeRequest,
+        relay_to: Option<StoreId>,
+    ) -> Result<RangeReply, SendError> {
         if let Some(clock) = clock
             && !clock.forward(&self.peers.clock).await
         {
-            return (id, Err(clock_offset_error(self.store.store()).into()));
+            return Err(clock_offset_error(self.store.store()).into());
         }
         if let Some(to) = relay_to {
             let network = PeerNetwork(Arc::clone(&self.peers));
-            return (id, Box::pin(flotilla_kv::relay(&network, &*self.peers.clock, to, request)).await);
+            return Box::pin(flotilla_kv::relay(&network, &*self.peers.clock, to, request)).await;
         }
-        (id, self.store.request_from(source, request).await.map_err(SendError::Range))
+        self.peers.execute(&self.store, source, request).await
     }
 
     fn metrics(&self) -> Arc<PeerMetrics> {
@@ -406,6 +458,18 @@ mod tests {
             let Outgoing::Reply(sent, _) = reply(1, Err(error.clone()), &Arc::default()) else { panic!("not a reply") };
             assert_eq!(super::super::client::result_from_wire(sent.result), Err(error));
         }
+    }
+
+    #[test]
+    fn a_cancellation_ends_only_its_own_program() {
+        let programs = Programs::default();
+        let [mut first, mut second] =
+            [1, 2].map(|id| Box::pin(programs.run(id, programs.add(id), std::future::pending())));
+        assert!((&mut first).now_or_never().is_none());
+        [1, 3].into_iter().for_each(|id| programs.cancel(id));
+        assert!(matches!(first.now_or_never(), Some(Err(SendError::Lost(_)))));
+        assert!((&mut second).now_or_never().is_none());
+        assert_eq!(programs.0.lock().len(), 1);
     }
 
     #[test]

@@ -123,6 +123,7 @@ pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem>) -> wire::RaftF
                 frame.removed.push(wire::Removed { range_id: range.0, next_replica_id: next.0 });
             }
             RaftItem::Request(request) => frame.requests.push(*request),
+            RaftItem::Cancel { request } => frame.cancelled.push(request),
             RaftItem::Flush => {}
         }
     }

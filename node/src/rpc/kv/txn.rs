@@ -265,7 +265,7 @@ impl Session {
     async fn step(&mut self, admitted: &Admitted, request: v1::TxnRequest) -> Result<Reply, StepError> {
         let wait = Wait::from(parse_enum::<v1::WaitPolicy>(request.wait, "wait")?);
         let timeout = match request.timeout_ms {
-            0 => self.admission.config.timeout,
+            0 => self.admission.config.timeout + self.txn.as_ref().map_or(Duration::ZERO, Txn::time_allowance),
             given => Duration::from_millis(given),
         };
         let deadline = admitted.router.clock().mono() + timeout;

@@ -1,14 +1,16 @@
 //! Converts policies to and from messages. Errors are messages for the client.
 
+use std::time::Duration;
+
 use flotilla_placement::{FailureDomain, LeaderPolicy, Minimum, Policy};
 use flotilla_proto::v1::{self, LeaderMode};
-use flotilla_types::{KeySpan, Locality};
+use flotilla_types::{GcTtl, KeySpan, Locality, milliseconds};
 
 /// Copies one field from the second policy to the first.
 type CopyField = fn(&mut Policy, &Policy);
 
 /// The fields of a policy, by their names in `SetPolicyRequest.fields`.
-const FIELDS: [(&str, CopyField); 8] = [
+const FIELDS: [(&str, CopyField); 9] = [
     ("replicas", |to, from| to.replicas = from.replicas),
     ("non_voters", |to, from| to.non_voters = from.non_voters),
     ("allow", |to, from| to.allow.clone_from(&from.allow)),
@@ -17,6 +19,7 @@ const FIELDS: [(&str, CopyField); 8] = [
     ("non_voters_in", |to, from| to.non_voters_in.clone_from(&from.non_voters_in)),
     ("survive", |to, from| to.survive = from.survive),
     ("leaders", |to, from| to.leaders.clone_from(&from.leaders)),
+    ("gc_ttl_ms", |to, from| to.gc_ttl = from.gc_ttl),
 ];
 
 /// New values for some fields of a policy.
@@ -66,6 +69,7 @@ fn parse_policy(policy: v1::Policy) -> Result<Policy, String> {
         non_voters_in: policy.non_voters_in.iter().map(parse_minimum).collect::<Result<_, _>>()?,
         survive,
         leaders,
+        gc_ttl: (policy.gc_ttl_ms > 0).then(|| GcTtl::new(Duration::from_millis(policy.gc_ttl_ms))).transpose()?,
     })
 }
 
@@ -115,6 +119,7 @@ pub(super) fn message(span: Option<KeySpan>, policy: &Policy, unsatisfiable: Opt
         non_voters_in: policy.non_voters_in.iter().map(minimum).collect(),
         survive: survive.into(),
         leaders: Some(v1::Leaders { mode: mode.into(), pinned }),
+        gc_ttl_ms: policy.gc_ttl.map_or(0, |ttl| milliseconds(ttl.get())),
     };
     v1::SpanPolicy { span: span.map(Into::into), policy: Some(policy), unsatisfiable }
 }
@@ -134,6 +139,7 @@ mod tests {
             non_voters_in: vec![Minimum { locality: at("b"), count: 1 }],
             survive: Some(FailureDomain::Rack),
             leaders: LeaderPolicy::Pinned(vec![at("b"), at("a")]),
+            gc_ttl: GcTtl::new(GcTtl::MIN).ok(),
         }
     }
 
@@ -162,6 +168,7 @@ mod tests {
             v1::Policy { deny: vec![String::new()], ..empty() },
             v1::Policy { allow: vec!["east".to_owned()], ..empty() },
             v1::Policy { survive: 9, ..empty() },
+            v1::Policy { gc_ttl_ms: 1000, ..empty() },
             v1::Policy { leaders: Some(pinned_nowhere), ..empty() },
         ] {
             assert!(changed(values.clone(), &[]).is_err(), "{values:?}");

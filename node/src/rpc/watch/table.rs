@@ -51,16 +51,25 @@ pub(super) async fn watch_table(
     let responses =
         with_progress(first, stream::try_unfold(watch, move |watch| next_batch(watch, cluster)), progress_interval_ms)
             .inspect_err(audit)
-            .map_ok(|(changes, cursor)| v1::WatchTableResponse { changes, cursor: Some(cursor) });
+            .map_ok(response);
     Ok(admission.stream(admitted, operation, responses))
+}
+
+/// Converts a batch that has changes, or none, and the cursor after it.
+fn response((mut batch, cursor): Batch<TableBatch>) -> v1::WatchTableResponse {
+    let Some(TableBatch { changes, line_offset, is_incomplete, .. }) = batch.pop() else {
+        return v1::WatchTableResponse { cursor: Some(cursor), ..v1::WatchTableResponse::default() };
+    };
+    v1::WatchTableResponse { changes, cursor: Some(cursor), line_offset: line_offset as u64, incomplete: is_incomplete }
 }
 
 /// Reads the next batch in a task. A stream whose client has stopped reading is not polled, and could otherwise keep a
 /// permit for the conversion, or the lock under which the SQL engine loads its catalog.
-async fn next_batch(watch: TableWatch, cluster: u64) -> Result<Option<(Batch<String>, TableWatch)>, Status> {
+async fn next_batch(watch: TableWatch, cluster: u64) -> Result<Option<(Batch<TableBatch>, TableWatch)>, Status> {
     let task = AbortOnDropHandle::new(tokio::spawn(read_batch(watch)));
-    let (TableBatch { changes, cursor }, watch) = task.await.map_err(task_status)??;
-    Ok(Some(((changes, cursor_message(&cursor, cluster)), watch)))
+    let (batch, watch) = task.await.map_err(task_status)??;
+    let cursor = cursor_message(&batch.cursor, cluster);
+    Ok(Some(((if batch.changes.is_empty() { Vec::new() } else { vec![batch] }, cursor), watch)))
 }
 
 async fn read_batch(mut watch: TableWatch) -> Result<(TableBatch, TableWatch), Status> {

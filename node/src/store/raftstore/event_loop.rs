@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -83,6 +83,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) background: Background,
     pub(crate) flush: FlushRequests,
     pub(crate) iterations: Arc<AtomicU64>,
+    pub(crate) has_many_requests: Arc<AtomicBool>,
     pub(crate) leaderless: Arc<Mutex<Leaderless>>,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: RaftStoreMetrics,
@@ -216,6 +217,7 @@ impl RaftStoreLoop {
             self.metrics.backlog.set(f64::from(backlog));
             events.push(Event::Backlog(backlog));
             events.extend(state.busy_changed().map(Event::Busy));
+            self.has_many_requests.store(self.raftstore.has_many_requests(self.clock.mono()), Ordering::Relaxed);
         }
         for event in &*events {
             if let Event::ReadFinished(read) = event {

@@ -15,7 +15,7 @@ use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeRequest, RangeSettings,
+    GcTtls, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeRequest, RangeSettings,
     ReportCursor, StoreId,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -70,7 +70,7 @@ pub(crate) struct Batch {
     pub(crate) disk_headroom: Option<Option<u64>>,
     pub(crate) unreachable: BTreeSet<StoreId>,
     pub(crate) descriptor_found: BTreeMap<RangeId, RangeDescriptor>,
-    pub(crate) protections: Option<Protections>,
+    pub(crate) protections: Option<(Protections, GcTtls)>,
     pub(crate) settings: Option<RangeSettings>,
     /// Internal events that do not coalesce. Their number is bounded by the background work in flight.
     pub(crate) events: Vec<Event>,
@@ -129,7 +129,9 @@ impl Batch {
         events.extend(std::mem::take(&mut self.unreachable).into_iter().map(Event::Unreachable));
         let descriptor_found = std::mem::take(&mut self.descriptor_found).into_iter();
         events.extend(descriptor_found.map(|(range, current)| Event::DescriptorFound { range, current }));
-        events.extend(self.protections.take().map(Event::Protections));
+        if let Some((protections, ttls)) = self.protections.take() {
+            events.extend([Event::GcTtls(ttls), Event::Protections(protections)]);
+        }
         events.extend(self.settings.take().map(Event::Settings));
         events.append(&mut self.events);
     }
@@ -227,9 +229,9 @@ impl Mailbox {
         });
     }
 
-    /// Reports the cluster's protected timestamps. Only the latest report is kept.
-    pub(crate) fn protections(&self, protections: Protections) {
-        self.put(|batch| batch.protections = Some(protections));
+    /// Reports the cluster's protected timestamps and GC TTLs. Only the latest report is kept.
+    pub(crate) fn protections(&self, protections: Protections, ttls: GcTtls) {
+        self.put(|batch| batch.protections = Some((protections, ttls)));
     }
 
     /// Reports the cluster settings. Only the latest report is kept.

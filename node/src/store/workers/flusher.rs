@@ -44,6 +44,8 @@ const IDLE_FLUSH_DELAY: Duration = Duration::from_secs(30);
 /// truncation both wait for a flush.
 const DIRTY_MAX: Duration = Duration::from_secs(120);
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
+/// Shortest time between two calls of `Engine::maintain`. During a large transaction, each reads hundreds of blocks.
+const MAINTAIN_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum log growth between two flushes: a quarter of raft-engine's purge threshold. Entries cannot be truncated
 /// until the applied state is flushed.
 const LOG_GROWTH_MAX: u64 = 512 << 20;
@@ -104,6 +106,7 @@ struct Progress {
     /// Since when there have been changes that are not known to be durable.
     dirty_since: Option<Instant>,
     purged_at: Instant,
+    maintained_at: Instant,
     flushed_at: Instant,
     /// Total bytes written as of the last poll, and the time of that poll.
     written: (u64, Instant),
@@ -127,6 +130,7 @@ impl Progress {
             newest: (0, now),
             dirty_since: None,
             purged_at: now,
+            maintained_at: now,
             flushed_at: now.checked_sub(FLUSH_GAP).unwrap_or(now),
             written: (0, now),
             high_rate: HIGH_RATE_PER_CPU * cpus as f64,
@@ -234,7 +238,10 @@ impl Flusher {
         if let Err(error) = self.engine.set_low_write_load(!busy) {
             tracing::warn!(%error, "failed to adjust the compaction trigger to the write load");
         }
-        self.engine.maintain();
+        if progress.maintained_at.elapsed() >= MAINTAIN_INTERVAL {
+            self.engine.maintain();
+            progress.maintained_at = Instant::now();
+        }
         let memory = self.engine.memory();
         self.metrics.cache_bytes.set(memory.cache as f64);
         self.metrics.memtable_bytes.set(memory.memtables as f64);
