@@ -134,6 +134,7 @@ impl Cluster {
         let jobs = Jobs::new(router.clone(), events.clone());
         let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
         let engine = new_engine(router, jobs, events, Arc::default(), &mut runner, store.0);
+        self.world.set_scan_processor(store, engine.scan_processor());
         self.world.executor.spawn(store, event_writer.run());
         self.world.executor.spawn(store, runner.run());
         Some(engine)

@@ -50,4 +50,4 @@ mod world;
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
 pub use run::{Options, Report, SqlSeeds, run};
-pub use sql::{Recorder, THREAD_BYTES, with_stack};
+pub use sql::{IS_SPILL_DISK_FULL, Recorder, SMALL_THRESHOLDS, THREAD_BYTES, with_stack};

@@ -23,6 +23,7 @@ use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
+use flotilla_sql_lite::ScanProcessor;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys;
@@ -148,6 +149,8 @@ pub(crate) struct Node {
     pub(crate) coordinator: Coordinator,
     /// `None` in a cluster without a placement driver.
     pub(crate) services: Option<Services>,
+    /// `None` unless the node runs a SQL engine.
+    pub(crate) scan_processor: Option<ScanProcessor>,
     /// Events queued for the raftstore's next step.
     pub(crate) events: Vec<Event>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
@@ -194,6 +197,8 @@ pub(crate) struct Host {
     pub(crate) watch: WatchConfig,
     /// Whether splits and transfers keep the unreplicated locks.
     pub(crate) hands_over_locks: bool,
+    /// Whether the random transaction configuration has a tiny limit for the locks that are known exactly.
+    pub(crate) condenses_locks: bool,
     /// Whether the node expires sessions while it leads the system range.
     pub(crate) expires_sessions: bool,
 }
@@ -229,6 +234,7 @@ impl Host {
             txn: None,
             watch: WatchConfig::default(),
             hands_over_locks: true,
+            condenses_locks: false,
             expires_sessions: runs_services,
         }
     }
@@ -274,7 +280,12 @@ impl Host {
         let reader = Arc::new(SharedLog(Arc::clone(log)));
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
         let hands_over_locks = self.hands_over_locks;
-        let group = Arc::new(GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() });
+        let mut group = GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() };
+        // The workloads have few keys. Half of the seeds treat them like a long queue and like large transactions.
+        if seed / 9 % 2 == 1 {
+            (group.deleted_keys_min, group.intent_spans_max) = (1, 2);
+        }
+        let group = Arc::new(group);
         let config = RaftStoreConfig { store: self.store, boot, group, gc: gc_config(seed) };
         let (raftstore, effects) =
             RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|error| error.to_string())?;
@@ -293,6 +304,7 @@ impl Host {
             buffer_bytes_max: [0, 400, 1 << 20, 1 << 20, 1 << 20][env.random.random_range(0..5)],
             buffer_memory_max: if env.random.random_bool(0.2) { 1000 } else { 64 << 20 },
             local_commit: env.random.random_bool(0.7),
+            exact_locks_bytes_max: if self.condenses_locks { 300 } else { TxnConfig::default().exact_locks_bytes_max },
             ..TxnConfig::default()
         };
         let txn = self.txn.unwrap_or(drawn);
@@ -307,6 +319,7 @@ impl Host {
             coordinator: Coordinator::new(router.clone()),
             router,
             services: None,
+            scan_processor: None,
             // The services read the settings from the system range.
             events: if self.runs_services { Vec::new() } else { vec![settings_event(seed, RangeSettings::DEFAULT)] },
             hashes: BTreeMap::new(),
@@ -599,6 +612,12 @@ impl Host {
     }
 
     fn submit(&mut self, env: &mut Env<'_>, ops: Vec<LogOp>, submitter: Submitter) {
+        for op in &ops {
+            if let LogOp::Append { entries, .. } = op {
+                let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
+                env.outputs.push(HostOutput::Count("bytes appended to Raft logs", bytes));
+            }
+        }
         if let Some(at) = self.disk.submit(ops, submitter, env.time, env.random) {
             env.schedule_at(at, Work::Synced);
         }
@@ -650,6 +669,7 @@ impl Host {
             let Some(node) = &mut self.node else { return };
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
             node.liveness.set_disk_headroom(self.disk_headroom);
+            node.liveness.set_has_many_requests(node.raftstore.has_many_requests(env.time));
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(seq, ops) => self.submit(env, ops, Submitter::Liveness(seq)),

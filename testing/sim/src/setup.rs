@@ -39,13 +39,23 @@ pub(crate) struct Setup {
     pub(crate) watch: WatchConfig,
     /// Whether splits and transfers keep the unreplicated locks. If not, they lose them as a crash does.
     pub(crate) hands_over_locks: bool,
+    /// Whether transactions condense their locks after the first two, as large ones do after many thousands.
+    pub(crate) condenses_locks: bool,
 }
 
 impl Setup {
     /// Returns a cluster without localities, whose ranges change only on request.
     pub(crate) fn without_driver(stores: u64) -> Self {
         let watch = WatchConfig::default();
-        Self { stores, wan: None, settings: None, has_sql: false, watch, hands_over_locks: true }
+        Self {
+            stores,
+            wan: None,
+            settings: None,
+            has_sql: false,
+            watch,
+            hands_over_locks: true,
+            condenses_locks: false,
+        }
     }
 
     /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
@@ -56,7 +66,8 @@ impl Setup {
         let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
         let (watch, hands_over_locks) = (draw_watch_config(random), random.random_bool(0.5));
-        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks }
+        let condenses_locks = random.random_bool(0.4);
+        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks, condenses_locks }
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {

@@ -1,13 +1,19 @@
 //! Runs the production SQL engine on a simulated node, in place of the node's wire protocol and its cache of roles.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use flotilla_kv::Router;
-use flotilla_sql_lite::{Client, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, SqlError};
+use flotilla_sql_lite::{
+    Client, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, SpillDisk, SqlError,
+};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
@@ -17,11 +23,23 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const MEMORY_BYTES: usize = 256 << 20;
+const SPILL_BYTES: usize = 256 << 20;
+
+/// The settings with which a statement on a few rows takes the paths of a large one.
+pub const SMALL_THRESHOLDS: [(&str, &str); 5] = [
+    ("flotilla.spill_rows", "3"),
+    ("write_batch_size", "256"),
+    ("flotilla.bulk_batch_rows", "4"),
+    ("flotilla.pushdown", "always"),
+    ("flotilla.scan_chunk_size", "100"),
+];
 
 thread_local! {
     /// Serves as [`EngineConfig::thread_bytes`] for the engines of this thread. It is constant unless a test replaces
     /// it, because a run must not depend on the allocator.
     pub static THREAD_BYTES: Cell<fn() -> usize> = const { Cell::new(|| 0) };
+    /// Whether the engines of this thread find the disk full when they spill.
+    pub static IS_SPILL_DISK_FULL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `body` on a thread whose stack is large enough for a SQL session.
@@ -46,13 +64,69 @@ pub(crate) fn new_engine(
 ) -> Engine {
     let cached = Mutex::new(Arc::new(auth::Catalog::builtin()));
     let roles = Arc::new(StoredRoles { router: router.clone(), cached });
-    let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new) };
+    let spill = Arc::new(SpillFile::default());
+    let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new), spill };
     let seed = ChaCha8Rng::seed_from_u64(seed).random();
     let thread_bytes = || THREAD_BYTES.get()();
-    let config = EngineConfig { memory_bytes: MEMORY_BYTES, seed, release_thread: |_, _| {}, thread_bytes };
+    let (memory_bytes, spill_bytes) = (MEMORY_BYTES, SPILL_BYTES);
+    let config = EngineConfig { memory_bytes, spill_bytes, seed, release_thread: |_, _| {}, thread_bytes };
     let engine = Engine::new(services, config);
     engine.register_jobs(runner);
     engine
+}
+
+/// A temporary file in memory, which checks that the engine accesses only the ranges that are in use.
+#[derive(Default)]
+struct SpillFile {
+    /// The data of each write that has not been discarded, by its offset.
+    writes: Mutex<BTreeMap<u64, Vec<u8>>>,
+    operations: AtomicUsize,
+}
+
+impl SpillFile {
+    /// Returns `result`, and sometimes yields first, so that statements are also cancelled while they wait for it.
+    fn complete<T: Send + 'static>(&self, result: io::Result<T>) -> BoxFuture<'static, io::Result<T>> {
+        let mut must_yield = self.operations.fetch_add(1, Ordering::Relaxed) % 8 == 7;
+        let pause = std::future::poll_fn(move |context| {
+            if !std::mem::take(&mut must_yield) {
+                return Poll::Ready(());
+            }
+            context.waker().wake_by_ref();
+            Poll::Pending
+        });
+        Box::pin(async move {
+            pause.await;
+            result
+        })
+    }
+}
+
+impl SpillDisk for SpillFile {
+    fn write(&self, offset: u64, data: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
+        if IS_SPILL_DISK_FULL.get() {
+            return self.complete(Err(io::ErrorKind::StorageFull.into()));
+        }
+        let mut writes = self.writes.lock();
+        let before = writes.range(..offset + data.len() as u64).next_back();
+        let end = before.map_or(0, |(start, other)| start + other.len() as u64);
+        assert!(end <= offset, "a write at {offset} overlaps data that ends at {end}");
+        writes.insert(offset, data);
+        self.complete(Ok(()))
+    }
+
+    fn read(&self, offset: u64, bytes: usize) -> BoxFuture<'_, io::Result<Vec<u8>>> {
+        let writes = self.writes.lock();
+        let (start, data) = writes.range(..=offset).next_back().expect("only written data is read");
+        self.complete(Ok(data[(offset - start) as usize..][..bytes].to_vec()))
+    }
+
+    fn discard(&self, range: Range<u64>, end: u64) {
+        let mut writes = self.writes.lock();
+        while let Some(start) = writes.range(range.clone()).next().map(|(start, _)| *start) {
+            writes.remove(&start);
+        }
+        assert!(writes.range(end..).next().is_none(), "data after {end} is still in use");
+    }
 }
 
 /// The users and roles, which are read only after a statement on this node has changed them.

@@ -15,6 +15,7 @@ mod follower_reads;
 mod guards;
 mod historical_reads;
 mod job_owners;
+mod large_txns;
 mod latency;
 mod lock_strengths;
 mod lock_waits;

@@ -134,8 +134,10 @@ fn swap_applied_twice_is_rejected() {
             |op: &&Op| matches!(&op.seen, Seen::CompareAndSwap { expected: None, swapped: Some(true), new: Some(_) });
         let Some(swap) = operations.iter().find(swapped).cloned() else { return false };
         // Repeat the swap immediately after the original, before any other operation can delete the value.
+        // A write that overlaps the original could also take effect between the two.
         let (began, client) = (ended(&swap), 99);
-        let quiet = operations.iter().all(|op| op.began > began + 2 || ended(op) < began || *op == swap);
+        let is_earlier = |op: &Op| ended(op) < if matches!(op.seen, Seen::Read(_)) { began } else { swap.began };
+        let quiet = operations.iter().all(|op| op.began > began + 2 || is_earlier(op) || *op == swap);
         operations.push(Operation { client, began: began + 1, ended: Outcome::Completed(began + 2), ..swap });
         quiet
     });

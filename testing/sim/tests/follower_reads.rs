@@ -36,10 +36,17 @@ fn call<T: Send + 'static, F>(
 where
     F: Future<Output = Result<T, KvError>> + Send + 'static,
 {
-    let began = cluster.now();
-    let pending = cluster.start(gateway, LONG, call).expect("the gateway is down");
-    let response = cluster.wait(&pending, LONG * 2).expect("no response");
-    (response.result, response.at - began)
+    // The task first runs at the next event of the simulation, which may be many milliseconds away.
+    let timed = |router: Router, deadline: Duration| {
+        let future = call(router.clone(), deadline);
+        async move {
+            let began = router.clock().mono();
+            let result = future.await;
+            Ok::<_, KvError>((result, router.clock().mono() - began))
+        }
+    };
+    let pending = cluster.start(gateway, LONG, timed).expect("the gateway is down");
+    cluster.wait(&pending, LONG * 2).expect("no response").result.unwrap()
 }
 
 /// Writes to both ranges for the given time, so that their closed timestamps advance.

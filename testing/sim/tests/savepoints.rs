@@ -78,24 +78,21 @@ fn range_delete_rejected_by_lock_has_no_partial_effect() {
     }
 }
 
-/// A delayed copy of the deletion could raise the intent on `b` above the commit timestamp, which would lose its write.
 #[test]
-fn rejected_range_delete_over_an_own_intent_prevents_the_commit() {
+fn rejected_range_delete_over_an_own_intent_keeps_that_write() {
     let mut cluster = Cluster::new(1, 3);
     let done = run(&mut cluster, |router, deadline| async move {
         let options = TxnOptions { unbuffered: true, ..TxnOptions::default() };
         let (mut txn, mut other) = (router.begin(options.clone())?, router.begin(options)?);
         txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
         other.write(key("c"), value("other"), Wait::Block, deadline).await?;
-        let before = txn.savepoint()?;
         let rejected = txn.delete_range(KeySpan::new(key("a"), key("d")).unwrap(), 0, Wait::Error, deadline).await;
-        assert!(matches!(rejected, Err(KvError::RetryTxn { .. })), "{rejected:?}");
-        assert!(matches!(txn.rollback_to(before), Err(KvError::RetryTxn { .. })));
-        assert_eq!(txn.commit(deadline).await, Err(KvError::TxnFailed));
+        assert!(matches!(rejected, Err(KvError::Locked(_))), "{rejected:?}");
         other.rollback().await;
-        Ok(())
+        txn.commit(deadline).await.map(drop)
     });
     assert_eq!(done, Ok(()));
+    assert_eq!(cluster.get(1, &key("b"), LONG).unwrap().result, Ok(Some("new".to_owned())));
 }
 
 #[test]
@@ -119,12 +116,12 @@ fn rejected_first_lock_still_sets_anchor() {
 
 #[test]
 fn failed_transaction_recovers_only_through_earlier_savepoint() {
-    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig { locks_max: 1, ..TxnConfig::default() });
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig { bytes_max: 10, ..TxnConfig::default() });
     let done = run(&mut cluster, |router, deadline| async move {
         let mut txn = router.begin(TxnOptions::default())?;
         let before = txn.savepoint()?;
         txn.write(key("a"), value("1"), Wait::Block, deadline).await?;
-        let rejected = txn.write(key("b"), value("1"), Wait::Block, deadline).await;
+        let rejected = txn.write(key("b"), value("1234567890"), Wait::Block, deadline).await;
         assert!(matches!(rejected, Err(KvError::TxnTooLarge { .. })), "{rejected:?}");
         assert!(matches!(txn.savepoint(), Err(KvError::TxnFailed)));
         txn.rollback_to(before)?;
@@ -148,7 +145,7 @@ fn is_interrupted<T>(result: &Result<T, KvError>) -> bool {
 
 /// Each step succeeds for `a`, and is cancelled while it waits for `z` in another range.
 #[test]
-fn cancelled_step_can_be_rolled_back_unless_it_rewrites_an_intent() {
+fn cancelled_step_can_be_rolled_back_even_if_it_rewrites_an_intent() {
     let steps = ["write_many", "delete_range", "get_many"];
     for (step, has_intent) in steps.into_iter().flat_map(|step| [(step, false), (step, true)]) {
         let mut cluster = Cluster::new(1, 3);
@@ -186,14 +183,8 @@ fn cancelled_step_can_be_rolled_back_unless_it_rewrites_an_intent() {
             assert!(!txn.is_usable(), "{step}");
             let written = txn.write(key("b"), value("new"), Wait::Block, deadline).await;
             assert!(is_interrupted(&written), "{step}: {written:?}");
-            let rolled_back = txn.rollback_and_unlock(before, deadline).await;
-            let committed = txn.commit(deadline).await;
-            if has_intent && step != "get_many" {
-                assert!(is_interrupted(&rolled_back), "{step}: {rolled_back:?}");
-                assert!(is_interrupted(&committed), "{step}: {committed:?}");
-            } else {
-                rolled_back.and(committed)?;
-            }
+            txn.rollback_and_unlock(before, deadline).await?;
+            txn.commit(deadline).await?;
             other.rollback().await;
             Ok(())
         });

@@ -106,7 +106,8 @@ fn trace_is_determined_by_seed() {
 #[test]
 fn short_seeds_with_sql_pass_and_are_deterministic() {
     let options = Options { seconds: 12, sql: SqlSeeds::All, ..MINUTE };
-    let work = ["SQL transactions committed", "SQL schema changes committed", "SQL indexes checked"];
+    let work =
+        ["SQL transactions committed", "SQL schema changes committed", "SQL indexes checked", "scans with a program"];
     for seed in 1..=10 {
         let report = run(seed, options);
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));

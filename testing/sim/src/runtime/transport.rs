@@ -10,8 +10,8 @@ use std::time::Duration;
 use flotilla_kv::{AttemptProgress, SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    Command, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest,
-    RangeSettings, StoreId,
+    Command, GcTtls, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply,
+    RangeRequest, RangeSettings, StoreId,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -33,7 +33,7 @@ pub(crate) enum TaskOutput {
         call: CallId,
         request: Box<RangeRequest>,
     },
-    /// Returns the result of a relayed request to its gateway.
+    /// Returns the result of a relayed request, or of a scan with a program, to its gateway.
     Relayed {
         relay: StoreId,
         gateway: StoreId,
@@ -57,6 +57,7 @@ pub(crate) enum TaskOutput {
     Protections {
         gateway: StoreId,
         protections: Protections,
+        ttls: GcTtls,
     },
     /// Delivers the cluster settings to the gateway's raftstore.
     Settings {

@@ -66,6 +66,7 @@ impl Services {
             async move { runner.run().await }.boxed(),
             event_writer.run().boxed(),
             job_runner.run().boxed(),
+            services.sql.analyze_automatically(Box::new(|| true)),
             services.clone().poll_settings().boxed(),
             services.clone().poll_membership(boot).boxed(),
         ];

@@ -7,4 +7,5 @@ pub(crate) mod kv;
 pub(crate) mod one_shots;
 mod slot;
 pub(crate) mod sql;
+mod statements;
 pub(crate) mod transactions;

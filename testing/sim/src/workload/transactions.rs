@@ -1,7 +1,8 @@
 //! The interactive transaction workload and the checks for all transactions.
 //!
-//! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots`, `grow_only` and
-//! `columns`, with random isolation levels, priorities, locks, savepoints, batches and buffering. [`check`] verifies:
+//! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots`, `grow_only`,
+//! `columns` and `statements`, with random isolation levels, priorities, locks, savepoints, batches and buffering.
+//! [`check`] verifies:
 //!
 //! - each committed serializable transaction reads the same values when all transactions are replayed serially in
 //!   commit timestamp order;
@@ -29,7 +30,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::workload::columns::column;
 use crate::workload::grow_only::{self, Added, number};
-use crate::workload::one_shots;
+use crate::workload::{one_shots, statements};
 
 /// Number of transactional clients.
 pub(crate) const TXN_CLIENTS: usize = 4;
@@ -51,6 +52,7 @@ pub(crate) fn split_keys() -> Vec<Key> {
     let mut split_keys = vec![key(b'b', 0), key(b'b', 3), key(b'l', 4)];
     split_keys.extend(one_shots::split_keys());
     split_keys.extend(grow_only::split_keys());
+    split_keys.push(statements::split_key());
     split_keys
 }
 
@@ -126,7 +128,7 @@ impl Session {
         self.element
     }
 
-    fn record_read(&mut self, key: &Key, value: Option<&Bytes>) {
+    pub(crate) fn record_read(&mut self, key: &Key, value: Option<&Bytes>) {
         if let Some(own) = self.record.writes.get(key) {
             if value != own.as_ref() {
                 self.record.violation = Some(format!("wrote {own:?} to {key} but read back {value:?}"));
@@ -136,7 +138,7 @@ impl Session {
         }
     }
 
-    fn record_lock(&mut self, key: &Key, value: Option<&Bytes>, lock: Option<Strength>) {
+    pub(crate) fn record_lock(&mut self, key: &Key, value: Option<&Bytes>, lock: Option<Strength>) {
         let is_own = self.record.writes.contains_key(key) || self.record.added.contains_key(key);
         if let Some(strength) = lock.filter(|_| !is_own) {
             self.record.locked_reads.push((key.clone(), value.cloned(), strength));
@@ -396,7 +398,7 @@ impl Session {
         if self.historical {
             return self.read_only_steps().await;
         }
-        match self.random.random_range(0..100) {
+        match self.random.random_range(0..115) {
             0..10 => self.use_columns().await,
             10..40 => {
                 for _ in 0..self.random.random_range(1..5) {
@@ -417,7 +419,8 @@ impl Session {
             60..70 => self.use_registers().await,
             70..80 => self.count().await,
             80..90 => self.grow().await,
-            _ => self.fork().await,
+            90..100 => self.fork().await,
+            _ => Box::pin(self.run_statements()).await,
         }
     }
 }

@@ -26,6 +26,7 @@ impl World {
         let Some(node) = &mut host.node else { return };
         let peers = Peers::new(store, self.outbox.clone(), Arc::clone(&node.clock) as _, Arc::clone(&self.directory));
         let (services, tasks) = Services::new(node.router.clone(), peers, host.disk.boot, self.random.random());
+        node.scan_processor = Some(services.sql.scan_processor());
         node.services = Some(services);
         tasks.into_iter().for_each(|task| self.executor.spawn(store, task));
     }

@@ -12,6 +12,7 @@
 mod control;
 pub(crate) mod crash_trigger;
 mod invariants;
+mod process;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,6 +134,7 @@ pub(crate) struct World {
     has_driver: bool,
     watch: WatchConfig,
     hands_over_locks: bool,
+    condenses_locks: bool,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
@@ -175,6 +177,7 @@ impl World {
             has_driver: setup.settings.is_some(),
             watch: setup.watch,
             hands_over_locks: setup.hands_over_locks,
+            condenses_locks: setup.condenses_locks,
             driver_term: None,
             queue: BTreeMap::new(),
             next_seq: 0,
@@ -196,6 +199,7 @@ impl World {
         self.outbox.add_store(store);
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
+        host.condenses_locks = self.condenses_locks;
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
             for (key, value) in records {
@@ -451,6 +455,7 @@ impl World {
                 let complete = self.with(to, |host, env| host.receive_snapshot(env, header, &frames)) == Some(true);
                 self.schedule(Duration::from_millis(1), SimEvent::SnapshotSent(id, complete));
             }
+            Packet::Request(call, request) if self.can_process(to, &request) => self.process(from, to, call, request),
             Packet::Request(call, request) => {
                 self.next_seq += 1;
                 let caller = CallerId(self.next_seq);
@@ -521,6 +526,10 @@ impl World {
             // Heartbeats and recoveries are rare and rarely race with anything, so they are disturbed more often.
             Command::Record(op) if matches!(**op, RecordOp::Heartbeat { .. } | RecordOp::Recover { .. }) => 5.0,
             Command::Txn { .. } | Command::Record(_) | Command::Resolve(_) => 1.0,
+            Command::Bulk(_) => {
+                self.trace.count("bulk requests");
+                1.0
+            }
             _ => 0.0,
         };
         let rate = (self.duplicate_rate * weight).min(0.8);
@@ -579,7 +588,8 @@ impl World {
                     self.trace.count("pushes completed");
                     self.send_event(gateway, Event::Pushed { range, number: push_id, result });
                 }
-                TaskOutput::Protections { gateway, protections } => {
+                TaskOutput::Protections { gateway, protections, ttls } => {
+                    self.send_event(gateway, Event::GcTtls(ttls));
                     self.send_event(gateway, Event::Protections(protections));
                 }
                 TaskOutput::Settings { gateway, settings } => {
@@ -744,8 +754,9 @@ impl World {
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
         self.executor.spawn(store, async move {
             loop {
-                if let Ok(protections) = router.protections(router.clock().mono() + Duration::from_secs(5)).await {
-                    outbox.push(TaskOutput::Protections { gateway: store, protections });
+                let deadline = router.clock().mono() + Duration::from_secs(5);
+                if let Ok((protections, ttls)) = flotilla_system::policies::read_gc_limits(&router, deadline).await {
+                    outbox.push(TaskOutput::Protections { gateway: store, protections, ttls });
                 }
                 router.clock().sleep(interval).await;
             }

@@ -218,8 +218,9 @@ fn ids_of_a_rolled_back_catalog_are_not_used_again() {
 fn rolled_back_job_does_not_delete_rows_that_are_in_use() {
     with_stack(|| {
         let sim = &mut BackupCluster::new(1);
-        sim.sql("CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)");
-        sim.sql("ALTER TABLE t ALTER v TYPE text");
+        // Two entries need a load, and each old index is small enough to be deleted without being discarded.
+        sim.sql("CREATE TABLE t (k int PRIMARY KEY, v int UNIQUE); INSERT INTO t VALUES (1, 1)");
+        sim.sql("SET flotilla.bulk_batch_rows = 1; ALTER TABLE t ALTER v TYPE text");
         let (jobs, router) = (sim.node(GATEWAY).jobs, sim.router());
         let load =
             sim.ok(jobs.list(10, sim.deadline())).into_iter().find(|job| job.kind == "sql_clean_up_load").unwrap();
@@ -229,6 +230,7 @@ fn rolled_back_job_does_not_delete_rows_that_are_in_use() {
         let create = |txn| async move { jobs.create_in(&txn, again.clone()).await };
         let job = sim.ok(records::transact(&router, sim.deadline(), create));
         sim.succeed(job.id);
+        assert!(sim.ok(jobs.list(10, sim.deadline())).iter().all(|job| job.kind != "sql_clear_storage"));
         assert_eq!(sim.sql("SELECT * FROM t"), ["1 1"]);
     });
 }

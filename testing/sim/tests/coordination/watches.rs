@@ -277,6 +277,38 @@ fn a_stalled_watcher_blocks_nothing_uses_bounded_memory_and_catches_up() {
 }
 
 #[test]
+fn a_transaction_far_above_the_memory_for_watches_is_read_about_once() {
+    let config = WatchConfig { memory_max: 64 << 10, batch_bytes: 2 << 10, ..WatchConfig::default() };
+    let sim = &mut Scenario::with_watch_config(config);
+    let mut watch = open(sim, request(None));
+    let names: Vec<_> = ["b", "x"].iter().flat_map(|table| (0..750).map(move |n| format!("{table}{n:03}"))).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let expected = [write(sim, &["y"], "before"), write(sim, &names, "large"), write(sim, &["a"], "after")].concat();
+    sim.run_for(SECOND);
+    let reads = sim.engine_reads();
+    assert_eq!(versions(sim, &mut watch), expected);
+    // Reading the whole span in each of about 50 passes would take several times as many steps.
+    let reads = sim.engine_reads() - reads;
+    assert!(reads < 15_000, "{reads} reads");
+}
+
+#[test]
+fn a_long_backlog_of_appended_keys_is_read_a_few_times() {
+    let config = WatchConfig { memory_max: 64 << 10, batch_bytes: 2 << 10, ..WatchConfig::default() };
+    let sim = &mut Scenario::with_watch_config(config);
+    let mut watch = open(sim, request(None));
+    let names: Vec<_> = (0..1500).map(|n| format!("x{n:04}")).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let expected: Vec<_> = names.chunks(10).flat_map(|names| write(sim, names, "appended")).collect();
+    sim.run_for(SECOND);
+    let reads = sim.engine_reads();
+    assert_eq!(versions(sim, &mut watch), expected);
+    // Each of more than 30 passes would otherwise step over all keys.
+    let reads = sim.engine_reads() - reads;
+    assert!(reads < 30_000, "{reads} reads");
+}
+
+#[test]
 fn only_a_cursor_below_the_gc_threshold_fails() {
     let sim = &mut Scenario::with_short_gc_ttl();
     let mut buffered = open(sim, request(None));

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use flotilla_sim::SMALL_THRESHOLDS;
 use flotilla_sql_lite::{Output, SqlError};
 use parking_lot::Mutex;
 use sqllogictest::{DB, DBOutput, DefaultColumnType, Runner};
@@ -42,12 +43,12 @@ impl DB for Database {
     }
 }
 
-/// Returns a description of each record that fails.
-fn failures_of(file: &Path) -> Vec<String> {
+/// Returns a description of each record that fails in sessions with `settings`.
+fn failures_of(file: &Path, settings: &'static [(&str, &str)]) -> Vec<String> {
     let cluster = Arc::new(Mutex::new(SqlCluster::new(1)));
     let mut nodes = (1..=3).cycle();
     let mut runner = Runner::new(move || {
-        let connection = cluster.lock().connect(nodes.next().unwrap());
+        let connection = cluster.lock().connect_with_settings(nodes.next().unwrap(), settings);
         std::future::ready(Ok(Database { cluster: Arc::clone(&cluster), connection }))
     });
     let records = sqllogictest::parse_file(file).unwrap();
@@ -56,14 +57,23 @@ fn failures_of(file: &Path) -> Vec<String> {
 
 #[test]
 fn statements_have_the_results_that_the_case_files_expect() {
+    run_files(&[]);
+}
+
+#[test]
+fn statements_have_the_same_results_when_they_take_the_paths_for_many_rows() {
+    run_files(&SMALL_THRESHOLDS);
+}
+
+fn run_files(settings: &'static [(&str, &str)]) {
     with_stack(|| {
         let folder = Path::new("../../sql-lite/cases");
         let selected = std::env::var("CASES").unwrap_or_default();
         let mut files: Vec<_> = folder.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
-        files.retain(|file| file.file_name().unwrap().to_string_lossy().contains(&selected));
+        files.retain(|file| file.is_file() && file.file_name().unwrap().to_string_lossy().contains(&selected));
         files.sort();
         assert!(!files.is_empty(), "no file in {} matches {selected:?}", folder.display());
-        let failures: Vec<_> = files.iter().flat_map(|file| failures_of(file)).collect();
+        let failures: Vec<_> = files.iter().flat_map(|file| failures_of(file, settings)).collect();
         assert!(failures.is_empty(), "{}\n{} records failed", failures.join("\n"), failures.len());
     });
 }

@@ -63,6 +63,13 @@ impl SqlCluster {
         self.connect_with(node, ConnectOptions { user, database, ..ConnectOptions::default() })
     }
 
+    /// Connects as `root` with `settings` as the values that `RESET` restores.
+    pub(crate) fn connect_with_settings(&mut self, node: u64, settings: &[(&str, &str)]) -> Connection {
+        let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let (user, database) = ("root".to_owned(), "flotilla".to_owned());
+        self.connect_with(node, ConnectOptions { user, database, settings, ..ConnectOptions::default() }).unwrap()
+    }
+
     /// Connects with `options`, except for the process id.
     pub(crate) fn connect_with(&mut self, node: u64, options: ConnectOptions) -> Result<Connection, SqlError> {
         self.connections += 1;

@@ -125,7 +125,8 @@ fn a_syntax_tree_is_charged_for_as_long_as_it_is_kept() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let a = sql.connect(1);
-        let query = format!("SELECT ARRAY[{}] FROM (SELECT 1) t (x)", list("x", 3000));
+        // A list that begins with a subquery stays in the tree.
+        let query = format!("SELECT ARRAY[(SELECT 1), {}] FROM (SELECT 1) t (x)", list("x", 3000));
         // A reference has five nodes of 608 bytes in the tree, and one small node in the plan.
         let (tree_bytes, plan_bytes) = (3000 * 5 * 608, 3000 * 50);
         for (keep, release, expected) in [
@@ -177,7 +178,7 @@ fn no_kind_of_nesting_overflows_the_stack() {
         let shapes = [
             ("", " + 1", 990),
             ("", "::int", 990),
-            ("", " UNION SELECT 1", 990),
+            ("", " EXCEPT SELECT 1", 990),
             ("abs(", ")", 990),
             ("ROW(", ") IS NULL", 490),
             ("(SELECT ", ")", 320),
@@ -246,9 +247,9 @@ fn short_statements_cannot_hold_unbounded_memory() {
         assert_eq!(sql.error(&a, &format!("SELECT num_nulls({})", large.join(", "))), "53200");
         assert_eq!(sql.error(&a, &format!("SELECT {}", large.join(", "))), "53200");
         assert_eq!(sql.error(&a, &format!("SELECT coalesce(1{})", ",1".repeat(200_000))), "54000");
-        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1{})", ",1".repeat(500_000))), "54000");
-        sql.run(&a, "SET statement_memory = '1MB'");
-        assert_eq!(sql.error(&a, "SELECT g FROM generate_series(1, 1000000) g ORDER BY -g"), "53200");
+        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1{})", ",1".repeat(4_000_000))), "54000");
+        sql.run(&a, "SET statement_memory = '1MB'; SET temp_file_limit = 0");
+        assert_eq!(sql.error(&a, "SELECT g FROM generate_series(1, 1000000) g ORDER BY -g"), "53400");
     });
 }
 

@@ -1,19 +1,24 @@
 //! SQL on the simulated cluster.
 
 mod audit;
+mod bulk;
 mod cases;
 mod concurrency;
 mod distribution;
 mod fences;
 mod foreign_keys;
 mod full_disk;
+mod golden_plans;
 mod harness;
+mod large_statements;
 mod limits;
 mod lost_locks;
 mod memory;
 mod plan_cache;
 mod plans;
 mod privileges;
+mod pushdown;
+mod queues;
 mod races;
 mod random;
 mod rechecks;
@@ -24,6 +29,8 @@ mod row_locks;
 mod schema_changes;
 mod sequences;
 mod serializable;
+mod spilling;
+mod statistics;
 mod table_locks;
 mod table_watches;
 mod views;

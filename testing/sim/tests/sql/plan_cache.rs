@@ -198,3 +198,39 @@ fn a_user_with_many_statements_neither_fills_the_memory_nor_evicts_the_plans_of_
         assert_eq!(count(&mut sql, |sql| drop(sql.run(&ann, &format!("SELECT {columns} AS c0")))), (1, 1));
     });
 }
+
+#[test]
+fn a_statement_gets_another_plan_only_for_values_that_change_its_estimates() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE TABLE t (k int PRIMARY KEY, v int, w int); CREATE INDEX ON t (v)");
+        sql.run(
+            &session,
+            r#"ALTER TABLE t INJECT STATISTICS '{"rows": 1000000, "columns": {"k": {"histogram": ["0", "1000000"]},
+               "v": {"distinct": 10000, "common": [["1", 0.9]], "histogram": ["2", "10000"]}}}'"#,
+        );
+        for (template, values, expected) in [
+            ("SELECT * FROM t WHERE k = ? AND v = ?", ["1", "5", "2000000", "7"], 1),
+            ("SELECT * FROM t WHERE v = ?", ["5", "1", "7", "1"], 2),
+            ("SELECT * FROM t WHERE v > 1 AND v < ?", ["40", "9000", "50", "8000"], 2),
+            ("SELECT * FROM t ORDER BY v LIMIT ?", ["10", "500000", "12", "9"], 2),
+        ] {
+            let literals = |sql: &mut SqlCluster| {
+                values.iter().for_each(|value| drop(sql.run(&session, &template.replace('?', value))));
+            };
+            assert_eq!(count(&mut sql, literals).1, expected, "{template}");
+            // The plan for unknown parameters may be a further one.
+            let parameters = |sql: &mut SqlCluster| {
+                values.iter().for_each(|it| drop(run_extended(sql, &session, "", &template.replace('?', "$1"), it)));
+            };
+            let plans = count(&mut sql, parameters).1;
+            assert!(plans == expected || (expected > 1 && plans == expected + 1), "{template}: {plans} plans");
+        }
+        sql.run(&session, "PREPARE p AS SELECT * FROM t WHERE v = $1");
+        for (value, expected) in [(5, "Index Scan"), (1, "Seq Scan"), (7, "Index Scan")] {
+            let plan = sql.run(&session, &format!("EXPLAIN EXECUTE p ({value})")).join("\n");
+            assert!(plan.contains(expected), "{value}:\n{plan}");
+        }
+    });
+}

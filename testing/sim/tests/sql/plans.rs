@@ -42,7 +42,7 @@ fn explain_analyze_shows_that_a_lookup_join_reads_all_its_keys_in_one_round_trip
         let session = sql.connect(1);
         sql.run(&session, SCHEMA);
         let join = "SELECT name FROM orders o JOIN customers c ON c.id = o.customer WHERE w = 1 AND d = 1";
-        let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, TIMING off) {join}"));
+        let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, COSTS off, TIMING off) {join}"));
         let text = plan.join("\n");
         assert!(text.contains("Lookup Join (actual rows=40 loops=1)"), "{text}");
         let round_trips: Vec<_> = plan.iter().filter_map(|line| line.trim().strip_prefix("Round Trips: ")).collect();
@@ -83,12 +83,19 @@ fn statements_about_a_few_rows_read_only_a_few() {
             "SELECT * FROM posts WHERE id > 87 AND id > 0",
             "SELECT * FROM authors WHERE name > 'a8' AND name LIKE 'a%'",
             "SELECT * FROM posts WHERE NOT done",
+            "SELECT * FROM posts WHERE id = 5 OR author = 7",
+            "SELECT * FROM posts WHERE day = 3 OR author = (SELECT id FROM authors WHERE name = 'a3') FOR UPDATE",
+            "SELECT * FROM authors a JOIN posts p ON p.id = a.id OR p.author = a.id WHERE a.id = 3",
+            "SELECT * FROM posts p, authors a WHERE p.id = a.id AND p.id = 3 OR p.id = a.id AND p.id = 4",
+            "WITH p AS (SELECT * FROM posts) SELECT * FROM p WHERE author = 7",
+            "SELECT * FROM (SELECT id FROM posts UNION SELECT id FROM authors) u WHERE id = 7",
+            "SELECT * FROM authors a JOIN (SELECT author FROM posts GROUP BY 1) c ON author = id WHERE id = 3",
             "SELECT * FROM posts WHERE done AND author = 7",
             "SELECT * FROM authors WHERE upper(name) = 'A3'",
             "SELECT * FROM generate_series(3, 4) g LEFT JOIN posts ON day >= g AND day < g + 1",
             "DELETE FROM posts WHERE id IN (SELECT id FROM posts ORDER BY day LIMIT 3)",
         ] {
-            let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, TIMING off) {statement}")).join("\n");
+            let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, COSTS off) {statement}")).join("\n");
             let counts = plan.split("rows=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u32>());
             assert!(counts.map(Result::unwrap).max().unwrap() <= 10, "{statement}:\n{plan}");
         }
@@ -136,6 +143,164 @@ fn optimized_plans_return_the_rows_of_unoptimized_ones() {
         sql.run(&reference, "SET enable_optimizer = off");
         for query in &queries {
             assert_eq!(sql.run(&optimized, query), sql.run(&reference, query), "{query}");
+        }
+    });
+}
+
+/// Returns the number after each occurrence of `label` in `lines`.
+fn numbers<'a>(lines: impl IntoIterator<Item = &'a String>, label: &str) -> Vec<u32> {
+    let number = |rest: &str| rest.split(' ').next().unwrap().parse().unwrap();
+    lines.into_iter().filter_map(|line| line.split_once(label)).map(|(_, rest)| number(rest)).collect()
+}
+
+#[test]
+fn joins_read_few_rows_however_the_tables_are_listed() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(
+            &session,
+            "CREATE TABLE t (id int PRIMARY KEY, next int, tag int, kind int);
+             CREATE INDEX ON t (next); CREATE INDEX ON t (tag); CREATE INDEX ON t (kind);
+             INSERT INTO t SELECT g, g * 7 % 600 + 1, g % 200, least(g % 10, 1) FROM generate_series(1, 600) g",
+        );
+        sql.run(&session, "ANALYZE t");
+        // The last one is planned greedily.
+        for count in [3, 4, 5, 6, 7, 8, 14] {
+            for (selective, step) in [(1, 1), (count - 1, count - 1), (count / 2, 11)] {
+                let from: Vec<_> = (0..count).map(|at| format!("t t{}", (at * step + 2) % count)).collect();
+                let chain: String = (1..count).map(|at| format!(" AND t{}.next = t{at}.id", at - 1)).collect();
+                let query =
+                    format!("SELECT * FROM {} WHERE t0.kind = 1 AND t{selective}.tag = 7{chain}", from.join(", "));
+                let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, COSTS off) {query}"));
+                let yielded = numbers(plan.iter().filter(|line| line.contains(" Scan ")), "rows=");
+                let read: u32 = yielded.into_iter().chain(numbers(&plan, "Rows Removed by Filter: ")).sum();
+                // The best order starts with the three rows that have the tag, and reads three rows of each table.
+                assert!(read <= 3 * (3 * count), "{query} read {read} rows:\n{}", plan.join("\n"));
+            }
+        }
+    });
+}
+
+#[test]
+fn correlated_subqueries_take_no_round_trip_for_each_row() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, BLOG);
+        for rest in [
+            ", (SELECT count(*) FROM posts WHERE author = a.id) FROM authors a",
+            ", (SELECT sum(100 / (views + 1)) FROM posts WHERE author = a.id AND day > a.team) FROM authors a",
+            ", (SELECT count(*) FROM posts WHERE views < a.id) FROM authors a",
+            ", (SELECT name FROM authors WHERE id = author) FROM posts p",
+            ", (SELECT id FROM posts WHERE author = a.id ORDER BY day, id LIMIT 1) FROM authors a",
+            ", ARRAY(SELECT day FROM posts WHERE author = a.id ORDER BY id) FROM authors a",
+            ", (SELECT sum(views) FROM posts WHERE author = a.id GROUP BY author) FROM authors a",
+            ", n, v FROM authors a, LATERAL (SELECT count(*) n, max(views) v FROM posts WHERE author = a.id) s",
+            ", n FROM authors a LEFT JOIN LATERAL (SELECT DISTINCT day n FROM posts WHERE author = a.id) s ON true",
+            " FROM authors a WHERE team IN (SELECT DISTINCT views FROM posts WHERE author = a.id)",
+            " FROM posts p WHERE views > (SELECT avg(views) FROM posts WHERE author = p.author)",
+            " FROM authors a WHERE team = 1 OR EXISTS (SELECT FROM posts WHERE author = a.id AND done)",
+            " FROM authors a WHERE team IN (SELECT views FROM posts WHERE author = a.id)",
+            " FROM authors a WHERE team NOT IN (SELECT day FROM posts WHERE author = a.id)",
+            " FROM authors a WHERE EXISTS (SELECT FROM posts p JOIN posts q ON p.day = q.id WHERE p.views = a.id)",
+            ", n FROM authors a, LATERAL (SELECT day n FROM posts WHERE author = a.id ORDER BY id DESC LIMIT 2) s",
+            ", n FROM authors a LEFT JOIN LATERAL (SELECT json_agg(p) n FROM
+                (SELECT day FROM posts WHERE author = a.id ORDER BY day LIMIT 2 OFFSET 1) p) s ON true",
+            ", n FROM authors a, LATERAL (SELECT rank() OVER (ORDER BY day) n FROM posts WHERE author = a.id) s",
+            ", ARRAY(SELECT id FROM posts WHERE author = a.id ORDER BY day LIMIT 2) FROM authors a",
+            " FROM authors a WHERE EXISTS (SELECT FROM posts p WHERE author = a.id
+                AND EXISTS (SELECT FROM posts q WHERE q.id = p.day AND q.views = a.team))",
+        ] {
+            let plan = sql.run(&session, &format!("EXPLAIN ANALYZE SELECT id{rest}"));
+            assert!(numbers(&plan, "Round Trips: ").pop().unwrap() <= 6, "{rest}:\n{}", plan.join("\n"));
+        }
+        let delete = "EXPLAIN DELETE FROM authors a WHERE (SELECT count(*) FROM posts WHERE author = a.id) = 0";
+        assert!(!sql.run(&session, delete).concat().contains("SubPlan"));
+        let counts = "SELECT (SELECT count(*) FROM posts WHERE views = a.id) FROM authors a ORDER BY id";
+        assert_eq!(sql.run(&session, counts)[7..9], ["10", "0"]);
+        let post = "(SELECT id FROM posts WHERE author = a.id)";
+        assert_eq!(sql.error(&session, &format!("SELECT {post} FROM authors a")), "21000");
+        for unneeded in [post, "(SELECT sum(1 / (views * 0)) FROM posts WHERE author = a.id)", "1 / 0"] {
+            let query = format!("SELECT count(CASE WHEN id < 0 THEN {unneeded} END) FROM authors a");
+            assert_eq!(sql.run(&session, &query), ["0"]);
+        }
+    });
+}
+
+#[test]
+fn rows_with_nulls_are_found_in_a_hashed_subquery() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(
+            &session,
+            "CREATE VIEW t AS SELECT nullif(g % 3, 2) a, nullif(g / 3 % 3, 2) b, nullif(g / 9, 2) c, g
+                FROM generate_series(0, 26) g",
+        );
+        for inner in ["false", "g = 0", "g IN (2, 13)", "g IN (1, 7, 21)", "g IN (4, 26)", "g % 5 = 0"] {
+            // A subquery that refers to the outer row is not hashed.
+            let [hashed, compared] = ["", "AND (o.g >= 0) LIMIT 99"].map(|rest| {
+                let test = format!("(a, b, c) IN (SELECT a, b, c FROM t WHERE {inner} {rest})");
+                sql.run(&session, &format!("SELECT ({test}) IS NULL, ({test}) IS TRUE FROM t o ORDER BY g"))
+            });
+            assert_eq!(hashed, compared, "{inner}");
+        }
+    });
+}
+
+#[test]
+fn a_table_that_is_much_larger_than_its_statistics_say_is_not_scanned_for_each_row() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, BLOG);
+        sql.run(&session, r#"ALTER TABLE authors INJECT STATISTICS '{"rows": 1}'"#);
+        for query in [
+            "SELECT * FROM authors a WHERE team = 1 OR EXISTS (SELECT FROM posts WHERE views = a.id)",
+            "SELECT * FROM authors a JOIN (SELECT views, count(*) FROM posts GROUP BY 1) c ON views = a.id",
+        ] {
+            let plan = sql.run(&session, &format!("EXPLAIN ANALYZE {query}"));
+            assert!(numbers(&plan, "Round Trips: ").pop().unwrap() <= 6, "{query}:\n{}", plan.join("\n"));
+        }
+    });
+}
+
+#[test]
+fn explain_shows_estimates_unless_costs_are_off() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, SCHEMA);
+        sql.run(&session, "ANALYZE");
+        let mut explain = |options: &str| sql.run(&session, &format!("EXPLAIN {options} TABLE orders")).concat();
+        assert!(explain("").contains("  (cost=") && explain("").contains(" rows=40)"), "{}", explain(""));
+        assert!(explain("(FORMAT JSON)").contains("\"Plan Rows\": 40"));
+        assert!(!explain("(COSTS off)").contains("rows="));
+    });
+}
+
+#[test]
+fn joins_with_a_small_left_side_and_adjacent_groups_keep_their_results() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (optimized, reference) = (sql.connect(1), sql.connect(1));
+        sql.run(&optimized, BLOG);
+        let statistics = r#"{"rows": 1000000, "columns": {"views": {}, "author": {"distinct": 100000}}}"#;
+        sql.run(&optimized, &format!("ALTER TABLE posts INJECT STATISTICS '{statistics}'"));
+        sql.run(&optimized, "SET flotilla.scan_chunk_size = 64");
+        sql.run(&reference, "SET enable_optimizer = off");
+        let left = "Build Side: left";
+        for (query, expected) in [
+            ("SELECT a.id, p.id FROM authors a LEFT JOIN posts p ON views = team * 3", left),
+            ("SELECT id, name FROM authors WHERE EXISTS (SELECT FROM posts WHERE views = team * 3)", left),
+            ("SELECT id, name FROM authors WHERE NOT EXISTS (SELECT FROM posts WHERE views = team * 3)", left),
+            ("SELECT author, sum(id) FROM posts GROUP BY author", "Gather"),
+        ] {
+            let query = format!("{query} ORDER BY 1, 2");
+            let plan = sql.run(&optimized, &format!("EXPLAIN {query}")).join("\n");
+            assert!(plan.contains(expected), "{plan}");
+            assert_eq!(sql.run(&optimized, &query), sql.run(&reference, &query), "{plan}");
         }
     });
 }

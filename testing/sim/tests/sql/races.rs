@@ -8,6 +8,9 @@ use flotilla_types::{Key, KeySpan, keys};
 
 use super::harness::{Recorder, SqlCluster, with_stack};
 
+/// The settings with which three rows are a bulk load.
+const TINY_BATCHES: [(&str, &str); 2] = [("write_batch_size", "1"), ("flotilla.bulk_batch_rows", "1")];
+
 /// Returns the keys of all tables and sequences.
 fn stored_keys(sql: &mut SqlCluster) -> Vec<Key> {
     let span = KeySpan { start: data_span(&[0]).end, end: keys::SQL.prefix_end() };
@@ -25,20 +28,23 @@ fn isolate(sql: &mut SqlCluster, node: u64) {
 }
 
 #[test]
-fn a_bulk_load_writes_nothing_after_its_storage_was_deleted() {
+fn a_bulk_load_writes_no_further_run_after_its_storage_was_discarded() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
-        let a = sql.connect(1);
+        let a = sql.connect_with_settings(1, &TINY_BATCHES);
         sql.run(&a, "BEGIN; SELECT * FROM pg_namespace");
-        let load = sql.start(&a, "CREATE TABLE t AS SELECT pg_sleep(40) IS NULL AS k", Recorder::default());
-        sql.cluster.run_for(Duration::from_secs(3));
-        // Another node adopts the job, aborts the transaction, and deletes the storage, which is still empty.
+        // The first 2,048 rows are a run.
+        let rows = "SELECT pg_sleep(CASE k WHEN 2050 THEN 60 ELSE 0 END) IS NULL AS k FROM generate_series(1, 2050) k";
+        let load = sql.start(&a, &format!("CREATE TABLE t AS {rows}"), Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(20));
+        assert_eq!(stored_keys(&mut sql).len(), 2048);
+        // Another node adopts the job, aborts the transaction, and discards the storage.
         isolate(&mut sql, 1);
         sql.cluster.run_for(Duration::from_secs(30));
         sql.cluster.heal();
-        let error = sql.wait(&load).and_then(|_| sql.try_run(&a, "COMMIT")).unwrap_err();
+        let error = sql.wait(&load).unwrap_err();
         assert!(error.is_retryable(), "{error}");
-        assert_eq!(stored_keys(&mut sql), []);
+        assert_eq!(stored_keys(&mut sql).len(), 2048);
     });
 }
 
@@ -66,11 +72,11 @@ fn an_index_that_a_truncation_completes_after_its_build_has_failed_is_reported_a
 #[test]
 fn a_statement_that_cannot_have_committed_does_not_report_an_unknown_outcome_or_a_timeout() {
     with_stack(|| {
-        // The statement commits a job and a batch of rows in transactions of their own.
+        // The statement commits a job and writes its rows outside its transaction.
         for messages in (0..).step_by(16) {
             let mut sql = SqlCluster::new(1);
-            let a = sql.connect(1);
-            let create = sql.start(&a, "BEGIN; CREATE TABLE t AS SELECT 1", Recorder::default());
+            let a = sql.connect_with_settings(1, &TINY_BATCHES);
+            let create = sql.start(&a, "BEGIN; CREATE TABLE t AS SELECT generate_series(1, 3)", Recorder::default());
             sql.cluster.run_messages(messages);
             if create.is_complete() {
                 return;

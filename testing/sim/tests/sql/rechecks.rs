@@ -21,6 +21,10 @@ const CASES: &[(&str, &str, &[&str])] = &[
     ("g = 2 WHERE k = 1", "UPDATE t SET g = g + 4 WHERE v < 25 RETURNING k, g", &["1 6", "2 5"]),
     ("v = 11 WHERE k = 1", "UPDATE t SET v = 0 WHERE k = 1 AND v = 10 RETURNING k", &[]),
     ("v = 11 WHERE k = 1", "UPDATE t SET v = v + 1 WHERE k IN (1, 9) RETURNING k, v", &["1 12"]),
+    // These read two indexes.
+    ("g = 2 WHERE k = 1", "UPDATE t SET v = 0 WHERE k = 3 OR g = 1 RETURNING k", &["2", "3"]),
+    ("g = 2 WHERE k = 1", "SELECT k, g FROM t WHERE k = 1 OR g = 1 FOR UPDATE", &["1 2", "2 1"]),
+    ("k = 7 WHERE k = 1", "DELETE FROM t WHERE k = 3 OR g = 1 RETURNING k", &["2", "3", "7"]),
     // The other rows of a join stay the same.
     (
         "v = 11 WHERE k = 1",
@@ -45,7 +49,15 @@ const CASES: &[(&str, &str, &[&str])] = &[
         "SELECT k, w FROM t LEFT JOIN LATERAL (SELECT w FROM u WHERE u.g = t.g) s ON true WHERE v < 25 FOR UPDATE OF t",
         &["1 NULL", "2 100"],
     ),
-    // Subqueries read the statement's snapshot.
+    // Subqueries read the statement's snapshot, and run again even if they have become joins.
+    ("g = 2 WHERE k = 1", "DELETE FROM t WHERE (SELECT w FROM u WHERE u.g = t.g) > 0 RETURNING k", &["1", "2", "3"]),
+    ("g = 5 WHERE k = 1", "DELETE FROM t WHERE (SELECT count(*) FROM u WHERE u.g = t.g) = 1 RETURNING k", &["2", "3"]),
+    (
+        "v = 50 WHERE k = 1",
+        "DELETE FROM t WHERE v < 25 AND (SELECT count(*) FROM u WHERE u.g = t.g AND w > v) = 1 RETURNING k",
+        &["2"],
+    ),
+    ("g = 2 WHERE k = 1", "DELETE FROM t WHERE g NOT IN (SELECT g FROM u WHERE w > v * 15) RETURNING k", &["2", "3"]),
     ("g = 2 WHERE k = 1", "DELETE FROM t WHERE (SELECT w FROM u WHERE u.g = t.g) = 100 RETURNING k", &["2"]),
     ("v = 11 WHERE k = 1", "UPDATE t SET v = v + (SELECT sum(v) FROM t) WHERE k = 1 RETURNING v", &["71"]),
     ("v = 50 WHERE k = 1", "SELECT k, v * 2 FROM t ORDER BY v * 2 LIMIT 1 FOR SHARE", &["1 100"]),

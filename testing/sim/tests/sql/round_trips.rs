@@ -53,7 +53,7 @@ const ORDER_LINE: &[(&str, u32)] = &[
 const COMMIT: &[(&str, u32)] = &[("COMMIT", 2)];
 
 /// Returns the time that a statement takes. The task measures it, because it starts only at the simulator's next event.
-fn measure(sql: &mut SqlCluster, connection: &Connection, statement: String) -> Duration {
+pub(super) fn measure(sql: &mut SqlCluster, connection: &Connection, statement: String) -> Duration {
     let (session, router) = (Arc::clone(&connection.session), sql.cluster.router(connection.node).unwrap());
     sql.call(connection.node, async move {
         let (started, mut client) = (router.clock().mono(), Recorder::default());

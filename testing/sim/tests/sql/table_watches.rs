@@ -324,3 +324,30 @@ fn invalid_requests_are_rejected() {
         }
     });
 }
+
+#[test]
+fn a_watch_follows_a_load_into_its_empty_table_and_resumes_within_it() {
+    with_stack(|| {
+        let (mut sql, root) = with_table("k int PRIMARY KEY, v text");
+        let mut live = Watcher::open(&mut sql, 2, request("t", None)).unwrap();
+        let storage = "SELECT relfilenode FROM pg_class WHERE relname = 't'";
+        let before = sql.run(&root, storage);
+        sql.run(&root, "SET flotilla.bulk_batch_rows = 1");
+        sql.run(&root, "INSERT INTO t SELECT k, repeat('x', 60000) FROM generate_series(1, 20) k");
+        assert_ne!(sql.run(&root, storage), before);
+        sql.run(&root, "DELETE FROM t WHERE k = 7");
+
+        let mut lines = live.lines(&mut sql, 1);
+        let (middle, delivered) = (live.cursor(), lines.len());
+        assert!(middle.is_partial() && delivered < 20, "{delivered} lines up to {middle:?}");
+        lines.extend(live.lines(&mut sql, 21 - delivered));
+        let summary = |line: &String| line[..line.find(",before").unwrap()].to_owned();
+        let expected = (1..=20).map(|k| format!("insert,key:{{k:{k}}}")).chain(["delete,key:{k:7}".to_owned()]);
+        assert_eq!(contents(&lines).iter().map(summary).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+        for name in ["timestamp", "txn_id"] {
+            assert_eq!(field(&lines[0], name), field(&lines[19], name));
+        }
+        let mut resumed = Watcher::open(&mut sql, 3, request("t", Some(&middle))).unwrap();
+        assert!(resumed.lines(&mut sql, 21 - delivered) == lines[delivered..], "the resumed watch has other lines");
+    });
+}

@@ -48,6 +48,8 @@ fn leakproof_conditions_use_an_index_behind_a_barrier() {
             let plan = sql.run(&ann, &format!("EXPLAIN SELECT * FROM own WHERE {condition}")).join("\n");
             assert!(plan.contains("Subquery Scan on own") && plan.contains("/2"), "{condition}:\n{plan}");
         }
+        let estimated = [&root, &ann].map(|user| sql.run(user, "EXPLAIN TABLE own").concat().contains("rows="));
+        assert_eq!(estimated, [true, false]);
         let probe = "EXPLAIN ANALYZE SELECT * FROM own WHERE v = 'secret'";
         let [owner, other] = [&root, &ann].map(|user| sql.run(user, probe).join("\n"));
         assert!(owner.contains("on cards") && !other.contains("on cards"), "{owner}\n{other}");

@@ -196,6 +196,19 @@ fn locks_of_one_user_leave_memory_for_the_locks_of_others() {
 }
 
 #[test]
+fn locks_beyond_a_users_share_of_memory_are_condensed() {
+    let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
+    run(&mut two_ranges(config), |router, deadline| async move {
+        let charged = router.charged_to(&flotilla_types::budget::Consumer::user("alice", false));
+        let mut txn = charged.begin(TxnOptions::default())?;
+        for n in 0..40 {
+            txn.get_and_lock(key(&format!("a{n:02}{:05000}", 0)), Strength::Exclusive, Wait::Block, deadline).await?;
+        }
+        txn.commit(deadline).await
+    });
+}
+
+#[test]
 fn reads_beyond_a_users_share_of_memory_are_validated_as_one_span() {
     let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
@@ -219,7 +232,7 @@ fn reads_beyond_a_users_share_of_memory_are_validated_as_one_span() {
 
 #[test]
 fn buffered_writes_count_against_the_limits() {
-    let config = TxnConfig { locks_max: 2, bytes_max: 100, buffer_memory_max: 520, ..TxnConfig::default() };
+    let config = TxnConfig { bytes_max: 100, buffer_memory_max: 520, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
         let is_too_large = |written| matches!(written, Err(KvError::TxnTooLarge { .. }));
         let mut txn = router.begin(TxnOptions::default())?;
@@ -236,7 +249,7 @@ fn buffered_writes_count_against_the_limits() {
         let read = reader.get_and_lock(key("z"), Strength::Exclusive, Wait::Error, deadline).await;
         assert!(matches!(read, Err(KvError::Locked(_))), "{read:?}");
 
-        assert!(is_too_large(txn.write(key("c"), value("1"), Wait::Block, deadline).await));
+        assert!(is_too_large(txn.write(key("c"), value(&"x".repeat(90)), Wait::Block, deadline).await));
         Ok(())
     });
 }

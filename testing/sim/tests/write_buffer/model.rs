@@ -58,7 +58,7 @@ impl Case {
         let (key, value, deadline) = (self.key(), self.value(), self.deadline);
         let wait = if self.random.random_bool(0.1) { Wait::Error } else { Wait::Block };
         let lock = *[None, None, Some(Strength::Shared), Some(Strength::Exclusive)].choose(&mut self.random).unwrap();
-        match self.random.random_range(0..20) {
+        match self.random.random_range(0..23) {
             0..6 => {
                 self.txn.write(key.clone(), value.clone(), wait, deadline).await?;
                 set(&mut self.rows, key, value);
@@ -101,6 +101,7 @@ impl Case {
                 assert_eq!(deleted, (before - self.rows.len()) as u64);
             }
             16 | 17 => self.savepoints.push((self.txn.savepoint()?, self.rows.clone())),
+            20..23 => self.stream().await?,
             _ if self.savepoints.is_empty() => {}
             _ => {
                 let depth = self.random.random_range(0..self.savepoints.len());
@@ -109,7 +110,11 @@ impl Case {
                     self.txn.release(savepoint);
                     self.savepoints.truncate(depth);
                 } else {
-                    self.txn.rollback_to(savepoint)?;
+                    if self.random.random_bool(0.5) {
+                        self.txn.rollback_to(savepoint)?;
+                    } else {
+                        self.txn.rollback_and_unlock(savepoint, deadline).await?;
+                    }
                     self.savepoints.truncate(depth + 1);
                     self.rows = rows;
                 }
@@ -136,6 +141,46 @@ impl Case {
                 self.rows = after;
             }
         }
+        Ok(())
+    }
+
+    /// Streams a few batches, between which reads must see the rows from before the first one.
+    async fn stream(&mut self) -> Result<(), KvError> {
+        let (before, deadline, inserts) = (self.rows.clone(), self.deadline, self.random.random_bool(0.5));
+        let (mut written, mut expected, mut collisions) = (Vec::new(), Vec::new(), Vec::new());
+        for _ in 0..self.random.random_range(1..4) {
+            let mut writes = Vec::new();
+            for _ in 0..self.random.random_range(0..6) {
+                let must_be_absent = inserts && self.random.random_bool(0.5);
+                let write = KeyWrite { key: self.key(), value: self.value(), must_be_absent };
+                if must_be_absent && self.rows.contains_key(&write.key) {
+                    expected.push(write.clone());
+                } else {
+                    written.push(write.key.clone());
+                    set(&mut self.rows, write.key.clone(), write.value.clone());
+                }
+                writes.push(write);
+            }
+            collisions.extend(self.txn.stream_writes(&writes, Wait::Block, deadline).await?);
+            let key = self.key();
+            if self.random.random_bool(0.3) {
+                let request = GetManyRequest { keys: vec![key.clone()], lock: Some(Strength::Shared), bytes_max: 100 };
+                let row = self.txn.lock_rows(request, Wait::Block, deadline).await?.pop().flatten();
+                let expected = before.get(&key).filter(|_| !written.contains(&key));
+                assert_eq!(row.map(|row| row.value).as_ref(), expected, "lock {key}");
+            } else if self.random.random_bool(0.5) {
+                let after = std::mem::replace(&mut self.rows, before.clone());
+                self.scan().await?;
+                self.rows = after;
+            }
+        }
+        // Otherwise the next steps find the writes in flight.
+        if inserts {
+            collisions.extend(self.txn.finish_writes(Wait::Block, deadline).await?);
+        }
+        self.txn.show_writes();
+        [&mut collisions, &mut expected].into_iter().for_each(|writes| writes.sort_by(|a, b| a.key.cmp(&b.key)));
+        assert_eq!(collisions, expected);
         Ok(())
     }
 
@@ -193,8 +238,10 @@ async fn committed_rows(router: Router, deadline: Duration) -> Result<Rows, KvEr
 #[test]
 fn transactions_agree_with_the_reference_model() {
     // Buffering is off, or the buffer holds two writes, five, or all of them.
-    for buffer_bytes_max in [0, 400, 1000, 1 << 20] {
-        let (mut cluster, mut rows) = (two_ranges(TxnConfig { buffer_bytes_max, ..TxnConfig::default() }), Rows::new());
+    // With the small limit for locks, they are condensed after the first two.
+    for (buffer_bytes_max, exact_locks_bytes_max) in [(0, 300), (400, 1 << 20), (1000, 300), (1 << 20, 1 << 20)] {
+        let config = TxnConfig { buffer_bytes_max, exact_locks_bytes_max, ..TxnConfig::default() };
+        let (mut cluster, mut rows) = (two_ranges(config), Rows::new());
         for seed in (0..TRANSACTIONS).map(|n| n + buffer_bytes_max as u64) {
             rows = run(&mut cluster, |router, deadline| transaction(router, deadline, seed, rows));
             // Let the cleanup finish, because some steps do not wait for locks.

@@ -18,9 +18,9 @@ use crate::world::World;
 /// Time after healing within which every range must have a leader.
 const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
-/// Time within which all locks must be resolved. A transaction is abandoned after 5 s without a heartbeat, and leaders
-/// look every 5 s for locks that are more than 10 s old. The slowest case is a learner that was removed while its store
-/// was down: it keeps its data, locks included, until it looks up its descriptor a minute after the restart.
+/// Time within which all locks must be resolved. A transaction is abandoned after at most 30 s without a heartbeat, and
+/// leaders look every 5 s for locks that are more than 10 s old. The slowest case is a learner that was removed while
+/// its store was down: it keeps its data, locks included, until it looks up its descriptor a minute after the restart.
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(75);
 
 /// Returns the newest descriptor of every range that has a replica on a running store.

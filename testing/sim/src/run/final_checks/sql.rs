@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use flotilla_system::jobs::Job;
+use flotilla_system::jobs::{Control, Job};
 use rand::seq::IndexedRandom;
 
 use super::recovery::{call, eventually};
+use crate::node::gc_config;
 use crate::run::Run;
 use crate::workload::sql::{INDEX_BUILD, SqlWorkload};
 
@@ -39,7 +40,17 @@ fn sessions_ended(run: &mut Run) -> Result<(), String> {
 fn jobs_finished(run: &mut Run) -> Result<(), String> {
     let store = *run.world.up().choose(&mut run.world.random).ok_or("no node is running")?;
     let services = run.world.services(store).ok_or("the node runs no services")?.clone();
-    let list = async move { services.jobs.list(usize::MAX, services.deadline()).await };
+    let is_ttl_long = gc_config(run.world.seed).ttl > ENDED_WITHIN;
+    let list = async move {
+        let jobs = services.jobs.list(usize::MAX, services.deadline()).await;
+        // This job waits for the GC TTL. The audit checks that the storage which it leaves is marked as discarded.
+        let clearing = jobs.iter().flatten().find(|job| job.kind == "sql_clear_storage" && !job.state.is_finished());
+        if let Some(id) = clearing.map(|job| job.id).filter(|_| is_ttl_long) {
+            // The next attempt repeats this if it fails.
+            let _ = services.jobs.control(id, Control::Cancel, services.deadline()).await;
+        }
+        jobs
+    };
     let jobs = call(run, store, ATTEMPT_TIMEOUT, list).ok_or("listing the jobs does not return")?;
     let jobs: Vec<_> = jobs.map_err(|error| error.to_string())?.into_iter().filter(is_sql_job).collect();
     if let Some(job) = jobs.iter().find(|job| !job.state.is_finished()) {

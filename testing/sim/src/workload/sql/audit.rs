@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use flotilla_kv::ScanRequest;
 use flotilla_sql_lite::{SqlError, data_span};
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::{Key, KeySpan, keys};
 use rand::Rng;
 
 use super::client::Client;
+use super::loads;
 use super::model::Model;
 use super::schema_changes::{PREFIX, Rule};
 use super::writes::{ACCOUNTS, INITIAL_BALANCE};
@@ -79,6 +80,7 @@ pub(super) async fn run_final(client: &mut Client) -> Result<(), SqlError> {
     for family in families {
         family.audit(client).await?;
     }
+    loads::audit(client).await?;
     let invalid = client.query("SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid", &[]).await?.rows();
     client.verify(ensure(invalid.is_empty(), || format!("no job builds the invalid indexes {invalid:?}")));
     check_storage(client).await
@@ -97,10 +99,34 @@ async fn audit(client: &mut Client, indexed_tables: &[&str]) -> Result<(), SqlEr
     let checked = snapshot.check(&client.shared().model);
     client.verify(checked);
     client.count("SQL snapshots checked");
+    check_pushdown(client, &snapshot.tables[1]).await?;
     for table in indexed_tables {
         check_indexes(client, table).await?;
     }
     client.query("COMMIT", &[]).await.map(drop)
+}
+
+/// Checks a partial aggregation and a top-n sort against the rows that the transaction has read from the ledger.
+async fn check_pushdown(client: &mut Client, ledger: &Table) -> Result<(), SqlError> {
+    let mut rows: Vec<_> = ledger.values("source").zip(ledger.values("id")).collect();
+    rows.sort_unstable();
+    let mut groups = BTreeMap::<i64, (i64, i64)>::new();
+    for (source, id) in rows.iter().filter(|(_, id)| id % 3 != 0) {
+        let (count, sum) = groups.entry(*source).or_default();
+        (*count, *sum) = (*count + 1, *sum + id);
+    }
+    let sums: Vec<_> = groups.iter().map(|(source, (count, sum))| format!("{source} {count} {sum}")).collect();
+    let first = rows.iter().take(5).map(|(source, id)| format!("{source} {id}")).collect();
+    client.query("SET LOCAL flotilla.pushdown = always", &[]).await?;
+    for (query, expected) in [
+        ("SELECT source, count(*), sum(id) FROM ledger WHERE id % 3 <> 0 GROUP BY source ORDER BY source", sums),
+        ("SELECT source, id FROM ledger ORDER BY source, id LIMIT 5", first),
+    ] {
+        let found: Vec<_> = client.query(query, &[]).await?.rows().iter().map(|row| row.join(" ")).collect();
+        client.verify(ensure(found == expected, || format!("{query} returned {found:?} instead of {expected:?}")));
+    }
+    client.count("SQL pushed-down queries checked");
+    Ok(())
 }
 
 /// Checks that each index of a table has exactly the entries of its rows.
@@ -175,7 +201,7 @@ fn check_added_columns(table: &Table, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that every key of the SQL keyspace belongs to the catalog, or to storage that a descriptor refers to.
+/// Checks that every key of the SQL keyspace belongs to the catalog, or to storage that is in use or discarded.
 async fn check_storage(client: &mut Client) -> Result<(), SqlError> {
     let query = "SELECT coalesce(indrelid, oid), relfilenode FROM pg_class LEFT JOIN pg_index ON indexrelid = oid \
         WHERE relfilenode <> 0";
@@ -189,6 +215,7 @@ async fn check_storage(client: &mut Client) -> Result<(), SqlError> {
         let span = KeySpan { start: from, end: keys::SQL.prefix_end() };
         let chunk = router.scan(ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at }, deadline);
         let chunk = chunk.await?;
+        used.extend(chunk.rows.iter().filter_map(|row| discarded_span(&row.key)));
         let keys = chunk.rows.into_iter().map(|row| row.key);
         unused.extend(keys.filter(|key| !used.iter().any(|span| span.contains(key))));
         (start, at) = (chunk.resume, Some(chunk.timestamp));
@@ -197,4 +224,11 @@ async fn check_storage(client: &mut Client) -> Result<(), SqlError> {
         format!("no descriptor refers to {} keys from {}", unused.len(), unused[0])
     }));
     Ok(())
+}
+
+/// Returns the storage that the catalog record at `key` marks as discarded, if it is such a record.
+fn discarded_span(key: &Key) -> Option<KeySpan> {
+    let ids = key.as_bytes().strip_prefix(data_span(&[0]).start.as_bytes())?.strip_prefix(b"g")?;
+    let (relation, storage) = ids.split_first_chunk::<4>()?;
+    Some(data_span(&[u32::from_be_bytes(*relation), u32::from_be_bytes(storage.try_into().ok()?)]))
 }

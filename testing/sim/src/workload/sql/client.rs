@@ -143,7 +143,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Opens a session with a random isolation level and, if `may_time_out`, sometimes with time limits.
+    /// Opens a session with a random isolation level and batch sizes and, if `may_time_out`, sometimes with time limits.
     pub(super) async fn connect(gateway: Gateway, id: usize, may_time_out: bool) -> Result<Self, SqlError> {
         let mut random = ChaCha8Rng::seed_from_u64(gateway.seed);
         let mut settings = vec![("default_transaction_isolation".to_owned(), draw_level(&mut random).to_owned())];
@@ -155,6 +155,20 @@ impl Client {
                 settings.push((name.to_owned(), (8 << random.random_range(0..9)).to_string()));
                 timeouts.push(state);
             }
+        }
+        // A batch then has one row, or a few.
+        if random.random_bool(0.5) {
+            settings.push(("write_batch_size".to_owned(), (1 << random.random_range(0..11)).to_string()));
+        }
+        if random.random_bool(0.5) {
+            settings.push(("flotilla.bulk_batch_rows".to_owned(), (1 << random.random_range(0..4)).to_string()));
+        }
+        if random.random_bool(0.5) {
+            settings.push(("flotilla.pushdown".to_owned(), "always".to_owned()));
+        }
+        // A response to a scan then covers from one row to about a hundred.
+        if random.random_bool(0.5) {
+            settings.push(("flotilla.scan_chunk_size".to_owned(), (32 << random.random_range(0..8)).to_string()));
         }
         let (user, database, process_id) = ("root".to_owned(), "flotilla".to_owned(), id as i32 + 1);
         let line = format!("connect {settings:?}");

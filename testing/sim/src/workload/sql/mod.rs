@@ -11,11 +11,13 @@
 //! Clients record the responses they receive in a [`Model`]. Audits read all tables and the catalog in one snapshot,
 //! and compare them with it. `checks::sql` has the checks that apply after healing.
 //!
-//! Further clients race for foreign keys and unique values in tables of their own (`constraints`).
+//! Further clients race for foreign keys and unique values in tables of their own (`constraints`), and
+//! load rows into an empty table (`loads`).
 
 mod audit;
 mod client;
 mod constraints;
+mod loads;
 mod model;
 mod schema_changes;
 mod writes;
@@ -52,18 +54,21 @@ enum Role {
     FirstSchemaChanger,
     SchemaChanger,
     Writer,
+    Loader,
     Checker,
     /// Runs an audit as soon as a schema change has been acknowledged.
     SchemaChecker,
 }
 
-const ROLES: [Role; 8] = [
+const ROLES: [Role; 10] = [
     Role::FirstSchemaChanger,
     Role::SchemaChanger,
     Role::Writer,
     Role::Writer,
     Role::Writer,
     Role::Writer,
+    Role::Loader,
+    Role::Loader,
     Role::Checker,
     Role::SchemaChecker,
 ];
@@ -169,7 +174,7 @@ impl SqlWorkload {
         match role {
             Role::FirstSchemaChanger => true,
             Role::SchemaChecker => std::mem::take(&mut shared.wants_audit),
-            Role::SchemaChanger | Role::Writer | Role::Checker => shared.has_tables,
+            Role::SchemaChanger | Role::Writer | Role::Loader | Role::Checker => shared.has_tables,
         }
     }
 
@@ -243,6 +248,12 @@ async fn run_session(gateway: Gateway, id: usize, role: Role) {
             }
         }
         Role::Writer => drop(writes::run_several(&mut client).await),
+        Role::Loader => {
+            client.pause(2000).await;
+            if !client.is_ending() {
+                let _ = loads::run_one(&mut client).await;
+            }
+        }
         Role::Checker => {
             client.pause(2000).await;
             let _ = audit::run(&mut client).await;

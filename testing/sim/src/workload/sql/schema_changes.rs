@@ -9,6 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::client::{CONSTRAINT_VIOLATIONS, Client, Form, Script, Step};
 use super::constraints::Family;
+use super::loads::DEFINITION;
 use super::writes::{ACCOUNTS, CHILDREN, INITIAL_BALANCE, PARENTS, add_ledger_row};
 
 /// The start of the name of every object of the model.
@@ -159,7 +160,7 @@ pub(super) async fn create_tables(client: &mut Client) -> Result<(), SqlError> {
              tag int, size int, writer int); \
          INSERT INTO accounts SELECT generate_series(1, {ACCOUNTS}), {INITIAL_BALANCE}; \
          INSERT INTO parents SELECT n, n FROM generate_series(1, {PARENTS}) n; \
-         {families}"
+         {families}; {DEFINITION}"
     );
     match client.query(&sql, &[SqlState::DUPLICATE_TABLE, SqlState::STATEMENT_COMPLETION_UNKNOWN]).await {
         Err(error) if error.state != SqlState::DUPLICATE_TABLE => return Err(error),
@@ -180,7 +181,8 @@ pub(super) async fn pause(client: &mut Client) {
 /// Runs one random schema change.
 pub(super) async fn run_one(client: &mut Client) -> Result<(), SqlError> {
     match client.random.random_range(0..100) {
-        0..70 => change_object(client).await,
+        0..66 => change_object(client).await,
+        66..70 => analyze(client).await,
         70..80 => change_type(client).await,
         80..88 => change_not_null(client).await,
         88..92 => truncate(client).await,
@@ -327,6 +329,20 @@ async fn truncate(client: &mut Client) -> Result<(), SqlError> {
     client.shared().model.truncates(script.id);
     let sql = if client.random.random_bool(0.7) { "TRUNCATE children" } else { "TRUNCATE parents CASCADE" };
     run(client, script, sql.to_owned(), "SQL truncations").await.map(drop)
+}
+
+/// Changes the statistics, and with them the plans, which must not change any result.
+async fn analyze(client: &mut Client) -> Result<(), SqlError> {
+    let table = ["accounts", "ledger", "parents", "children"][client.random.random_range(0..4)];
+    let rows = 10_u64.pow(client.random.random_range(0..8));
+    let sql = if client.random.random_bool(0.7) {
+        format!("ANALYZE {table}")
+    } else {
+        format!("ALTER TABLE {table} INJECT STATISTICS '{{\"rows\": {rows}}}'")
+    };
+    client.query(&sql, &[]).await?;
+    client.count("SQL statistics replaced");
+    Ok(())
 }
 
 async fn split(client: &mut Client) -> Result<(), SqlError> {

@@ -60,10 +60,15 @@ async fn transfer(client: &mut Client) -> Result<(), SqlError> {
     let source = random.random_range(1..=ACCOUNTS);
     let (target, amount) = ((source + random.random_range(0..ACCOUNTS - 1)) % ACCOUNTS + 1, random.random_range(1..20));
     let insert = insert_into_ledger(id, source, target, amount);
-    script.steps = if random.random_bool(0.2) {
+    script.steps = if random.random_bool(0.25) {
+        // The other accounts get their balance written again, and the join yields each row twice.
+        let rows = match random.random_bool(0.25) {
+            true => "FROM generate_series(1, 2)".to_owned(),
+            false => format!("WHERE id IN ({source}, {target})"),
+        };
         vec![Step::Run(format!(
             "WITH moved AS (UPDATE accounts SET balance = balance + CASE id WHEN {source} THEN -{amount} \
-             ELSE {amount} END WHERE id IN ({source}, {target})) {insert}"
+             WHEN {target} THEN {amount} ELSE 0 END {rows}) {insert}"
         ))]
     } else {
         vec![add_to(random, source, -amount), add_to(random, target, amount), Step::Run(insert)]
@@ -72,6 +77,15 @@ async fn transfer(client: &mut Client) -> Result<(), SqlError> {
         // A concurrent update loses its amount unless it follows the row to the other key and back.
         let negate = |id: i64| format!("UPDATE accounts SET id = -id WHERE id = {id}");
         script.steps.push(Step::Run(format!("{}; {}", negate(source), negate(-source))));
+    }
+    if random.random_bool(0.04) {
+        // Each row takes the key, and often the index entries, of another one that a later batch moves away.
+        let reverse = format!("UPDATE accounts SET id = {ACCOUNTS} + 1 - id");
+        script.steps.push(match random.random_range(0..3) {
+            0 => Step::Run("UPDATE accounts SET id = id + 1; UPDATE accounts SET id = id - 1".to_owned()),
+            1 => Step::Run(format!("{reverse}; {reverse}")),
+            _ => Step::Undo(reverse),
+        });
     }
     if random.random_bool(0.15) {
         script.steps.push(Step::Undo(format!("UPDATE accounts SET balance = balance + 1000 WHERE id = {source}")));
@@ -118,7 +132,8 @@ async fn change_parents_and_children(client: &mut Client) -> Result<(), SqlError
 fn change_parent(random: &mut ChaCha8Rng) -> String {
     let (id, code) = (random.random_range(1..=PARENTS), random.random_range(1..=3 * PARENTS));
     match random.random_range(0..10) {
-        0..2 => format!("DELETE FROM parents WHERE id = {id}"),
+        0 => format!("DELETE FROM parents WHERE id = {id}"),
+        1 => format!("DELETE FROM parents WHERE id BETWEEN {id} AND {id} + 1"),
         2 => format!("UPDATE parents SET code = {code} WHERE id = {id}"),
         3 => format!("INSERT INTO parents (id, code) VALUES ({id}, {code})"),
         _ => format!("INSERT INTO parents (id, code) VALUES ({id}, {code}) ON CONFLICT DO NOTHING"),
@@ -146,6 +161,12 @@ fn change_child(random: &mut ChaCha8Rng, writer: TxnId) -> String {
         0 => format!("DELETE FROM children WHERE tag = {tag}"),
         1 | 2 => format!("UPDATE children {set} WHERE id = {id}"),
         3 | 4 => insert,
+        5 => format!(
+            "INSERT INTO children (id, parent, other, tag, size, writer) \
+             SELECT g, {parent}, {other}, g, {size}, {writer} \
+             FROM generate_series({id}, least({id} + 4, {CHILDREN})) g \
+             ON CONFLICT (id) DO UPDATE SET parent = {parent}, size = {size}, writer = {writer}"
+        ),
         _ => format!("{insert} ON CONFLICT (id) DO UPDATE {set}"),
     }
 }

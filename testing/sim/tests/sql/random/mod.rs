@@ -4,6 +4,7 @@
 
 mod expressions;
 mod generator;
+mod optimizer;
 mod plan_cache;
 mod queries;
 mod statements;
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_sql_lite::{ConnectOptions, Format, Session, SqlError, SqlState};
+use flotilla_sim::SMALL_THRESHOLDS;
+use flotilla_sql_lite::{Format, Session, SqlError, SqlState};
 
 use self::generator::Generator;
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
@@ -23,6 +25,8 @@ use crate::allocator::peak_growth;
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// The memory budget of a statement.
 const STATEMENT_MEMORY: &str = "4MB";
+/// The most that a session may spill. The simulated disk is in memory.
+const TEMP_FILE_LIMIT: &str = "16MB";
 /// The most that the process may really allocate during a statement, in bytes. Besides the budget, this allows for one
 /// function call with a few copies of the largest value, and for the three simulated stores.
 const PEAK_BYTES_MAX: usize = 96 << 20;
@@ -77,14 +81,14 @@ fn run_seed(seed: u64, statements: u64, outcomes: &mut BTreeMap<&'static str, u6
     }
     sql.call(1, async move { drop(sessions) });
     assert_eq!(memory_bytes(&observer), 0, "seed {seed}: the closed sessions still hold memory");
+    assert_eq!(sql.engine(1).spilled_bytes(), 0, "seed {seed}: the closed sessions still hold disk space");
     failures
 }
 
-/// Connects with the small budget as the value that `RESET` restores.
+/// Connects with the small budget and thresholds as the values that `RESET` restores.
 fn connect(sql: &mut SqlCluster) -> Connection {
-    let settings = vec![("statement_memory".to_owned(), STATEMENT_MEMORY.to_owned())];
-    let (user, database) = ("root".to_owned(), "flotilla".to_owned());
-    sql.connect_with(1, ConnectOptions { user, database, settings, ..ConnectOptions::default() }).unwrap()
+    let limits = [("statement_memory", STATEMENT_MEMORY), ("temp_file_limit", TEMP_FILE_LIMIT)];
+    sql.connect_with_settings(1, &[&limits[..], &SMALL_THRESHOLDS[..]].concat())
 }
 
 /// Runs a statement, and cancels it if it computes or waits for long. Returns `None` if even that does not end it.

@@ -54,6 +54,6 @@ fn run(sql: &mut SqlCluster, connection: &Connection, text: &str) -> Option<Resu
         let (result, _) = cancel_after(60, &cancel, session.simple_query(&text, &mut client)).await;
         result.map(|()| client.output)
     });
-    let is_incomplete = result.as_ref().is_err_and(|error| ["57014", "53200"].contains(&error.state.code()));
+    let is_incomplete = result.as_ref().is_err_and(|error| ["57014", "53200", "53400"].contains(&error.state.code()));
     (!is_incomplete).then_some(result)
 }

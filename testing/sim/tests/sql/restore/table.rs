@@ -1,5 +1,7 @@
 //! Restores of one table.
 
+use std::time::Duration;
+
 use flotilla_backup::RestoreTarget;
 use flotilla_kv::{KvError, WatchCursor};
 use flotilla_placement::{Member, Membership, Policy};
@@ -52,6 +54,22 @@ fn a_dropped_table_returns_as_it_was_just_before_the_drop() {
 
         sim.restore(table("t", Some("earlier")), Some(during_rewrite));
         assert_eq!(sim.run("SELECT * FROM earlier ORDER BY k"), ["2 b", "3 c"]);
+    });
+}
+
+#[test]
+fn a_restored_table_is_analyzed_automatically() {
+    with_stack(|| {
+        let mut sim = RestoreCluster::new();
+        sim.run("CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (1), (2), (3)");
+        sim.full_backup();
+        for node in [1, 2, 3] {
+            let task = sim.sql.engine(node).analyze_automatically(Box::new(|| true));
+            sim.sql.spawn(node, task);
+        }
+        sim.restore(table("t", Some("u")), None);
+        sim.sql.cluster.run_for(Duration::from_secs(10));
+        assert_eq!(sim.run("SELECT histogram_bounds FROM pg_stats WHERE tablename = 'u'"), ["{1,2,3}"]);
     });
 }
 
