@@ -24,7 +24,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-recover
+.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-recover
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -62,6 +62,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=clients|faults|space  ARGS="--help"
   e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
                      who waits, while ranges split and leaders move.  ARGS="--help"
+  e2e-large          Test transactions of two million rows, rows of 256 KiB and statements on large tables, within 1 GiB
+                     of memory for each process.  ARGS="--rows 50000"
   sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
@@ -70,8 +72,8 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
-                     SCENARIO=versus-etcd|versus-postgres|contention|txn-cost|tls-cost|breakdown|scaling|idle|failover|
-                     adversity|backup|coordination|geo|soak|overload
+                     SCENARIO=versus-etcd|versus-postgres|versus-postgres-large|contention|txn-cost|tls-cost|breakdown|
+                     scaling|idle|failover|adversity|backup|coordination|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
@@ -183,6 +185,9 @@ else
 	@testing/e2e/run sql/space $(ARGS)
 endif
 
+e2e-large: build
+	@testing/e2e/run large/checks $(ARGS)
+
 e2e-isolation: build
 	@testing/e2e/run isolation/compare $(ARGS)
 
@@ -219,7 +224,7 @@ packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
-		$(if $(filter e2e-sql e2e-isolation sqllogictest,$(MAKECMDGOALS)),postgresql) \
+		$(if $(filter e2e-sql e2e-isolation sqllogictest versus-postgres-large,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
 		$(if $(filter test-scenarios versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
 		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \

@@ -286,6 +286,21 @@ fn versus_postgres_reports_each_load_generator_at_both_levels() {
 
 #[test]
 #[ignore = "slow; run by `make test-scenarios`"]
+fn versus_postgres_large_gets_equal_results_and_reports_multiples() {
+    let options = "versus postgres-large --rows 2000 --tpch-scale 0.01 --executions 1 --point-clients 1";
+    let (dir, options) = (tempfile::tempdir().unwrap(), options.split(' ').collect::<Vec<_>>());
+    let (output, _) = bench(&options, &dir.path().join("report.json"));
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
+    let line = text.lines().last().unwrap();
+    assert_eq!(field(line, "tpch_equal"), 22.0, "{line}");
+    for name in ["copy_multiple", "update_multiple", "tpch_geomean", "tpch_worst"] {
+        assert!(field(line, name) > 0.0, "{line}");
+    }
+}
+
+#[test]
+#[ignore = "slow; run by `make test-scenarios`"]
 fn geo_latency_is_at_least_the_network_minimum() {
     let (lines, _) = run_scenario("geo", &["--duration", "1s", "--warm-up", "200ms"]);
     let plain = lines.iter().filter(|line| line.contains("operation=put ") || line.contains("operation=get ")).count();

@@ -4,6 +4,7 @@ The binaries come from the directory $FLOTILLA_BIN_DIR, which is relative to the
 """
 
 import concurrent.futures
+import contextlib
 import json
 import os
 import pathlib
@@ -208,6 +209,15 @@ class Process:
         return wait_for_start([self], f"{self.name} to serve", self.is_serving)
 
 
+def memory_status(node, field):
+    """Returns a field of the node's /proc/PID/status in bytes, or 0 if the process has exited."""
+    try:
+        lines = pathlib.Path(f"/proc/{node.child.pid}/status").read_text().splitlines()
+    except OSError:
+        return 0
+    return next((int(line.split()[1]) << 10 for line in lines if line.startswith(f"{field}:")), 0)
+
+
 def wait_for_start(nodes, description, condition, seconds=START_TIMEOUT_SECONDS, **options):
     """Waits like `wait_for`. A timeout also reports the end of the log of each of `nodes`."""
     try:
@@ -302,6 +312,19 @@ class Cluster:
         host = [] if "--host" in arguments else ["--host", self.nodes[0].listen]
         security = ["--certs-dir", self.certs] if self.certs else ["--insecure"]
         return flotilla(*arguments, *host, *security, check=check)
+
+    def peak_memory(self):
+        """Returns the highest resident memory of any running process since `take_peak_memory`, in bytes."""
+        return max(memory_status(node, "VmHWM") for node in self.nodes + self.gateways)
+
+    def take_peak_memory(self):
+        """Returns `peak_memory`, and starts a new measurement."""
+        peak = self.peak_memory()
+        for node in self.nodes + self.gateways:
+            # See proc_pid_clear_refs(5). The file is missing if the node has exited.
+            with contextlib.suppress(OSError):
+                pathlib.Path(f"/proc/{node.child.pid}/clear_refs").write_text("5")
+        return peak
 
     def checksums(self, host=None):
         """Runs `flotilla debug checksum` and returns its rows. Raises `Failed` if replicas differ."""

@@ -20,7 +20,9 @@ pub(crate) use scenario::{
     Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
-pub(crate) use versus::{Baseline, SqlIsolation, SqlWorkload, VersusEtcd, VersusPostgres, VersusWorkload};
+pub(crate) use versus::{
+    Baseline, LargeSuite, SqlIsolation, SqlWorkload, VersusEtcd, VersusPostgres, VersusPostgresLarge, VersusWorkload,
+};
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
 };

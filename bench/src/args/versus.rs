@@ -16,6 +16,8 @@ pub(crate) enum Baseline {
     Etcd(VersusEtcd),
     /// Compare pgbench, sysbench, TPC-C and a large join with a PostgreSQL primary that has two synchronous standbys.
     Postgres(VersusPostgres),
+    /// Compare loads, schema changes, bulk changes and queries on a large table, and TPC-H, with the same PostgreSQL.
+    PostgresLarge(VersusPostgresLarge),
 }
 
 /// Options of `flotilla-bench versus etcd`.
@@ -132,6 +134,58 @@ pub(crate) struct VersusPostgres {
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) local: LocalArgs,
+}
+
+/// Options of `flotilla-bench versus postgres-large`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct VersusPostgresLarge {
+    /// Suites to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = LargeSuite::value_variants().to_vec())]
+    pub(crate) suites: Vec<LargeSuite>,
+    /// Number of rounds. Each round starts, loads and measures both systems, one after the other.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Number of rows in the table of the suite `statements`. This program keeps about 110 bytes for each in memory.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(100..=100_000_000))]
+    pub(crate) rows: u64,
+    /// Scale factor of TPC-H, from 0.01 to 10. At 1, the data takes about a gigabyte, also in this program's memory.
+    #[arg(long, default_value_t = 0.1, value_parser = scale_factor)]
+    pub(crate) tpch_scale: f64,
+    /// Number of executions of each query, of which the median counts.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) executions: u32,
+    /// Number of clients that read and update single rows beside the statements, in a second pass. 0 skips that pass.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(0..=1_000))]
+    pub(crate) point_clients: u32,
+    /// Time after which a statement is cancelled and counts as failed, in whole seconds.
+    #[arg(long, default_value = "5m", value_parser = |text: &str| whole_seconds(text, 1))]
+    #[serde(serialize_with = "serialize_duration")]
+    pub(crate) timeout: Duration,
+    /// Directory that contains postgres and initdb, version 15 or later. Default: the newest /usr/lib/postgresql/*/bin,
+    /// or else PATH.
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip)]
+    pub(crate) postgres_bin: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) local: LocalArgs,
+}
+
+/// The suites of `flotilla-bench versus postgres-large`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum LargeSuite {
+    /// COPY, CREATE INDEX, ADD FOREIGN KEY, aggregates, a window, UPDATE and DELETE on one table.
+    Statements,
+    /// The 22 queries of TPC-H.
+    Tpch,
+}
+
+/// Parses a scale factor of TPC-H. Below 0.01, the generator repeats primary keys.
+fn scale_factor(text: &str) -> Result<f64, String> {
+    let scale = text.parse::<f64>().ok().filter(|scale| (0.01..=10.0).contains(scale));
+    scale.ok_or_else(|| "expected a number from 0.01 to 10".to_owned())
 }
 
 /// Parses a duration of at least `min` seconds. pgbench accepts no fractions of a second.

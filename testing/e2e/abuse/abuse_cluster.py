@@ -1,9 +1,7 @@
 """Three TLS nodes with a memory budget, their users, and a well-behaved client that runs beside the attacks."""
 
-import contextlib
 import itertools
 import json
-import pathlib
 import threading
 import time
 
@@ -11,7 +9,7 @@ import grpc
 import psycopg
 from flotilla.v1 import kv_pb2, kv_pb2_grpc
 
-from cluster import Failed, flotilla, require
+from cluster import Failed, flotilla, memory_status, require
 from flotilla_grpc import OPTIONS, reason
 from sql_cluster import SqlCluster
 
@@ -21,15 +19,6 @@ MEMORY_BYTES = 1024 * MIB
 KILL_BYTES = 3 * MEMORY_BYTES
 ATTACKER, APPLICATION = "mallory", "app"
 REQUEST_TIMEOUT_SECONDS = 30
-
-
-def memory_status(node, field):
-    """Returns a field of the node's /proc/PID/status in bytes, or 0 if the process has exited."""
-    try:
-        lines = pathlib.Path(f"/proc/{node.child.pid}/status").read_text().splitlines()
-    except OSError:
-        return 0
-    return next((int(line.split()[1]) << 10 for line in lines if line.startswith(f"{field}:")), 0)
 
 
 def error_of(connection, statement):
@@ -75,15 +64,6 @@ class AbuseCluster(SqlCluster):
             for node in self.nodes:
                 if memory_status(node, "VmRSS") > KILL_BYTES:
                     node.kill()
-
-    def take_peak_memory(self):
-        """Returns the highest resident memory of any running node since the last call, in bytes."""
-        peak = max(memory_status(node, "VmHWM") for node in self.nodes)
-        for node in self.nodes:
-            # See proc_pid_clear_refs(5). The file is missing if the node has exited.
-            with contextlib.suppress(OSError):
-                pathlib.Path(f"/proc/{node.child.pid}/clear_refs").write_text("5")
-        return peak
 
     def create_certificate(self, user):
         flotilla("cert", "create-client", "--ca-dir", self.stores / "ca", "--certs-dir", self.certs, user)

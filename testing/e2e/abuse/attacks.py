@@ -13,8 +13,8 @@ import time
 import memory_attacks
 import privilege_attacks
 import starvation_attacks
-from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient, memory_status
-from cluster import in_background, run_script
+from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
+from cluster import in_background, memory_status, run_script
 
 ATTACKS = {
     attack.__name__: attack

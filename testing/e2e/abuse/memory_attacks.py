@@ -8,8 +8,8 @@ import time
 import grpc
 from flotilla.v1 import coordination_pb2, coordination_pb2_grpc, kv_pb2, kv_pb2_grpc, watch_pb2
 
-from abuse_cluster import ATTACKER, MIB, error_of, expect_error, memory_status
-from cluster import Failed, in_background, require
+from abuse_cluster import ATTACKER, MIB, error_of, expect_error
+from cluster import Failed, in_background, memory_status, require
 from flotilla_grpc import reason
 from wire import GrpcConnection, PostgresConnection, length_delimited
 

@@ -199,8 +199,9 @@ def cursors_fill_sql_memory(cluster):
         process = value(connection, "SELECT pg_backend_pid()")
         # Ever smaller cursors use up what the larger ones leave. Each outlives its transaction.
         number, rejected = 0, 0
-        for rows in (4096, 1024, 128, 16, 1):
-            query = f"SELECT repeat('x', 1000) || n FROM generate_series(1, {rows}) AS n ORDER BY 1"
+        for kilobytes in (4096, 1024, 128, 16, 1):
+            # The first row of a cursor never spills to disk.
+            query = f"SELECT repeat('x', {1000 * kilobytes})"
             for number in range(number + 1, number + 200):
                 if error := error_of(connection, f"DECLARE c{number} CURSOR WITH HOLD FOR {query}"):
                     require(error.sqlstate == "53200", f"a cursor failed with {error.sqlstate}: {error}")

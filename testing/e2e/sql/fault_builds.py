@@ -7,8 +7,9 @@ import psycopg
 from cluster import Failed, in_background, require
 from sql_cluster import check_index, load, rows, say
 
-# An index build stores a checkpoint after at most this many rows (sql-lite/src/ddl/jobs/index_build.rs).
-CHECKPOINT_ROWS = 8192
+# With batches of this size, an index build stores a checkpoint after at most this many rows
+# (sql-lite/src/ddl/jobs/index_build/runs.rs).
+BATCH_ROWS, CHECKPOINT_ROWS = 8, 8192
 RANGES = 8
 
 
@@ -44,6 +45,7 @@ def interrupt_build(cluster, count):
     session = cluster.nodes[0]
     nodes, build = cluster.nodes_by_id(), Build(cluster, "items_code")
     with cluster.connect(session) as connection:
+        connection.execute(f"SET flotilla.bulk_batch_rows = {BATCH_ROWS}")
         statement = in_background(connection.execute, "CREATE UNIQUE INDEX items_code ON items (code)")
         # With two checkpoints, a build that started again would report fewer rows at its first.
         build.wait("two checkpoints", lambda: build.rows > CHECKPOINT_ROWS)
@@ -96,6 +98,8 @@ def check(cluster, arguments):
         step = count // RANGES
         connection.execute(f"ALTER TABLE items SPLIT AT SELECT generate_series({step}, {count - step}, {step})")
         load(connection, "items", f"n, -n, CASE n WHEN {count} THEN 1 ELSE n END", count, 2000)
+        # The percentage is based on the statistics.
+        connection.execute("ANALYZE items")
     resumed_at = interrupt_build(cluster, count)
     with cluster.connect(cluster.nodes[0]) as connection:
         fail_build(cluster, connection, count)

@@ -116,6 +116,7 @@ class SqlCluster(Cluster):
         return self.query("jobs", "ls", "--finished", "1000")
 
     def wait_for_jobs(self):
-        """Waits until all jobs have finished, and returns them."""
-        self.wait("all jobs to finish", lambda: all(job["finished"] for job in self.jobs()))
-        return self.jobs()
+        """Waits until all jobs have finished, and returns them. Ignores the one that waits for gc.ttl."""
+        jobs = lambda: [job for job in self.jobs() if job["kind"] != "sql_clear_storage"]
+        self.wait("all jobs to finish", lambda: all(job["finished"] for job in jobs()))
+        return jobs()

@@ -1,5 +1,6 @@
 //! `flotilla-bench versus`: runs the same load on Flotilla and on another system, and reports the ratios of their
-//! results. Every ratio is oriented so that a value above 1 favours Flotilla.
+//! results. Every ratio is oriented so that a value above 1 favours Flotilla. `postgres-large` instead reports
+//! multiples of PostgreSQL's time.
 
 mod etcd;
 mod postgres;
@@ -16,6 +17,7 @@ pub(crate) async fn run(baseline: &Baseline) -> Result<bool, BenchError> {
     match baseline {
         Baseline::Etcd(args) => etcd::run(args).await,
         Baseline::Postgres(args) => postgres::run(args).await,
+        Baseline::PostgresLarge(args) => postgres::large::run(args).await,
     }
 }
 

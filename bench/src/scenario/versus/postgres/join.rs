@@ -38,7 +38,6 @@ pub(super) async fn load(database: &Database, rows: u64, ranges: u64) -> Result<
     // The multiplier is coprime to the number of products, so all are sold equally often, but not in key order.
     let sales = (1..=rows).map(|id| format!("{id}\t{}\t{}\n", id * 7_919 % PRODUCTS, 1 + id % 7));
     let began = Instant::now();
-    // Flotilla's limit on the size of a transaction does not apply to a COPY into a table that the transaction created.
     database.query(&format!("BEGIN; {TABLES}")).await?;
     database.copy("COPY products FROM STDIN", products).await?;
     database.copy("COPY sales FROM STDIN", sales).await?;

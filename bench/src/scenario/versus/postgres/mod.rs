@@ -13,6 +13,7 @@
 //! - Both systems get the same statements, random seeds and isolation level, over TCP without TLS.
 
 mod join;
+pub(super) mod large;
 mod measurement;
 mod outcome;
 mod pgbench;
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::{round_order, version};
-use crate::args::{SqlWorkload, VersusPostgres as Args};
+use crate::args::{LocalArgs, SqlWorkload, VersusPostgres as Args};
 use crate::cluster::postgres::{self, Installation};
 use crate::cluster::{self, Servers, sql};
 use crate::error::{BenchError, ServerError};
@@ -93,7 +94,8 @@ async fn run_round(args: &Args, installation: &Installation, dir: &Path, round: 
     let measure = async |system: System| {
         note!("round {} of {}: starting {}", round + 1, args.rounds, system.name());
         remove_stores(dir)?;
-        let mut database = Database::start(system, args, installation, dir).await?;
+        let mut database =
+            Database::start(system, &args.local, args.clients, args.sql_nodes, installation, dir).await?;
         let results = run_workloads(args, installation, &mut database, round).await;
         // The log of a server that has exited says more than the error of its client.
         database.servers.check_alive()?;
@@ -143,12 +145,20 @@ struct Database {
 }
 
 impl Database {
-    async fn start(system: System, args: &Args, installation: &Installation, dir: &Path) -> Result<Self, BenchError> {
+    /// Starts a system for `clients` clients, which are divided among `sql_nodes` addresses.
+    async fn start(
+        system: System,
+        local: &LocalArgs,
+        clients: u32,
+        sql_nodes: u8,
+        installation: &Installation,
+        dir: &Path,
+    ) -> Result<Self, BenchError> {
         let servers = match system {
-            System::Postgres => installation.start(dir, args.clients).await?,
-            System::Flotilla => args.local.start_sql(system.name(), dir).await?,
+            System::Postgres => installation.start(dir, clients).await?,
+            System::Flotilla => local.start_sql(system.name(), dir).await?,
         };
-        let addresses: Vec<String> = servers.sql_addresses().into_iter().cycle().take(args.sql_nodes.into()).collect();
+        let addresses: Vec<String> = servers.sql_addresses().into_iter().cycle().take(sql_nodes.into()).collect();
         let session = sql::connect(system.name(), &addresses[0], sql::DATABASE).await?;
         Ok(Self { system, session, servers, addresses })
     }
