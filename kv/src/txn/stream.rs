@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::budget::Reservation;
-use flotilla_types::{Key, KeySpan, LockIf, LockOptions, Seq, SeqRange, Strength, Timestamp, TxnHeader, Wait};
+use flotilla_types::{Key, KeySpan, LockIf, LockOptions, Seq, SeqRange, Strength, TxnHeader, Wait};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
