@@ -169,7 +169,7 @@ impl Estimate {
         Self::new(rows, startup, self.running() + (self.rows * right.rows + rows) * ROW)
     }
 
-    /// Returns the estimate for work of `cost` that is started anew for each row, and yields `rows` in total.
+    /// Returns the estimate for work of `cost` that is restarted for each row, and yields `rows` in total.
     pub(crate) fn for_each_row(self, cost: f64, rows: f64) -> Self {
         Self::new(rows, self.startup, self.running() + self.rows * (RESTART + cost) + rows * ROW)
     }

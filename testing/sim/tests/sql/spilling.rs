@@ -170,7 +170,7 @@ fn moving_aggregates_take_time_in_proportion_to_their_rows() {
         let mut sql = SqlCluster::new(1);
         let a = sql.connect(1);
         // The minimum has more candidates than a state keeps, and the numbers of the sum differ in their scale.
-        // Computing each frame anew would yield about 35,000 times for each aggregate.
+        // Recomputing each frame would yield about 35,000 times for each aggregate.
         let query = "SELECT sum(m), max(s), count(v) FROM (\
                      SELECT min(g) OVER w m, sum(round(1.0, g % 2)) OVER w s, var_pop(g) OVER w v \
                      FROM generate_series(1, 12000) g \
