@@ -149,3 +149,10 @@ pub enum RangeError {
         message: String,
     },
 }
+
+impl RangeError {
+    /// The queue of an `Overloaded` error while the engine is close to a write stall.
+    pub const ENGINE_QUEUE: &str = "the engine's flushes and compactions";
+    /// The queue of an `Overloaded` error while writes outrun the splits of their range.
+    pub const SPLIT_QUEUE: &str = "the range's writes (it is far above the size limit and waits to be split)";
+}

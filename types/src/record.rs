@@ -71,24 +71,46 @@ impl RecordWriter {
         record
     }
 
+    /// Appends a number with one byte for each seven bits, lowest first (LEB128).
+    #[must_use]
+    pub(crate) fn varint(mut self, mut value: u64) -> Self {
+        while value >= 0x80 {
+            self.0.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.0.push(value as u8);
+        self
+    }
+
+    /// Returns the number of bytes that [`Self::varint`] appends.
+    pub(crate) const fn varint_size(value: u64) -> usize {
+        (value | 1).ilog2() as usize / 7 + 1
+    }
+
+    /// Appends a timestamp as its distance from `base`, which takes two bytes if their wall times are equal.
+    #[must_use]
+    pub(crate) fn timestamp_near(self, value: Timestamp, base: Timestamp) -> Self {
+        self.varint(zigzag(value.wall.wrapping_sub(base.wall))).varint(value.logical.into())
+    }
+
+    /// Returns the number of bytes that [`Self::timestamp_near`] appends.
+    pub(crate) fn timestamp_near_size(value: Timestamp, base: Timestamp) -> usize {
+        Self::varint_size(zigzag(value.wall.wrapping_sub(base.wall))) + Self::varint_size(value.logical.into())
+    }
+
     /// Appends a byte string or its absence, with a prefix of one byte for each seven bits of its length. Use this for
     /// lists of many short strings.
     #[must_use]
-    pub fn compact(mut self, value: Option<&[u8]>) -> Self {
-        let mut prefix = value.map_or(0, |value| value.len() + 1);
-        while prefix >= 0x80 {
-            self.0.push(prefix as u8 | 0x80);
-            prefix >>= 7;
-        }
-        self.0.push(prefix as u8);
-        self.0.extend_from_slice(value.unwrap_or_default());
-        self
+    pub fn compact(self, value: Option<&[u8]>) -> Self {
+        let mut record = self.varint(value.map_or(0, |value| value.len() as u64 + 1));
+        record.0.extend_from_slice(value.unwrap_or_default());
+        record
     }
 
     /// Returns the number of bytes that [`Self::compact`] appends.
     #[must_use]
     pub fn compact_size(value: Option<&[u8]>) -> usize {
-        value.map_or(1, |value| (value.len() + 1).ilog2() as usize / 7 + 1 + value.len())
+        value.map_or(1, |value| Self::varint_size(value.len() as u64 + 1) + value.len())
     }
 
     /// Returns the encoded record.
@@ -96,6 +118,11 @@ impl RecordWriter {
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
+}
+
+/// Maps a difference in two's complement to a number that is small if the difference is close to zero.
+const fn zigzag(difference: u64) -> u64 {
+    (difference << 1) ^ (difference >> 63).wrapping_neg()
 }
 
 /// Decodes a record written by [`RecordWriter`], field by field.
@@ -192,18 +219,34 @@ impl<'a> RecordReader<'a> {
     /// # Errors
     /// Fails if the record is truncated, or if the length is not in its shortest form.
     pub fn compact(&mut self) -> Result<Option<&'a [u8]>, RecordError> {
-        let mut prefix = 0_usize;
-        for shift in [0, 7, 14, 21, 28] {
+        self.varint_u32()?.checked_sub(1).map(|length| self.take(length as usize)).transpose()
+    }
+
+    /// Reads what [`RecordWriter::varint`] has written. Only the shortest form is accepted.
+    pub(crate) fn varint(&mut self) -> Result<u64, RecordError> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
-            prefix |= usize::from(byte & 0x7f) << shift;
-            if byte == 0 && shift > 0 {
+            if (byte == 0 && shift > 0) || (byte > 1 && shift == 63) {
                 break;
             }
+            value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return prefix.checked_sub(1).map(|length| self.take(length)).transpose();
+                return Ok(value);
             }
         }
-        self.reject("a length is malformed")
+        self.reject("a number is malformed")
+    }
+
+    pub(crate) fn varint_u32(&mut self) -> Result<u32, RecordError> {
+        u32::try_from(self.varint()?).or_else(|_| self.reject("a number is too large"))
+    }
+
+    /// Reads what [`RecordWriter::timestamp_near`] has written with the same `base`.
+    pub(crate) fn timestamp_near(&mut self, base: Timestamp) -> Result<Timestamp, RecordError> {
+        let distance = self.varint()?;
+        let wall = base.wall.wrapping_add((distance >> 1) ^ (distance & 1).wrapping_neg());
+        Ok(Timestamp { wall, logical: self.varint_u32()? })
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
@@ -226,6 +269,21 @@ impl<'a> RecordReader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn near_timestamps_round_trip_at_any_distance() {
+        let walls = [0, 1, 63, 64, 1 << 40, (1 << 63) - 1, 1 << 63, u64::MAX];
+        for (wall, base) in walls.into_iter().flat_map(|wall| walls.map(|base| (wall, Timestamp::from_wall(base)))) {
+            let value = Timestamp { wall, logical: wall as u32 };
+            let record = RecordWriter::new(1).timestamp_near(value, base).finish();
+            assert_eq!(record.len(), 1 + RecordWriter::timestamp_near_size(value, base));
+            assert_eq!(RecordReader::new("test", 1, &record).unwrap().timestamp_near(base), Ok(value));
+        }
+        let too_large = [&[1][..], &[0xff; 9][..], &[2][..]].concat();
+        for malformed in [&[1, 0x80, 0][..], &too_large[..]] {
+            assert!(RecordReader::new("test", 1, malformed).unwrap().varint().is_err());
+        }
+    }
 
     #[test]
     fn compact_strings_round_trip_and_have_the_announced_size() {

@@ -380,6 +380,8 @@ pub enum Reply {
     Resolved {
         /// The first key that was not examined, or `None` if resolution is complete.
         resume: Option<Key>,
+        /// Whether the resolution of a span should pause, because the range's stores have many other requests.
+        should_yield: bool,
     },
     /// The result of `Command::Admin`: the resulting descriptors. After a split, the left one comes first.
     Admin(Vec<RangeDescriptor>),

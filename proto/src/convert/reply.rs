@@ -42,8 +42,8 @@ impl From<RangeReply> for wire::RangeReply {
             Reply::Pushed(result) => range_reply::Reply::Pushed(wire::PushReply { result: Some(pushed_out(result)) }),
             Reply::Queried { status, waits_for } => range_reply::Reply::Queried(queried_out(status, &waits_for)),
             Reply::Collected => range_reply::Reply::Collected(wire::Empty {}),
-            Reply::Resolved { resume } => {
-                range_reply::Reply::Resolved(wire::ResolveReply { resume: resume.map(Key::into_bytes) })
+            Reply::Resolved { resume, should_yield } => {
+                range_reply::Reply::Resolved(wire::ResolveReply { resume: resume.map(Key::into_bytes), should_yield })
             }
             Reply::Feed(feed) => range_reply::Reply::Feed((*feed).into()),
             Reply::Bulk(bulk) => range_reply::Reply::Bulk(bulk.into()),
@@ -107,7 +107,9 @@ impl TryFrom<wire::RangeReply> for RangeReply {
             R::Pushed(pushed) => Reply::Pushed(pushed_in(required(pushed.result, "a push's result")?)?),
             R::Queried(queried) => queried_in(queried)?,
             R::Collected(wire::Empty {}) => Reply::Collected,
-            R::Resolved(resolved) => Reply::Resolved { resume: resolved.resume.map(Key::new) },
+            R::Resolved(wire::ResolveReply { resume, should_yield }) => {
+                Reply::Resolved { resume: resume.map(Key::new), should_yield }
+            }
             R::Feed(feed) => Reply::Feed(Box::new(feed.try_into()?)),
             R::Bulk(bulk) => Reply::Bulk(bulk.try_into()?),
             R::Admin(admin) => {

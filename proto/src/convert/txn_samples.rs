@@ -227,8 +227,8 @@ pub(super) fn replies() -> Vec<Reply> {
         txn(TxnOpResult::WrittenShouldYield),
         Reply::Write(WriteResult::ConditionalTxn { succeeded: None, rows: None }),
         Reply::Collected,
-        Reply::Resolved { resume: Some(key(1)) },
-        Reply::Resolved { resume: None },
+        Reply::Resolved { resume: Some(key(1)), should_yield: true },
+        Reply::Resolved { resume: None, should_yield: false },
         Reply::Write(WriteResult::Number(7)),
     ]
 }

@@ -11,14 +11,7 @@ use bytes::Bytes;
 use super::{Seq, SeqRange, TxnMeta, is_ignored};
 use crate::{RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
-const VERSION: u8 = 3;
-/// The kinds of a write in the encoded lock.
-const DELETION: u8 = 0;
-const INLINE_VALUE: u8 = 1;
-const EXTERNAL_VALUE: u8 = 2;
-/// The encoded size of a lock without its version, anchor and writes, and of a write without its value, in bytes.
-const FIXED_BYTES: usize = 146;
-const WRITE_BYTES: usize = 9;
+const VERSION: u8 = 4;
 
 /// Maximum number of superseded values in a lock. It exceeds the number of savepoints that a SQL transaction can have,
 /// because some drivers create one for each statement and release none.
@@ -265,25 +258,44 @@ impl LockRecord {
         self.own_value(Seq(u32::MAX), ignored)
     }
 
-    /// Returns the encoded size without the version. A buffer of the exact size needs a single allocation.
-    fn encoded_bytes(&self) -> usize {
-        let writes = self.writes.iter().map(|(_, value)| WRITE_BYTES + value.as_ref().map_or(0, Bytes::len));
-        FIXED_BYTES + self.txn.anchor.as_bytes().len() + writes.sum::<usize>()
+    /// Returns the timestamps in their encoded order, each with the one from which its distance is stored.
+    const fn timestamps(&self) -> [(Timestamp, Timestamp); 4] {
+        [(self.ts, self.txn.min_ts), (self.since, self.ts), (self.written_at, self.ts), (self.acquired_at, self.ts)]
     }
 
-    /// Encodes the lock in its on-disk format.
+    /// Returns the numbers between the timestamps and the writes. `NOT_GRANTED` becomes zero.
+    fn numbers(&self) -> impl Iterator<Item = u64> {
+        let grants = self.grants.0.map(|seq| seq.0.wrapping_add(1));
+        [self.seq.0].into_iter().chain(grants).chain([self.writes.len() as u32]).map(u64::from)
+    }
+
+    /// Returns the encoded size without the version. A buffer of the exact size needs a single allocation.
+    fn encoded_bytes(&self) -> usize {
+        let timestamps = self.timestamps().map(|(value, base)| RecordWriter::timestamp_near_size(value, base));
+        let writes = self.writes.iter().map(|(seq, value)| {
+            let value_bytes = match self.external.get(seq) {
+                Some(size) => RecordWriter::varint_size(u64::from(*size) + 1),
+                None => 1 + RecordWriter::compact_size(value.as_deref()),
+            };
+            RecordWriter::varint_size(seq.0.into()) + value_bytes
+        });
+        let numbers = self.numbers().map(RecordWriter::varint_size);
+        self.txn.encoded_bytes() + timestamps.into_iter().chain(numbers).chain(writes).sum::<usize>()
+    }
+
+    /// Encodes the lock in its on-disk format. The format is compact, because every replica logs, flushes and compacts
+    /// a lock for each key that a transaction writes, and most keys and values are shorter than the rest of the lock.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let record = RecordWriter::with_capacity(VERSION, self.encoded_bytes());
-        let record = self.txn.write(record).timestamp(self.ts).timestamp(self.since);
-        let record = record.timestamp(self.written_at).timestamp(self.acquired_at).u32(self.seq.0);
-        let mut record = self.grants.0.iter().fold(record, |record, seq| record.u32(seq.0));
-        record = record.u32(self.writes.len() as u32);
+        let mut record = self.txn.write(RecordWriter::with_capacity(VERSION, self.encoded_bytes()));
+        for (value, base) in self.timestamps() {
+            record = record.timestamp_near(value, base);
+        }
+        record = self.numbers().fold(record, RecordWriter::varint);
         for (seq, value) in &self.writes {
-            record = match (self.external.get(seq), value) {
-                (Some(size), _) => record.u32(seq.0).u8(EXTERNAL_VALUE).u32(*size),
-                (None, Some(value)) => record.u32(seq.0).u8(INLINE_VALUE).bytes(value),
-                (None, None) => record.u32(seq.0).u8(DELETION).bytes(&[]),
+            record = match self.external.get(seq) {
+                Some(size) => record.varint(seq.0.into()).varint(u64::from(*size) + 1),
+                None => record.varint(seq.0.into()).varint(0).compact(value.as_deref()),
             };
         }
         record.finish().into()
@@ -296,13 +308,14 @@ impl LockRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lock", VERSION, bytes)?;
         let txn = TxnMeta::read(&mut record)?;
-        let (ts, since) = (record.timestamp()?, record.timestamp()?);
-        let (written_at, acquired_at) = (record.timestamp()?, record.timestamp()?);
-        let (seq, mut grants) = (Seq(record.u32()?), Grants::default());
+        let ts = record.timestamp_near(txn.min_ts)?;
+        let since = record.timestamp_near(ts)?;
+        let (written_at, acquired_at) = (record.timestamp_near(ts)?, record.timestamp_near(ts)?);
+        let (seq, mut grants) = (Seq(record.varint_u32()?), Grants::default());
         for granted in &mut grants.0 {
-            *granted = Seq(record.u32()?);
+            *granted = Seq(record.varint_u32()?.wrapping_sub(1));
         }
-        let (count, mut external) = (record.u32()?, BTreeMap::new());
+        let (count, mut external) = (record.varint_u32()?, BTreeMap::new());
         let writes: Vec<_> = (0..count).map(|_| read_write(&mut record, &mut external)).collect::<Result<_, _>>()?;
         if !writes.is_sorted_by(|older, newer| older.0 < newer.0) {
             return record.reject("the writes are out of order");
@@ -316,16 +329,12 @@ fn read_write(
     record: &mut RecordReader<'_>,
     external: &mut BTreeMap<Seq, u32>,
 ) -> Result<(Seq, Option<Bytes>), RecordError> {
-    let seq = Seq(record.u32()?);
-    match record.u8()? {
-        DELETION => record.bytes().map(|_| (seq, None)),
-        INLINE_VALUE => Ok((seq, Some(Bytes::copy_from_slice(record.bytes()?)))),
-        EXTERNAL_VALUE => {
-            external.insert(seq, record.u32()?);
-            Ok((seq, Some(Bytes::new())))
-        }
-        _ => record.reject("unknown kind of write"),
-    }
+    let seq = Seq(record.varint_u32()?);
+    let Some(size) = record.varint_u32()?.checked_sub(1) else {
+        return Ok((seq, record.compact()?.map(Bytes::copy_from_slice)));
+    };
+    external.insert(seq, size);
+    Ok((seq, Some(Bytes::new())))
 }
 
 #[cfg(test)]
@@ -345,6 +354,15 @@ mod tests {
         };
         let lock = LockRecord::intent(txn, Timestamp::ZERO, Seq(1), Some("value".into()));
         assert_eq!(lock.encode().len(), 1 + lock.encoded_bytes());
+        assert_eq!(lock.encode().len(), 65);
+
+        let txn = TxnMeta { commit_id: crate::RequestId([2; 16]), anchored_at: Timestamp::MAX, ..lock.txn };
+        let writes = vec![(Seq(1), Some(Bytes::new())), (Seq(200), None), (Seq(70_000), Some(vec![7; 300].into()))];
+        let (external, acquired_at) = ([(Seq(1), 1 << 20)].into(), Timestamp::from_wall(1 << 40));
+        let lock = LockRecord::new(txn, Timestamp::from_wall(9), Seq(70_000), Strength::Removal);
+        let lock = LockRecord { writes, external, acquired_at, ..lock };
+        assert_eq!(lock.encode().len(), 1 + lock.encoded_bytes());
+        assert_eq!(LockRecord::decode(&lock.encode()), Ok(lock));
     }
 
     #[test]

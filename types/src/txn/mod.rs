@@ -129,6 +129,20 @@ impl TxnMeta {
         }
     }
 
+    /// Returns the commit id as it is stored: only if it differs from the transaction's id.
+    fn stored_commit_id(&self) -> Option<&[u8]> {
+        self.is_one_shot().then_some(&self.commit_id.0[..])
+    }
+
+    /// Returns the number of bytes that `write` appends.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        // A timestamp, the isolation level and the priority.
+        const FIXED_BYTES: usize = 14;
+        let strings = [Some(&self.id.0[..]), Some(self.anchor.as_bytes()), self.stored_commit_id()];
+        let anchored_at = RecordWriter::timestamp_near_size(self.anchored_at, self.min_ts);
+        FIXED_BYTES + anchored_at + strings.into_iter().map(RecordWriter::compact_size).sum::<usize>()
+    }
+
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {
         let isolation = match self.isolation {
             Isolation::ReadCommitted => 1,
@@ -140,15 +154,17 @@ impl TxnMeta {
             Priority::Normal => 2,
             Priority::High => 3,
         };
-        let record = record.bytes(&self.id.0).bytes(self.anchor.as_bytes());
-        let record = record.timestamp(self.anchored_at).timestamp(self.min_ts);
-        record.u8(isolation).u8(priority).bytes(&self.commit_id.0)
+        let record = record.compact(Some(&self.id.0[..])).compact(Some(self.anchor.as_bytes()));
+        let record = record.timestamp(self.min_ts).timestamp_near(self.anchored_at, self.min_ts);
+        record.u8(isolation).u8(priority).compact(self.stored_commit_id())
     }
 
     pub(crate) fn read(record: &mut RecordReader<'_>) -> Result<Self, RecordError> {
-        let id = read_id(record)?;
-        let anchor = Key::new(record.bytes()?.to_vec());
-        let (anchored_at, min_ts) = (record.timestamp()?, record.timestamp()?);
+        let (Some(Ok(id)), Some(anchor)) = (record.compact()?.map(<[u8; 16]>::try_from), record.compact()?) else {
+            return record.reject("the transaction's id or anchor is malformed");
+        };
+        let (anchor, min_ts) = (Key::new(anchor.to_vec()), record.timestamp()?);
+        let anchored_at = record.timestamp_near(min_ts)?;
         let isolation = match record.u8()? {
             1 => Isolation::ReadCommitted,
             2 => Isolation::Snapshot,
@@ -161,8 +177,12 @@ impl TxnMeta {
             3 => Priority::High,
             _ => return record.reject("unknown priority"),
         };
-        let commit_id = RequestId(read_id(record)?.0);
-        Ok(Self { id, anchor, anchored_at, min_ts, isolation, priority, commit_id })
+        let commit_id = match record.compact()?.map(<[u8; 16]>::try_from) {
+            None => RequestId(id),
+            Some(Ok(commit_id)) if commit_id != id => RequestId(commit_id),
+            Some(_) => return record.reject("the commit id is malformed"),
+        };
+        Ok(Self { id: TxnId(id), anchor, anchored_at, min_ts, isolation, priority, commit_id })
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{Outcome, Seq, SeqRange, TxnMeta, read_id, read_ignored, write_ignored};
 use crate::{Key, KeySpan, RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
-const RECORD_VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 3;
 /// The first byte of a [`TxnDedupRecord`]. Must differ from that of a `DeleteRange` dedup record.
 const DEDUP_VERSION: u8 = 2;
 
