@@ -239,8 +239,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Returns how close the engine is to a write stall, in percent. At 100, the engine delays writes until flushes and
     /// compactions catch up. Cheap enough to call many times a second.
     fn backlog(&self) -> u8;
-    /// Reports whether the write load is currently low, in which case the engine starts L0 compactions earlier. Call
-    /// this periodically: the engine re-evaluates the setting only during the call.
+    /// Reports whether the write load is currently low. Once it has been low for as long as an L0 compaction would
+    /// take, the engine starts one early. Call this periodically: the engine decides only during the call.
     ///
     /// # Errors
     /// Fails on an I/O error or a full disk. A failure affects only performance.

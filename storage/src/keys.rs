@@ -401,12 +401,17 @@ fn range_prefix(region: u8, range: RangeId) -> Vec<u8> {
 
 fn encoded(region: u8, key: &Key) -> Vec<u8> {
     let bytes = key.as_bytes();
-    let mut physical = Vec::with_capacity(bytes.len() + 3 + LOCK_SUFFIX);
+    let zeros: usize = bytes.iter().map(|byte| usize::from(*byte == 0)).sum();
+    let mut physical = Vec::with_capacity(bytes.len() + zeros + 3 + LOCK_SUFFIX);
     physical.push(region);
-    for byte in bytes {
-        physical.push(*byte);
-        if *byte == 0 {
-            physical.push(0xff);
+    if zeros == 0 {
+        physical.extend_from_slice(bytes);
+    } else {
+        for byte in bytes {
+            physical.push(*byte);
+            if *byte == 0 {
+                physical.push(0xff);
+            }
         }
     }
     physical.extend_from_slice(&[0, 1]);
@@ -442,6 +447,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn escaping_leaves_room_for_the_suffix() {
+        let prefix = lock_prefix(&Key::new(vec![0_u8; 8]));
+        assert_eq!(prefix.capacity(), prefix.len() + LOCK_SUFFIX);
+    }
 
     fn any_key() -> impl Strategy<Value = Key> {
         // Use few distinct bytes, so that keys often share prefixes and contain bytes that need escaping.

@@ -15,8 +15,10 @@ use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
@@ -55,6 +57,8 @@ const MEMTABLES_PER_FLUSH_MAX: u16 = 4;
 const L0_COMPACTION_FILES: u16 = 12;
 /// Number of L0 files that triggers a compaction under low write load.
 const L0_COMPACTION_FILES_LOW_LOAD: u16 = 4;
+/// Approximate size of the SSTs that a compaction reads in one second, for the small keys and values of SQL tables.
+const COMPACTION_BYTES_PER_SECOND: f64 = (32 * MIB) as f64;
 /// The name of the RocksDB option that sets the L0 compaction trigger.
 const L0_TRIGGER_OPTION: &str = "level0_file_num_compaction_trigger";
 /// Upper bound on RocksDB's encoding overhead in bytes, per change and once per write batch.
@@ -87,6 +91,25 @@ impl RocksOptions {
     fn memtables(&self) -> u16 {
         u16::try_from(self.memtable_bytes.div_ceil(MEMTABLE_BYTES_MAX).max(MEMTABLES_MIN)).unwrap_or(u16::MAX)
     }
+
+    /// Returns the size of one memtable in bytes.
+    fn write_buffer_bytes(&self) -> usize {
+        self.memtable_bytes / usize::from(self.memtables())
+    }
+
+    /// Returns the number of full memtables that start a flush. It must start long before the backlog makes the store
+    /// reject writes.
+    fn memtables_per_flush(&self) -> u16 {
+        (self.memtables() / 4).min(MEMTABLES_PER_FLUSH_MAX)
+    }
+
+    /// Returns the size limit of the base level in bytes, which is the size of a full L0.
+    ///
+    /// Every L0 file spans most of the key space, so an L0 compaction rewrites the whole base level, and a larger one
+    /// would increase write amplification. With a smaller one, RocksDB would compact L0 on reaching that size.
+    fn base_level_bytes(&self) -> u64 {
+        self.write_buffer_bytes() as u64 * u64::from(self.memtables_per_flush() * L0_COMPACTION_FILES)
+    }
 }
 
 /// The on-disk KV engine, backed by RocksDB.
@@ -101,7 +124,9 @@ pub struct RocksEngine {
     options: Arc<Options>,
     /// Whether the L0 compaction trigger is currently set to its value for low write load.
     compacts_early: AtomicBool,
-    memtables_max: u16,
+    /// Since when the write load has been low while L0 had enough files for an early compaction.
+    early_due_since: Mutex<Option<Instant>>,
+    config: RocksOptions,
 }
 
 impl RocksEngine {
@@ -128,7 +153,8 @@ impl RocksEngine {
             files,
             options: Arc::new(options),
             compacts_early: AtomicBool::new(false),
-            memtables_max: config.memtables(),
+            early_due_since: Mutex::new(None),
+            config,
         })
     }
 
@@ -146,6 +172,12 @@ impl RocksEngine {
     fn l0_files(&self) -> u64 {
         let text = self.db.property_value("rocksdb.num-files-at-level0").ok().flatten();
         text.and_then(|files| files.parse().ok()).unwrap_or(0)
+    }
+
+    /// Estimates how long a compaction of L0 and the base level takes.
+    fn l0_compaction_time(&self) -> Duration {
+        let bytes = self.property("rocksdb.live-sst-files-size").min(2 * self.config.base_level_bytes());
+        Duration::from_secs_f64(bytes as f64 / COMPACTION_BYTES_PER_SECOND)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -193,12 +225,11 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // This gives at least ten bits per version, unless versions are very small. Every put updates the filter, so it
     // should fit in the CPU cache.
     options.set_memtable_prefix_bloom_ratio(0.02);
-    options.set_write_buffer_size(config.memtable_bytes / usize::from(config.memtables()));
+    options.set_write_buffer_size(config.write_buffer_bytes());
     // An idle node's memtables are nearly empty, so they should not allocate 1 MiB arena blocks.
     options.set_arena_block_size(128 << 10);
     options.set_max_write_buffer_number(i32::from(config.memtables()));
-    // A flush must start long before the backlog makes the store reject writes.
-    options.set_min_write_buffer_number_to_merge(i32::from((config.memtables() / 4).min(MEMTABLES_PER_FLUSH_MAX)));
+    options.set_min_write_buffer_number_to_merge(i32::from(config.memtables_per_flush()));
     options.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false));
     options.set_level_zero_file_num_compaction_trigger(i32::from(L0_COMPACTION_FILES));
     options.set_level_zero_slowdown_writes_trigger(i32::from(L0_SLOWDOWN_FILES));
@@ -206,9 +237,7 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // Pending compaction bytes alone never stop writes.
     options.set_hard_pending_compaction_bytes_limit(0);
     options.set_level_zero_stop_writes_trigger(48);
-    // The base level must be at least as large as a full L0, because RocksDB also compacts L0 when it reaches this
-    // size.
-    options.set_max_bytes_for_level_base(1 << 30);
+    options.set_max_bytes_for_level_base(config.base_level_bytes());
     options.set_target_file_size_base(64 * MIB as u64);
     options.set_level_compaction_dynamic_level_bytes(true);
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
@@ -417,14 +446,24 @@ impl Engine for RocksEngine {
     fn backlog(&self) -> u8 {
         let percent = |value: u64, limit: u64| value.saturating_mul(100) / limit;
         let files = percent(self.l0_files(), L0_SLOWDOWN_FILES.into());
-        let memtables = percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(self.memtables_max) - 1);
+        let memtables =
+            percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(self.config.memtables()) - 1);
         let bytes =
             percent(self.property("rocksdb.estimate-pending-compaction-bytes"), PENDING_COMPACTION_SLOWDOWN_BYTES);
         u8::try_from(files.max(memtables).max(bytes)).unwrap_or(u8::MAX)
     }
 
     fn set_low_write_load(&self, low: bool) -> Result<(), EngineError> {
-        let early = low && self.l0_files() >= L0_COMPACTION_FILES_LOW_LOAD.into();
+        let (now, is_due) = (Instant::now(), low && self.l0_files() >= L0_COMPACTION_FILES_LOW_LOAD.into());
+        let due_since = {
+            let mut slot = self.early_due_since.lock();
+            let since = is_due.then_some(slot.unwrap_or(now));
+            *slot = since;
+            since
+        };
+        // A large statement writes in bursts. Compacting in each of its pauses would rewrite the base level three times
+        // as often, so a pause must first have lasted as long as the compaction will take.
+        let early = due_since.is_some_and(|since| now.duration_since(since) > self.l0_compaction_time());
         if self.compacts_early.swap(early, Ordering::Relaxed) == early {
             return Ok(());
         }
@@ -594,5 +633,43 @@ impl Cursor for RocksCursor<'_> {
 
     fn deleted_skipped(&self) -> u64 {
         self.counter.deleted()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_level_is_as_large_as_a_full_l0() {
+        let base_level_mib = |mib: usize| {
+            RocksOptions { memtable_bytes: mib * MIB, ..RocksOptions::with_cache(MIB) }.base_level_bytes() >> 20
+        };
+        assert_eq!([32, 128, 384].map(base_level_mib), [96, 384, 768]);
+    }
+
+    #[test]
+    fn a_brief_pause_in_the_writes_starts_no_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(MIB)).unwrap();
+        for _ in 0..L0_COMPACTION_FILES_LOW_LOAD {
+            let mut batch = WriteBatch::default();
+            batch.put(b"key".to_vec(), "value");
+            engine.write(&batch).unwrap();
+            engine.flush().unwrap();
+        }
+        let compacts_early = |low| {
+            engine.set_low_write_load(low).unwrap();
+            engine.compacts_early.load(Ordering::Relaxed)
+        };
+        let extend_pause = || {
+            *engine.early_due_since.lock() = Instant::now().checked_sub(Duration::from_secs(1));
+        };
+        assert!(!compacts_early(true));
+        extend_pause();
+        assert!(!compacts_early(false));
+        assert!(!compacts_early(true), "the writes have ended the first pause");
+        extend_pause();
+        assert!(compacts_early(true));
     }
 }

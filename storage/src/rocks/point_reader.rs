@@ -162,10 +162,14 @@ impl SnapshotLookups {
                 options.set_prefix_same_as_start(true);
                 CachedIterator::new(Arc::clone(db), |db| db.raw_iterator_opt(options))
             });
-            let started = Instant::now();
-            let found = cached.with_dependent_mut(|_, iterator| seek_first(iterator, seek));
-            if let Ok(found) = found {
-                self.is_bounded = found.is_none() && started.elapsed() >= SLOW_LOOKUP;
+            let mut timed_seek = || {
+                let started = Instant::now();
+                let found = cached.with_dependent_mut(|_, iterator| seek_first(iterator, seek));
+                (found, started.elapsed() >= SLOW_LOOKUP)
+            };
+            if let (Ok(found), is_slow) = timed_seek() {
+                // A lookup that has only waited for the disk or the CPU is fast the second time.
+                self.is_bounded = found.is_none() && is_slow && timed_seek().1;
                 return Ok(found.filter(|(key, _)| key[..] < *upper));
             }
             // The error may come from a block beyond `upper`, which is irrelevant here.
