@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use flotilla_range::event::ReadClass;
+use flotilla_range::event::{Event, ReadClass};
 use flotilla_types::{
     Command, Key, KeySpan, Outcome, PushKind, PushResult, RecordOp, Reply, ReportCursor, Resolve, ResolveTarget,
     SplitAdvice, Strength, Timestamp, TxnMeta, TxnOp, WriteResult,
 };
 
 use crate::world::txns::{exec, lock_timestamp, meta, now, push, record, txn};
-use crate::world::{USER, World, put, text, user};
+use crate::world::{USER, World, get, put, text, user};
 
 fn keys(numbers: Range<u32>) -> impl Iterator<Item = Key> {
     numbers.map(|number| user(&format!("k{number:05}")))
@@ -27,6 +27,10 @@ pub(crate) fn resolve_span(meta: &TxnMeta, at: Timestamp, span: KeySpan) -> Comm
     Command::Resolve(Box::new(Resolve { meta: meta.clone(), outcome, ignored: Vec::new(), target }))
 }
 
+const fn resolved(resume: Option<Key>) -> Reply {
+    Reply::Resolved { resume, should_yield: false }
+}
+
 fn all_keys() -> KeySpan {
     KeySpan::prefix(user("k"))
 }
@@ -35,6 +39,27 @@ fn started() -> World {
     let mut world = World::new();
     world.write(0, put("a", "")).unwrap();
     world
+}
+
+#[test]
+fn a_compaction_backlog_stops_bulk_work_before_small_writes() {
+    let mut world = started();
+    let (large, leader) = (meta(&world, 1, "k"), world.leader(USER).unwrap());
+    let at = write_intents(&mut world, &large, keys(0..10));
+    let mut delete = txn(&large, large.min_ts, 2, TxnOp::Batch { writes: vec![(user("k"), None)] });
+    if let Command::Txn { header, .. } = &mut delete {
+        header.read_seq = Some(header.seq);
+    }
+    let bulk = [delete, resolve_span(&large, at, all_keys())];
+    for (backlog, is_rejected) in [(50, true), (49, false)] {
+        world.nodes.get_mut(&leader).unwrap().push(Event::Backlog(backlog));
+        for command in &bulk {
+            let response = world.request(leader, command.clone());
+            let is_overloaded = matches!(response, Err(flotilla_types::RangeError::Overloaded { .. }));
+            assert_eq!(is_overloaded, is_rejected, "{backlog} %: {response:?}");
+        }
+        assert_eq!(world.write(backlog.into(), put("a", "small")), Ok(WriteResult::Done));
+    }
 }
 
 #[test]
@@ -52,11 +77,11 @@ fn the_resolution_of_a_span_blocks_no_other_key_and_is_not_repeated() {
     world.run_until("both respond", |world| callers.iter().all(|caller| world.responses.contains_key(caller)));
     let next = user("k01024");
     for caller in callers {
-        assert_eq!(world.responses[&caller].clone().unwrap().reply, Reply::Resolved { resume: Some(next.clone()) });
+        assert_eq!(world.responses[&caller].clone().unwrap().reply, resolved(Some(next.clone())));
     }
     assert_eq!(world.counts["flotilla_proposed_commands_total"], commands + 1);
     let rest = KeySpan { start: next, ..all_keys() };
-    assert_eq!(exec(&mut world, resolve_span(&large, at, rest)), Reply::Resolved { resume: None });
+    assert_eq!(exec(&mut world, resolve_span(&large, at, rest)), resolved(None));
     for name in ["k00000", "k01023", "k01024", "k01499"] {
         assert_eq!(text(world.get(name)).as_deref(), Some("v"), "{name}");
     }
@@ -81,8 +106,44 @@ fn an_iteration_evaluates_one_large_batch_and_the_small_requests_behind_the_othe
 }
 
 #[test]
+fn the_lookups_of_a_cold_batch_are_made_once_and_delay_no_point_read() {
+    let mut world = started();
+    let (large, leader) = (meta(&world, 1, "k"), world.leader(USER).unwrap());
+    world.run_for(Duration::from_millis(10));
+    world.write(2, put("k00299", "newer")).unwrap();
+    world.pool(leader).stalled.push(ReadClass::Point);
+    world.pool(leader).cold = Some("k00");
+    let (prefetches, reads) = (world.counts.get("flotilla_prefetches_total").copied(), world.engine_reads.get());
+    assert!(write_intents(&mut world, &large, keys(0..300)) > large.min_ts, "an intent is below the newer version");
+    assert!(world.counts.get("flotilla_prefetches_total").copied() > prefetches);
+    let reads = world.engine_reads.get() - reads;
+    assert!(reads < 100, "the raftstore has read {reads} times");
+}
+
+#[test]
+fn the_resolution_of_a_span_is_asked_to_yield_to_many_other_requests() {
+    let mut world = started();
+    let (large, leader) = (meta(&world, 1, "k"), world.leader(USER).unwrap());
+    let at = write_intents(&mut world, &large, keys(0..10));
+    let callers: Vec<_> = (0..200).map(|_| world.submit(leader, get("a"))).collect();
+    world.run_until("all respond", |world| callers.iter().all(|caller| world.responses.contains_key(caller)));
+    let reply = exec(&mut world, resolve_span(&large, at, all_keys()));
+    assert_eq!(reply, Reply::Resolved { resume: None, should_yield: true });
+}
+
+#[test]
+fn a_range_pushes_a_large_transaction_only_every_few_seconds() {
+    let mut world = started();
+    let large = meta(&world, 1, "k");
+    write_intents(&mut world, &large, keys(0..1500));
+    world.run_for(Duration::from_secs(31));
+    let pushes = world.counts["flotilla_txn_abandoned_total"];
+    assert!((1..=5).contains(&pushes), "{pushes} pushes");
+}
+
+#[test]
 fn intents_count_towards_the_size_of_a_range_until_they_are_resolved() {
-    const LIMIT: u64 = 120 << 10;
+    const LIMIT: u64 = 70 << 10;
     let mut world = started();
     world.change_settings(|settings| settings.range_max_bytes = LIMIT);
     let report = |world: &mut World| {
@@ -99,7 +160,7 @@ fn intents_count_towards_the_size_of_a_range_until_they_are_resolved() {
 
     exec(&mut world, resolve_span(&large, at, all_keys()));
     let resolved = report(&mut world);
-    assert!(resolved.split.is_none() && resolved.size_bytes.is_some_and(|bytes| bytes < LIMIT / 2), "{resolved:?}");
+    assert!(resolved.split.is_none() && resolved.size_bytes.is_some_and(|bytes| bytes < 60 << 10), "{resolved:?}");
 }
 
 #[test]

@@ -383,7 +383,8 @@ fn large_intents_are_resolved_in_batches() {
     for (target, resume) in [(span, Some(user("l2"))), (keys.clone(), Some(user("l5"))), (keys, None)] {
         let outcome = Outcome::Committed { at: commit };
         let resolve = Resolve { meta: meta.clone(), outcome, ignored: Vec::new(), target };
-        assert_eq!(exec(&mut world, Command::Resolve(Box::new(resolve))), Reply::Resolved { resume });
+        let reply = exec(&mut world, Command::Resolve(Box::new(resolve)));
+        assert_eq!(reply, Reply::Resolved { resume, should_yield: false });
     }
     for name in names {
         assert_eq!(world.get(name).map(|value| value.len()), Some(large.len()), "{name}");

@@ -5,6 +5,7 @@
 //! | a quorum has withdrawn its support for the leader's store | rank × `rank_delay` + 0..50 ms |
 //! | after granting another voter's pre-vote in that situation | 500 ms + rank × `rank_delay` + 0..50 ms |
 //! | after voting, for itself or another replica | at least 500 ms × 1..2 |
+//! | while a candidate that can still win repeats its vote requests | 16 × 250 ms more |
 //! | no lead support, after the last leader message | `support_duration` × 1..1.5 |
 //! | after failed attempt k | 500 ms × 2^k (at most 4 s) × 0.5..1.5 |
 //! | the same for a range that a split just created, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
@@ -43,6 +44,10 @@ impl ElectionRng {
 const RANK_JITTER: Duration = Duration::from_millis(50);
 /// How long an election in progress is left undisturbed: enough for a round trip between continents and a log sync.
 const CANDIDATE_GRACE: Duration = Duration::from_millis(500);
+/// Interval at which a candidate repeats its vote requests. It is below `CANDIDATE_GRACE`, so that its voters wait.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// A campaign ends after this many repetitions, because a voter in a higher term responds only to pre-votes.
+const REPEATS_MAX: u8 = 16;
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// First retry delay of a split child. Other stores drop its vote requests until they have applied the split, which
 /// usually takes only a moment.
@@ -64,6 +69,8 @@ pub(crate) struct Elections {
     pub(crate) last_leader_contact: Duration,
     /// The number of fast retries that remain.
     eager_tries_left: u32,
+    /// How often the current attempt has repeated its vote requests.
+    repeats: u8,
     /// Whether the last leader message was accepted without active lead support.
     pub(crate) heard_without_support: bool,
     /// The leader that this replica campaigns to replace. Zero if it has not campaigned on its own since it last heard
@@ -79,6 +86,7 @@ impl Elections {
             tries: 0,
             last_leader_contact: mono,
             eager_tries_left: 0,
+            repeats: 0,
             heard_without_support: false,
             replacing: ReplicaId(0),
             rng,
@@ -89,6 +97,7 @@ impl Elections {
     /// which case no election is scheduled.
     pub(crate) fn on_leader_message(&mut self, mono: Duration, support_duration: Duration, supported: bool) {
         self.last_leader_contact = mono;
+        self.repeats = 0;
         self.eager_tries_left = 0;
         self.heard_without_support = !supported;
         self.replacing = ReplicaId(0);
@@ -130,8 +139,19 @@ impl Elections {
         self.campaign_at = Some(mono);
     }
 
+    /// Records a repetition of the vote requests and schedules the next one. Returns false if none is left.
+    pub(crate) fn try_repeat(&mut self, mono: Duration) -> bool {
+        if self.repeats == REPEATS_MAX {
+            return false;
+        }
+        self.repeats += 1;
+        self.campaign_at = Some(mono + REPEAT_INTERVAL);
+        true
+    }
+
     /// Records an attempt and schedules the next one with exponential backoff.
     pub(crate) fn on_attempt(&mut self, mono: Duration) {
+        self.repeats = 0;
         if let Some(left) = self.eager_tries_left.checked_sub(1) {
             let base = EAGER_FIRST * (1 << (EAGER_TRIES - self.eager_tries_left));
             self.eager_tries_left = left;
@@ -146,6 +166,7 @@ impl Elections {
     pub(crate) fn on_elected(&mut self) {
         self.campaign_at = None;
         self.tries = 0;
+        self.repeats = 0;
         self.eager_tries_left = 0;
         self.heard_without_support = false;
         self.replacing = ReplicaId(0);

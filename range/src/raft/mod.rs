@@ -6,7 +6,7 @@
 //! - No vote, acknowledgement or lead support is sent before it is durable.
 //! - A panic in raft-rs quarantines the replica and does not stop the node.
 //! - The same inputs give the same outputs.
-//! - raft-rs is changed only through its public methods.
+//! - raft-rs is changed only through its public methods, except that a candidate queues copies of its vote requests.
 //!
 //! [`Group`] is passive. The raftstore passes in messages, the time and completed log writes, then takes a
 //! [`GroupReady`] and carries it out in order.

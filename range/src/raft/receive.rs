@@ -160,6 +160,8 @@ impl Group {
         }
         if kind == MessageType::MsgRequestPreVote {
             self.give_way_to_candidate(ctx, &message);
+        } else if kind == MessageType::MsgRequestVote {
+            self.wait_for_candidate(ctx, sender, term);
         }
         // An error means that raft-rs dropped the message, for example because the sender is not in the configuration.
         let _ = self.node.step(message);

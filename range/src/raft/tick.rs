@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use flotilla_types::{ReplicaId, Term};
+use flotilla_types::{ReplicaId, StoreId, Term};
+use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
 use super::elections::TRIES_WITH_SUPPORT;
@@ -107,9 +108,52 @@ impl Group {
     }
 
     fn tick_follower(&mut self, ctx: &Ctx<'_>) {
-        if self.elections.campaign_at.is_some_and(|at| ctx.mono >= at) {
+        if self.elections.campaign_at.is_none_or(|at| ctx.mono < at) {
+            return;
+        }
+        if self.can_still_win(ctx) && self.elections.try_repeat(ctx.mono) {
+            self.repeat_vote_requests();
+        } else {
             self.campaign(ctx);
         }
+    }
+
+    /// Returns whether this replica is a candidate, and the voters that are live and have not rejected it are a quorum.
+    fn can_still_win(&self, ctx: &Ctx<'_>) -> bool {
+        let raft = &self.node.raft;
+        let is_live = |store: StoreId| ctx.support.supports(store) && ctx.support.is_supported_by(store);
+        let may_grant = |id: ReplicaId| match raft.prs().votes().get(&id.0) {
+            Some(granted) => *granted,
+            None => self.stores.get(id).is_some_and(is_live),
+        };
+        raft.state == StateRole::Candidate && ctx.may_campaign && self.is_quorum(may_grant)
+    }
+
+    /// Repeats the vote requests of the current term (docs/design/leases.md, 8.4). A new campaign would discard the
+    /// votes that are on their way, and overloaded stores would then never finish an election.
+    fn repeat_vote_requests(&mut self) {
+        let (voters, me) = (self.voters(), self.me);
+        let raft = &mut self.node.raft;
+        for voter in voters.into_iter().filter(|voter| *voter != me) {
+            let mut message = Message::default();
+            message.set_msg_type(MessageType::MsgRequestVote);
+            (message.from, message.to, message.term) = (me.0, voter.0, raft.term);
+            (message.index, message.log_term) = (raft.raft_log.last_index(), raft.raft_log.last_term());
+            raft.msgs.push(message);
+        }
+    }
+
+    /// Handles a vote request that `candidate` has repeated in `term`. If it has this replica's vote, this replica
+    /// gives up its own pre-vote and waits, because that election is still running.
+    pub(super) fn wait_for_candidate(&mut self, ctx: &Ctx<'_>, candidate: u64, term: u64) {
+        let raft = &mut self.node.raft;
+        if (raft.vote, raft.term) != (candidate, term) || candidate == INVALID_ID {
+            return;
+        }
+        if raft.state == StateRole::PreCandidate {
+            raft.become_follower(term, INVALID_ID);
+        }
+        self.elections.on_vote(ctx.mono);
     }
 
     /// Returns whether active lead support or an unexpired hold forbids this replica to campaign.

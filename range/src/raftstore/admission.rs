@@ -1,7 +1,8 @@
 //! Store-level admission control: rejects a request before it reaches its range.
 //!
 //! A suspended store rejects all requests. Writes that add user data are also rejected when the engine is close to a
-//! write stall, or when they outrun the splits of their range. `disk_quota` handles full disks.
+//! write stall, or when they outrun the splits of their range. Bulk work is rejected first, so that it cannot raise the
+//! engine's backlog to the level at which small writes fail. `disk_quota` handles full disks.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use flotilla_types::{Command, Priority, RangeError, RangeRequest};
 use super::footprint::Footprint;
 use super::health::StoreHealth;
 use super::table::ReplicaTable;
-use crate::replica::Replica;
+use crate::replica::{Replica, is_bulk_work};
 use crate::stats::leader::{SplitLimits, THROTTLE_BURST};
 
 /// The retry delay for a write that was rejected because of the engine's backlog. A flush takes about this long.
@@ -22,8 +23,8 @@ pub(super) fn check(health: &StoreHealth, replicas: &ReplicaTable, request: &Ran
         let reason = "the store is suspended because its clock or disk is not trusted".to_owned();
         return Err(RangeError::StoreNotServing { store: replicas.store(), reason });
     }
-    if health.backlog() >= backlog_max(&request.command) && Footprint::of(&request.command).has_values {
-        let queue = "the engine's flushes and compactions".into();
+    if health.backlog() >= backlog_max(&request.command) && adds_to_backlog(&request.command) {
+        let queue = RangeError::ENGINE_QUEUE.into();
         return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
     }
     Ok(())
@@ -41,18 +42,27 @@ pub(super) fn check_backpressure(
         && Footprint::of(&request.command).has_values
         && !stats.admit_throttled(request.approximate_bytes(), mono)
     {
-        let queue = "the range's writes (it is far above the size limit and waits to be split)".into();
+        let queue = RangeError::SPLIT_QUEUE.into();
         return Err(RangeError::Overloaded { queue, retry_after: THROTTLE_BURST });
     }
     Ok(())
+}
+
+/// Returns whether the command has to wait while the engine is behind. Deletions, locks and resolutions count only as
+/// part of bulk work, which writes millions of them. A request that meets a lock can still resolve it by its key.
+fn adds_to_backlog(command: &Command) -> bool {
+    let footprint = Footprint::of(command);
+    footprint.has_values
+        || (is_bulk_work(command) && (!footprint.is_system_only || matches!(command, Command::Resolve(_))))
 }
 
 /// Returns the engine backlog at which the command is rejected, in percent of the level at which the engine stalls
 /// writes. All limits are below 100, because a write stall would block every range of the store.
 fn backlog_max(command: &Command) -> u8 {
     let priority = match command {
+        _ if is_bulk_work(command) => Priority::Low,
         Command::Txn { header, .. } => header.meta.priority,
-        Command::Restore { .. } | Command::Bulk(_) => Priority::Low,
+        Command::Restore { .. } => Priority::Low,
         _ => Priority::Normal,
     };
     match priority {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BulkOp, Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, WorkClass, Write,
+    BulkOp, Command, Key, LockedBy, RangeError, RangeId, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp,
+    TxnRejection, WorkClass, Write,
 };
 
 use crate::eval::txn::conflicts::PushedTxns;
@@ -103,9 +104,24 @@ impl PendingRequest {
             Command::Txn { op: TxnOp::Batch { writes }, .. } => writes.len(),
             Command::Txn { op: TxnOp::GetMany { keys, lock: Some(_), .. }, .. } => keys.len(),
             Command::Bulk(BulkOp::Load { rows, .. }) => rows.len(),
+            Command::Resolve(resolve) if self.pool.found.is_none() => match &resolve.target {
+                ResolveTarget::Keys(keys) => keys.len(),
+                ResolveTarget::Span(_) => 0,
+            },
             _ => self.pool.found.as_ref().map_or(0, |found| found.locks.len()),
         };
         if keys >= MANY_KEYS || is_bulk_work(command) { keys } else { 0 }
+    }
+
+    /// Consumes a request whose deadline has passed before its evaluation was over, and returns its error reply. Behind
+    /// a large transaction, a request waits for locks and for the latches of their resolution in turn. It reports the
+    /// lock in either case, because its transaction can then go on waiting.
+    pub(super) fn expire(mut self, range: RangeId) -> Effect {
+        let error = match self.lock_wait.last_blocker.take() {
+            Some(by) => RangeError::Txn(TxnRejection::LockTimeout(*by)),
+            None => RangeError::DeadlineExceeded { range },
+        };
+        self.reject(error)
     }
 
     /// Consumes the request and returns its error reply.
@@ -154,6 +170,8 @@ pub(super) struct LockWaitState {
     pub(super) since: Duration,
     /// Transactions whose locks the request may ignore after a successful push.
     pub(super) pushed_txns: PushedTxns,
+    /// The last lock for which a transaction's request has waited, unless its policy is not to wait.
+    pub(super) last_blocker: Option<Box<LockedBy>>,
 }
 
 impl LockWaitState {

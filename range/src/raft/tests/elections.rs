@@ -71,6 +71,25 @@ fn voter_that_grants_a_pre_vote_postpones_its_own_campaign() {
 }
 
 #[test]
+fn candidate_waits_for_late_votes_and_repeats_lost_requests() {
+    let mut net = Net::voters(3);
+    // No vote is sent before it is durable.
+    net.stalled = [2, 3].into();
+    net.with(1, |group, ctx| group.campaign_soon(ctx));
+    net.with(1, |group, ctx| group.tick(ctx));
+    net.settle();
+    let term = net.group(1).hard().term;
+    assert!(term > INIT.term, "the pre-vote has succeeded");
+    let campaigns = |net: &Net| [2, 3].iter().any(|store| net.group(*store).role().role != Role::Follower);
+    assert!(!net.pass(Duration::from_secs(4), campaigns), "the voters wait for their candidate");
+    net.stalled.clear();
+    [2, 3].into_iter().for_each(|store| net.sync(store));
+    net.post.clear();
+    assert!(net.pass(Duration::from_millis(300), |net| net.usable() == Some(1)));
+    assert_eq!(net.group(1).hard().term, term);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_delays() {
     let wakes = || {
         let net = Net::voters(3);

@@ -18,7 +18,7 @@ use crate::raft::Ctx;
 use crate::replica::apply::TxnChanges;
 use crate::replica::core::ReplicaCore;
 
-/// The pauses before the first page of a pass, and before each further one.
+/// The pauses before the first page of a pass, and before each further one unless one transaction has filled the last.
 const PASS_INTERVAL: Duration = Duration::from_secs(5);
 const PAGE_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_LOCKS: usize = 256;
@@ -111,9 +111,12 @@ impl AbandonedLocks {
     fn finish_page(&mut self, core: &mut ReplicaCore, page: Page, mono: Duration, effects: &mut Vec<Effect>) {
         let is_first_page = std::mem::replace(&mut self.resume_key, page.resume_key).is_none();
         self.current_pass = if is_first_page { page.stats } else { self.current_pass.merge(page.stats) };
+        // The next page would probably repeat this push, in each of the hundreds of ranges of a large transaction. If
+        // that has ended, one push is enough to have all its locks resolved.
+        let is_one_txn = page.old.values().any(|(_, keys)| keys.len() > PAGE_LOCKS / 2);
         if self.resume_key.is_none() {
             self.last_pass = self.current_pass;
-        } else {
+        } else if !is_one_txn {
             self.run_at = self.run_at.min(mono + PAGE_INTERVAL);
         }
         // If a lock was written after the engine snapshot, marking the range would make requests miss that lock.

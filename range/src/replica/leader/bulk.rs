@@ -11,8 +11,8 @@ use crate::codec::command::Command;
 use crate::eval::{EvalError, Evaluated, bulk};
 
 impl Evaluator<'_> {
-    /// Returns whether loads and streamed writes should leave time for other requests. The stores of the followers
-    /// count too, because they do most of the leader's work.
+    /// Returns whether loads, streamed writes and their resolution should leave time for other requests. The stores of
+    /// the followers count too, because they do most of the leader's work.
     pub(super) fn should_yield(&self) -> bool {
         let replicas = &self.core.state.descriptor.replicas;
         self.ctx.has_many_requests || replicas.iter().any(|it| self.ctx.support.has_many_requests(it.store))

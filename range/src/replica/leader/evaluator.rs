@@ -615,7 +615,8 @@ impl Evaluator<'_> {
         if matches!(resolve.target, ResolveTarget::Span(_)) && found.is_none() && !self.core.has_no_replicated_locks() {
             return Ok(Evaluated::NeedsPool(ReadWindow::exactly(self.ctx.now)));
         }
-        let evaluated = resolve::evaluate(self.engine, resolve, found, self.ctx.now)?;
+        let should_yield = found.is_some() && self.should_yield();
+        let evaluated = resolve::evaluate(self.engine, resolve, found, self.ctx.now, should_yield)?;
         let Outcome::Committed { at } = resolve.outcome else { return Ok(evaluated) };
         if let Evaluated::Propose(Command::Edit(edits), _) = &evaluated
             && let Some(window) = self.record_released_locks(resolve.meta.isolation, at, edits, proof)

@@ -219,6 +219,10 @@ impl LockWaits {
         let has_conflict = blockers.iter().any(|blocker| blocker.kind == PushKind::End);
         blockers.retain(|blocker| blocker.kind == PushKind::End || !has_conflict);
         pending.lock_wait.queue.take_if(|_| !has_conflict);
+        if txn_of(&pending).is_some() && !is_nowait(&pending) {
+            let locked_by = |blocker: &Blocker| Box::new(LockedBy { key: blocker.key.clone(), holder: blocker.txn.id });
+            pending.lock_wait.last_blocker = blockers.first().map(locked_by);
+        }
         // A reader's push succeeds, so its pause only gives a short transaction time to finish. An old one has had it.
         let pause = push_pause(&pending);
         pending.lock_wait.push_immediately |=

@@ -36,6 +36,7 @@ mod invariants;
 mod large_spans;
 mod lock_ops;
 mod lock_waits;
+mod lookups;
 mod metered_reader;
 mod offline;
 mod one_phase;
@@ -69,6 +70,7 @@ use self::deleted_spans::DeletedSpanCache;
 use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
+use self::lookups::CachingReader;
 use self::pool_tasks::{DetachedRequest, PoolResult};
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::{Batching, Requests, Sequencer};
@@ -299,11 +301,16 @@ impl Leader {
                 }
                 (out.bulk_keys, out.last_bulk_range) = (out.bulk_keys + bulk_keys, Some(core.range()));
             }
-            let engine = match self.sequencer.take_prefetch(latch) {
+            let prefetched;
+            let engine: &dyn Reader = match self.sequencer.take_prefetch(latch) {
                 None => &cached,
                 // The data has just been read, so it is in the block cache or at least in the page cache. Requiring a
                 // block cache hit could repeat the prefetch without end.
-                Some(Ok(())) => &blocking,
+                Some(Ok(None)) => &blocking,
+                Some(Ok(Some(lookups))) => {
+                    prefetched = CachingReader::new(&blocking, lookups);
+                    &prefetched
+                }
                 Some(Err(full)) => {
                     out.effects.extend(requests.into_iter().map(|pending| pending.reject(full.into())));
                     self.sequencer.release(latch);
@@ -662,7 +669,7 @@ impl Leader {
             effects.push(Effect::Reply { caller, result: Err(RangeError::Ambiguous { reason }) });
         }
         let expired = self.sequencer.poll(ctx.mono).into_iter();
-        effects.extend(expired.map(|pending| pending.reject(RangeError::DeadlineExceeded { range })));
+        effects.extend(expired.map(|pending| pending.expire(range)));
 
         let reads = self.sequencer.read_waits.take_due(ctx);
         for pending in reads.reached {

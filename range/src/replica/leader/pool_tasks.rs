@@ -5,8 +5,8 @@
 //! - A **read** is evaluated in the pool. It was checked against the lease and recorded in the timestamp cache while it
 //!   held its latches, and its engine snapshot dates from that moment, so it no longer needs the latches.
 //! - A **prefetch** is a dry run of any other request, whose result depends on more of the leader's state. It only
-//!   loads the request's data into the caches. The raftstore then evaluates the request again, so no stale data can
-//!   enter a command.
+//!   loads the request's data into the caches, and keeps the lookups of a large request (see `lookups`). The raftstore
+//!   then evaluates the request again, so no stale state can enter a command.
 //!
 //! The search for the locks that a span's resolution will latch is a read too.
 
@@ -21,6 +21,7 @@ use flotilla_types::{
 
 use super::evaluator::LeaseCaches;
 use super::large_spans::{LargeSpan, LargeSpans};
+use super::lookups::{CachingReader, Lookups};
 use crate::concurrency::latches::LatchId;
 use crate::eval::recent_writes::WriteHint;
 use crate::eval::request_index::RequestIndex;
@@ -37,22 +38,31 @@ use crate::replica::request::{PendingRequest, read_class};
 
 type EvalResult = Result<Evaluated, EvalError>;
 
+/// The result of a prefetch: its lookups, if the request has many keys.
+pub(super) type Prefetched = Option<Lookups>;
+
 /// The number of keys from which on a request tries to find them with cursors, which take a while to create.
 const SORTED_KEYS_MIN: usize = 64;
+/// The number of keys from which on a prefetch keeps its lookups.
+const KEPT_KEYS_MIN: usize = 8;
 
-/// Returns a faster reader for `command` if it looks up many keys, which are normally sorted. `found` are the locks
-/// that the resolution of a span has found.
+/// Returns the number of keys that `command` looks up if it is a batch, and otherwise 0. `found` are the locks that the
+/// resolution of a span has found.
+fn batch_keys(command: &RangeCommand, found: Option<&FoundLocks>) -> usize {
+    match command {
+        RangeCommand::Txn { op: TxnOp::Batch { writes }, .. } => writes.len(),
+        RangeCommand::Txn { op: TxnOp::GetMany { keys, .. }, .. } => keys.len(),
+        _ => found.map_or(0, |found| found.locks.len()),
+    }
+}
+
+/// Returns a faster reader for `command` if it looks up many keys, which are normally sorted.
 pub(super) fn sorted_reader<'a>(
     reader: &'a dyn Reader,
     command: &RangeCommand,
     found: Option<&FoundLocks>,
 ) -> Option<SortedReader<'a>> {
-    let keys = match command {
-        RangeCommand::Txn { op: TxnOp::Batch { writes }, .. } => writes.len(),
-        RangeCommand::Txn { op: TxnOp::GetMany { keys, .. }, .. } => keys.len(),
-        _ => found.map_or(0, |found| found.locks.len()),
-    };
-    if keys < SORTED_KEYS_MIN { None } else { Some(SortedReader::new(reader, &command.span()?)) }
+    if batch_keys(command, found) < SORTED_KEYS_MIN { None } else { Some(SortedReader::new(reader, &command.span()?)) }
 }
 
 /// What a request gets back from the pool.
@@ -98,7 +108,8 @@ impl DetachedRequest {
         Self {
             range: core.range(),
             command: pending.request.command.clone(),
-            class: read_class(&pending.request),
+            // Point reads must not queue behind the prefetches of a large statement.
+            class: if pending.bulk_keys() > 0 { ReadClass::Scan } else { read_class(&pending.request) },
             now,
             may_have_locks: !core.has_no_replicated_locks(),
             pushed_txns: pending.lock_wait.pushed_txns.clone(),
@@ -135,9 +146,21 @@ impl DetachedRequest {
     }
 
     /// Returns the task that prefetches the data of this request, which holds `latch`.
-    pub(super) fn into_prefetch(self, latch: LatchId) -> (ReadTask, ReadHandle<()>) {
+    pub(super) fn into_prefetch(self, latch: LatchId) -> (ReadTask, ReadHandle<Prefetched>) {
         let (range, class) = (self.range, self.class);
-        let (task, handle) = ReadTask::new(range, class, move |snapshot| self.dry_run(snapshot), |()| 0);
+        let run = move |snapshot: &dyn Reader| -> Prefetched {
+            if batch_keys(&self.command, self.found.as_deref()) < KEPT_KEYS_MIN {
+                self.dry_run(snapshot);
+                return None;
+            }
+            let sorted = sorted_reader(snapshot, &self.command, self.found.as_deref());
+            let reader: &dyn Reader = if let Some(sorted) = &sorted { sorted } else { snapshot };
+            let reader = CachingReader::new(reader, Lookups::default());
+            self.dry_run(&reader);
+            Some(reader.into_lookups())
+        };
+        let bytes = |lookups: &Prefetched| lookups.as_ref().map_or(0, Lookups::bytes);
+        let (task, handle) = ReadTask::new(range, class, run, bytes);
         (task.awaited_by(Waiter::Prefetch(latch)), handle)
     }
 
@@ -207,7 +230,9 @@ impl DetachedRequest {
                 drop(eval::write(reader, &self.requests, *id, write, now, now, WriteHint::Unknown));
             }
             RangeCommand::Record(op) => drop(rules.decide(reader, op)),
-            RangeCommand::Resolve(request) => drop(resolve::evaluate(reader, request, self.found.as_deref(), now)),
+            RangeCommand::Resolve(request) => {
+                drop(resolve::evaluate(reader, request, self.found.as_deref(), now, false));
+            }
             RangeCommand::Restore { op, .. } => drop(restore::evaluate(self.locks(reader), op, now, None)),
             RangeCommand::Bulk(op) => {
                 if let (BulkOp::Load { rows, as_of }, Some(span)) = (op, op.span()) {

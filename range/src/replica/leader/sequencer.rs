@@ -18,7 +18,7 @@ use flotilla_types::{
 };
 
 use super::lock_waits::LockWaits;
-use super::pool_tasks::PoolResult;
+use super::pool_tasks::{PoolResult, Prefetched};
 use super::read_waits::ReadWaits;
 use crate::concurrency::latches::{Access, LatchId, Latches};
 use crate::eval::recent_writes::RecentWrites;
@@ -93,9 +93,9 @@ pub(super) struct Sequencer {
     /// The latches whose remaining requests wait for the next `release`.
     deferred: BTreeSet<LatchId>,
     /// The latches whose requests wait until the read pool has loaded their data into the caches.
-    prefetches: BTreeMap<LatchId, ReadHandle<()>>,
+    prefetches: BTreeMap<LatchId, ReadHandle<Prefetched>>,
     /// The outcomes of finished prefetches, whose latches are in `granted`.
-    prefetched: BTreeMap<LatchId, Result<(), PoolFull>>,
+    prefetched: BTreeMap<LatchId, Result<Prefetched, PoolFull>>,
     behind_proposals: ProposalBatcher,
     until_awaited: ProposalBatcher,
     pub(super) lock_waits: LockWaits,
@@ -192,7 +192,7 @@ impl Sequencer {
     }
 
     /// Takes back requests that `pop_granted` returned. They keep their latch until `prefetch` has finished.
-    pub(super) fn wait_for_prefetch(&mut self, latch: LatchId, requests: Requests, prefetch: ReadHandle<()>) {
+    pub(super) fn wait_for_prefetch(&mut self, latch: LatchId, requests: Requests, prefetch: ReadHandle<Prefetched>) {
         self.prefetches.insert(latch, prefetch);
         for mut pending in requests {
             pending.pool.was_prefetched = true;
@@ -211,7 +211,7 @@ impl Sequencer {
     }
 
     /// Removes and returns the outcome of the prefetch that the requests of `latch` have waited for, if any.
-    pub(super) fn take_prefetch(&mut self, latch: LatchId) -> Option<Result<(), PoolFull>> {
+    pub(super) fn take_prefetch(&mut self, latch: LatchId) -> Option<Result<Prefetched, PoolFull>> {
         self.prefetched.remove(&latch)
     }
 
