@@ -6,7 +6,8 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterConfig {
     /// How long to wait for one replica before trying the next. Doubles after each unanswered attempt of a request, up
-    /// to four times this value. A short deadline reduces it. It restarts while a transfer makes progress.
+    /// to four times this value. It also grows on a slow store, and after attempts that could not start in time. A
+    /// short deadline reduces it. It restarts while a transfer makes progress.
     pub attempt_timeout: Duration,
     /// The attempt timeout for admin commands, which may have to wait for a Raft snapshot.
     pub admin_timeout: Duration,

@@ -60,7 +60,7 @@ pub use bulk::{Loaded, Uncleared};
 pub use config::{RouterConfig, TxnConfig, WatchConfig};
 pub use error::{KvError, RetryReason};
 pub use local_scan::{LocalScan, LocalStore};
-pub use ports::{AttemptProgress, Clock, SendError, Tasks, Transport};
+pub use ports::{AttemptProgress, ChangeSorter, Clock, FallibleStream, SendError, SortedStream, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::Router;

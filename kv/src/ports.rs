@@ -1,15 +1,17 @@
-//! The router's interfaces to its environment: network, background tasks and time. The node and the simulator each
-//! implement them.
+//! The router's interfaces to its environment: network, background tasks, time and temporary files. The node and the
+//! simulator each provide them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    ClockError, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId, Timestamp,
-    nanoseconds,
+    Change, ClockError, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId,
+    Timestamp, nanoseconds,
 };
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use thiserror::Error;
 
 /// Delivers range requests to stores.
@@ -98,6 +100,26 @@ pub trait Tasks: Send + Sync + 'static {
     fn spawn_detached(&self, task: BoxFuture<'static, ()>) {
         self.spawn(task);
     }
+}
+
+/// A stream that is of no further use after an error, which is given as a message.
+pub type FallibleStream<'a, T> = BoxStream<'a, Result<T, String>>;
+
+/// Changes in the order of timestamp and key, each with whether it is the last one of its timestamp.
+pub type SortedStream = FallibleStream<'static, (Change, bool)>;
+
+/// Sorts more changes than fit into memory, for a watch that is far behind.
+pub trait ChangeSorter: Send + Sync + 'static {
+    /// Reads all `pages`, and returns their changes in order. Uses about `memory_bytes` of memory. That and the disk
+    /// space are charged to `consumer`, until the future or its result is dropped.
+    ///
+    /// The future fails if a page does, or if there is not enough memory or disk space.
+    fn sort<'a>(
+        &'a self,
+        pages: FallibleStream<'a, Vec<Change>>,
+        consumer: &'a Consumer,
+        memory_bytes: usize,
+    ) -> BoxFuture<'a, Result<SortedStream, String>>;
 }
 
 /// The node's clocks and timers.

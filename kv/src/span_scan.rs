@@ -63,6 +63,8 @@ pub(crate) struct Part {
     pub(crate) has_started: bool,
     /// Whether a node has declined to run the program on `spans`.
     pub(crate) is_declined: bool,
+    /// Whether a response that was requested ahead has been too large to keep, so that none is requested again.
+    pub(crate) has_large_rows: bool,
 }
 
 pub(crate) struct Chunk {
@@ -71,8 +73,9 @@ pub(crate) struct Chunk {
     pub(crate) spans: Vec<KeySpan>,
 }
 
-/// A range's reply, and the position in the scan at which the spans that were sent to it end.
-pub(crate) type Response = Result<(RangeReply, Key), Failed>;
+/// A range's reply, and the position in the scan at which the spans that were sent to it end. `None` if the reply was
+/// too large to keep.
+pub(crate) type Response = Result<Option<(RangeReply, Key)>, Failed>;
 
 pub(crate) struct Request {
     /// The read timestamp in the request's header.

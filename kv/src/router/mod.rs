@@ -9,8 +9,8 @@ pub(crate) mod send;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
@@ -31,7 +31,7 @@ use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
 use crate::state::txn::registry::{Registry, Waits};
 use crate::state::watch::registry::WatchRegistry;
-use crate::{Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
+use crate::{ChangeSorter, Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
 
 /// Routes requests to the replicas that can serve them. Cloning is cheap, and clones share their caches.
 #[derive(Clone)]
@@ -44,6 +44,8 @@ pub struct Router {
     /// Whether requests retry `Overloaded` until their deadline. A large transaction causes such responses itself, and
     /// would cause them again after a restart, so it slows down instead of failing.
     pub(crate) outwaits_overload: bool,
+    /// See [`Router::waiting_for_storage`].
+    waits_for_storage: bool,
 }
 
 /// The state shared by all clones of a router.
@@ -66,6 +68,8 @@ pub(crate) struct Shared {
     pub(crate) clock_polls: ClockPolls,
     pub(crate) txn_memory: TxnMemory,
     pub(crate) watches: Mutex<WatchRegistry>,
+    /// See [`Router::set_change_sorter`].
+    pub(crate) change_sorter: OnceLock<Box<dyn ChangeSorter>>,
     /// The cached results of [`Router::recovered_at`].
     pub(crate) recoveries: Mutex<BTreeMap<(RangeId, Generation), Timestamp>>,
     /// See [`Router::cluster_version`].
@@ -95,6 +99,7 @@ impl Router {
         let txn_memory = TxnMemory::new(&config.txn);
         let shared = Shared {
             watches: Mutex::new(WatchRegistry::new(config.watch)),
+            change_sorter: OnceLock::new(),
             recoveries: Mutex::default(),
             transport,
             clock,
@@ -115,7 +120,20 @@ impl Router {
             txn_age_cap: AtomicU64::new(u64::MAX),
             slow_request_threshold: AtomicU64::new(0),
         };
-        Self { shared: Arc::new(shared), origin: Origin::default(), consumer: None, outwaits_overload: false }
+        Self {
+            shared: Arc::new(shared),
+            origin: Origin::default(),
+            consumer: None,
+            outwaits_overload: false,
+            waits_for_storage: false,
+        }
+    }
+
+    /// Returns a handle whose writes wait until their deadline while a store is behind with compactions or splits,
+    /// instead of failing as `Overloaded`. It is for SQL, whose clients do not retry that error.
+    #[must_use]
+    pub fn waiting_for_storage(&self) -> Self {
+        Self { waits_for_storage: true, ..self.clone() }
     }
 
     /// Returns a handle whose writes count against the quota of `user` while a disk is nearly full.

@@ -3,6 +3,7 @@
 //! When a request to a store gets no response, a background task *probes* the store, directly and through several
 //! other nodes. The first path to deliver the store's response becomes the route of all requests to that store. While a
 //! route is in use, its requests trigger further probes of the direct path, and the first response ends the route.
+//! The direct probe also distinguishes a slow store, which may be the local one, from a store that has failed.
 //!
 //! ```text
 //!  gateway ──✗── store
@@ -29,6 +30,10 @@ use crate::{AttemptProgress, Clock, Router, SendError, Transport};
 /// A probe is a read from this range, which does not exist. A working store rejects it at once.
 const PROBE_RANGE: RangeId = RangeId(0);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The direct probe waits longer, because even a late response shows that the store is slow and has not failed.
+const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The ordinary timeouts allow for a delay below this.
+const DELAY_MIN: Duration = Duration::from_millis(50);
 /// Minimum interval between the searches for a route to one store.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of relays that one search probes. The next search continues with the following ones.
@@ -135,14 +140,9 @@ impl Router {
         let shared = &self.shared;
         let Some(search) = shared.routes.claim_search(store, shared.clock.mono()) else { return };
         // The requests on a route show whether it works, so only the direct path needs a probe then.
-        let relays = if shared.routes.get(store).is_some() {
-            Vec::new()
-        } else {
-            let Some(relays) = self.candidate_relays(store, search) else { return };
-            relays
-        };
+        let relays = if shared.routes.get(store).is_some() { None } else { self.candidate_relays(store, search) };
         let router = self.clone();
-        shared.tasks.spawn(async move { router.find_route(store, relays).await }.boxed());
+        shared.tasks.spawn_detached(async move { router.find_route(store, relays.unwrap_or_default()).await }.boxed());
     }
 
     /// Returns the nodes through which search number `search` probes `store`, or `None` if there are none.
@@ -158,16 +158,69 @@ impl Router {
 
     async fn find_route(&self, store: StoreId, relays: Vec<StoreId>) {
         let shared = &self.shared;
-        let paths = std::iter::once(None).chain(relays.into_iter().map(Some));
-        let first = select_ok(paths.map(|via| self.probe(store, via).boxed()));
-        let Either::Left((Ok((route, _)), _)) = select(first, shared.clock.sleep(PROBE_TIMEOUT)).await else { return };
-        match (shared.routes.set(store, route), route) {
-            (None, Some(Route { via, .. })) => {
-                shared.replicas.reset(store);
-                tracing::info!(peer = %store, %via, "relaying requests to a peer that is not reachable directly");
+        let has_responded = match select(self.responds(store), self.find_relay(store, relays).boxed()).await {
+            Either::Left((true, _)) => true,
+            Either::Left((false, relayed)) => return self.use_relay(store, relayed.await),
+            Either::Right((None, direct)) => direct.await,
+            Either::Right((Some(route), mut direct)) => {
+                // A slow store responds to both probes at about the same time, and a relay would only add to its load.
+                let network = self.network_time(store).max(self.network_time(route.via)) * 3;
+                let mono = shared.clock.mono();
+                let grace = route.round_trip.saturating_sub(network) + shared.replicas.delay(store, mono);
+                let early = self.before(mono + grace, &mut direct).await;
+                if early != Some(true) {
+                    self.use_relay(store, Some(route));
+                }
+                match early {
+                    Some(has_responded) => has_responded,
+                    None => direct.await,
+                }
             }
-            (Some(_), None) => tracing::info!(peer = %store, "no longer relaying requests to a peer"),
-            _ => {}
+        };
+        if !has_responded {
+            return;
+        }
+        shared.replicas.reset(store);
+        if shared.routes.set(store, None).is_some() {
+            tracing::info!(peer = %store, "no longer relaying requests to a peer");
+        }
+        // Measure with a second probe, because a store that was only paused responds at once now.
+        let due = shared.clock.mono() + self.network_time(store);
+        if self.responds(store).await && shared.clock.mono() >= due + DELAY_MIN {
+            let mono = shared.clock.mono();
+            shared.replicas.record_delay(store, mono - due, mono);
+        }
+    }
+
+    /// Returns whether `store` responds to a direct probe.
+    fn responds(&self, store: StoreId) -> BoxFuture<'_, bool> {
+        let deadline = self.shared.clock.mono() + DIRECT_PROBE_TIMEOUT;
+        Box::pin(async move { matches!(self.before(deadline, self.probe(store, None)).await, Some(Ok(_))) })
+    }
+
+    /// Returns the network's round-trip time to `store`, or zero if it is local or was never measured.
+    fn network_time(&self, store: StoreId) -> Duration {
+        self.shared.transport.round_trip(store).unwrap_or_default()
+    }
+
+    /// Returns the first of the routes through `relays` on which `store` responds.
+    async fn find_relay(&self, store: StoreId, relays: Vec<StoreId>) -> Option<Route> {
+        if relays.is_empty() {
+            return None;
+        }
+        let first = select_ok(relays.into_iter().map(|via| self.probe(store, Some(via)).boxed()));
+        let Either::Left((Ok((route, _)), _)) = select(first, self.shared.clock.sleep(PROBE_TIMEOUT)).await else {
+            return None;
+        };
+        route
+    }
+
+    /// Sends the requests for `store` along `route`, if one was found.
+    fn use_relay(&self, store: StoreId, route: Option<Route>) {
+        let Some(Route { via, .. }) = route else { return };
+        if self.shared.routes.set(store, route).is_none() {
+            self.shared.replicas.reset(store);
+            tracing::info!(peer = %store, %via, "relaying requests to a peer that is not reachable directly");
         }
     }
 

@@ -3,12 +3,15 @@
 //! A replica that fails to respond gets a circuit breaker. While the breaker is open, requests skip the replica, except
 //! for one probe after each pause. The pause doubles with each failure. Any response, even an error, closes the
 //! breaker. A store on which a request times out is also marked unresponsive as a whole.
+//!
+//! A store that then responds to a probe is slow and has not failed. Its mark is cleared, and its requests get more
+//! time for a while (see [`Replicas::delay`]).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_types::{RangeDescriptor, RangeId, StoreId, Term};
+use flotilla_types::{RangeDescriptor, RangeId, StoreId, Term, nanoseconds};
 
 /// A breaker's initial pause. It is short because a broken connection may recover at once, with its replica still
 /// leading.
@@ -18,6 +21,10 @@ const PROBE_MAX: Duration = Duration::from_secs(3);
 /// Interval between probes of an unresponsive store. A probe may time out, so only one request at a time takes that
 /// risk.
 const STORE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Upper limit on the delay of a slow store, and so on the time that is lost if that store then fails.
+const DELAY_MAX: Duration = Duration::from_secs(2);
+/// How long a measured delay applies.
+const DELAY_TTL: Duration = Duration::from_secs(20);
 /// Maximum number of leader hints, and of breakers. A full map is cleared; relearning an entry costs one extra hop.
 const HINTS_MAX: usize = 200_000;
 
@@ -47,6 +54,10 @@ pub(crate) struct Replicas {
     unresponsive: DashMap<StoreId, Duration>,
     /// Whether `unresponsive` is non-empty. Lets the hot path skip the map lookup.
     any_unresponsive: AtomicBool,
+    /// The delay of each slow store, and the monotonic time until which it applies.
+    delays: DashMap<StoreId, (Duration, Duration)>,
+    /// The latest of those times, in nanoseconds. Lets the hot path skip the map lookup.
+    delays_until: AtomicU64,
 }
 
 impl Replicas {
@@ -133,7 +144,26 @@ impl Replicas {
         }
     }
 
-    /// Clears all failures of `store`, to which a new path has been found.
+    /// Returns how long `store` has recently taken to reject a probe, without the network's round trip. That is about
+    /// one iteration of its event loop, by which each step of a request is late. It is zero unless the store is slow.
+    pub(crate) fn delay(&self, store: StoreId, mono: Duration) -> Duration {
+        if nanoseconds(mono) >= self.delays_until.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
+        let known = self.delays.get(&store).map(|known| *known);
+        known.filter(|(_, until)| mono < *until).map_or(Duration::ZERO, |(delay, _)| delay)
+    }
+
+    /// Records a measurement for [`Self::delay`], unless a higher one still applies.
+    pub(crate) fn record_delay(&self, store: StoreId, delay: Duration, mono: Duration) {
+        let (delay, until) = (delay.min(DELAY_MAX), mono + DELAY_TTL);
+        if delay >= self.delay(store, mono) {
+            self.delays.insert(store, (delay, until));
+            self.delays_until.fetch_max(nanoseconds(until), Ordering::Relaxed);
+        }
+    }
+
+    /// Clears all failures of `store`, which has responded to a probe.
     pub(crate) fn reset(&self, store: StoreId) {
         self.unresponsive.remove(&store);
         self.any_unresponsive.store(!self.unresponsive.is_empty(), Ordering::Relaxed);
@@ -257,6 +287,16 @@ mod tests {
         assert_eq!(nearest(Duration::ZERO), Some(S[1]));
         replicas.mark_unresponsive(S[1], Duration::ZERO);
         assert_eq!([Duration::ZERO, STORE_PROBE_INTERVAL, STORE_PROBE_INTERVAL].map(nearest), [None, Some(S[1]), None]);
+    }
+
+    #[test]
+    fn the_highest_recent_delay_applies() {
+        let (replicas, ms) = (Replicas::default(), Duration::from_millis);
+        replicas.record_delay(S[0], ms(400), ms(0));
+        replicas.record_delay(S[0], ms(100), ms(1));
+        replicas.record_delay(S[1], DELAY_MAX * 2, ms(1));
+        assert_eq!(S.map(|store| replicas.delay(store, ms(2))), [ms(400), DELAY_MAX, ms(0)]);
+        assert_eq!(S.map(|store| replicas.delay(store, DELAY_TTL)), [ms(0), DELAY_MAX, ms(0)]);
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! | not sent | open the breaker; search for a relay; try the next replica |
 //! | no response | the same, and note that a write may have been applied |
 //! | `Ambiguous` | note that a write may have been applied; try the next replica |
+//! | timed out before it could start | try the same replica, from the second time on with twice the timeout |
 //! | overloaded | wait as long as the response suggests; try the same replica |
 //!
 //! A sufficiently old historical read goes to the nearest replica first. All other requests, and historical reads that
@@ -20,6 +21,9 @@
 //!
 //! On a slow link, a retry would only queue behind the attempt that it replaces. An attempt's timeout therefore
 //! restarts whenever the transport reports [`AttemptProgress`], up to the deadline.
+//!
+//! An overloaded store is late with its responses, including those that report a timeout. Its attempts are lengthened
+//! by the delay that a probe has measured, because repeating them would only add to its load.
 //!
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result. A
 //! transaction's read that waits for a lock until shortly before its deadline always fails as `Locked`.
@@ -50,8 +54,9 @@ const SHARE_MIN: Duration = Duration::from_millis(40);
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// The attempt timeout for a store that is marked unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Upper limit on the factor by which unanswered attempts lengthen the attempt timeout.
-const TIMEOUT_FACTOR_MAX: u32 = 4;
+/// How often unanswered attempts double the attempt timeout, and how often attempts that could not start in time do.
+const UNANSWERED_DOUBLINGS: u32 = 2;
+const EXPIRED_DOUBLINGS: u32 = 3;
 /// Number of `Overloaded` responses that are retried before the error is returned to the caller.
 pub(crate) const OVERLOAD_RETRIES: u32 = 4;
 
@@ -180,6 +185,10 @@ struct Attempts {
     maybe_applied: Option<String>,
     /// The error of the last attempt, which is returned if the deadline passes.
     last: Option<KvError>,
+    /// The store whose attempt has failed with `last`.
+    last_store: Option<StoreId>,
+    /// The last lock for which a transaction's read has waited.
+    last_blocker: Option<LockedBy>,
     /// The lock for which a transaction's read was still waiting shortly before the deadline. It is reported instead of
     /// a lost response or a leader change, so that the transaction stays usable and can go on waiting. The coordinator
     /// allows for a lock that such a read acquires later.
@@ -188,6 +197,8 @@ struct Attempts {
     unavailable_since: Option<Duration>,
     /// The number of attempts that got no response.
     unanswered: u32,
+    /// The number of attempts that the leaseholder could not start in time.
+    expired: u32,
     /// The number of further `Overloaded` responses that are retried.
     overload_retries: u32,
     /// The store that responded to the last attempt, if one did.
@@ -204,9 +215,12 @@ impl Attempts {
             backoff,
             maybe_applied: None,
             last: None,
+            last_store: None,
+            last_blocker: None,
             blocked_by: None,
             unavailable_since: None,
             unanswered: 0,
+            expired: 0,
             overload_retries,
             responded: None,
             sent: Sent::default(),
@@ -217,6 +231,13 @@ impl Attempts {
     fn new_round(&mut self) {
         self.tried.clear();
         self.electing.clear();
+    }
+
+    /// Returns the factor by which expired attempts lengthen the next one. Each retry starts at the end of the range's
+    /// queues, so with a fixed timeout it might never finish. The first expiry does not count, because that is also how
+    /// a leader responds that is about to be replaced.
+    fn expiry_factor(&self) -> u32 {
+        1 << self.expired.saturating_sub(1).min(EXPIRED_DOUBLINGS)
     }
 
     /// Returns the error to report when the deadline has passed.
@@ -424,10 +445,17 @@ impl Router {
                         };
                     }
                     Err(error) => {
-                        if let Some(by) = blocker_of_read(&command, &error)
-                            && deadline.saturating_sub(shared.clock.mono()) < shared.config.unavailable_timeout
-                        {
-                            attempts.blocked_by = Some(by.clone());
+                        let blocker = blocker_of_read(&command, &error);
+                        if let Some(by) = blocker {
+                            attempts.last_blocker = Some(by.clone());
+                        }
+                        // A read may also have been queued behind the resolution of the locks.
+                        let has_expired = matches!(error, SendError::Range(RangeError::DeadlineExceeded { .. }));
+                        // The next attempt may be twice as long as this one, and its response may be late.
+                        let mono = shared.clock.mono();
+                        let shortly = shared.config.unavailable_timeout.max(mono.saturating_sub(began) * 3);
+                        if (blocker.is_some() || has_expired) && deadline.saturating_sub(mono) < shortly {
+                            attempts.blocked_by.clone_from(&attempts.last_blocker);
                         }
                         self.handle_failure(error, store, &descriptor, &command, &mut attempts)
                     }
@@ -473,9 +501,10 @@ impl Router {
     ) -> Result<RangeReply, SendError> {
         let shared = &self.shared;
         let (started, route) = (shared.clock.mono(), shared.routes.get(store));
-        let (limit, timeout, wait) =
-            self.time_limits(store, route, command, deadline.saturating_sub(started), attempts);
-        attempts.sent = Sent { limit, conclusive: wait - timeout >= CONCLUSIVE_SLACK, relayed: route.is_some() };
+        let (left, delay) = (deadline.saturating_sub(started), shared.replicas.delay(store, started));
+        let (limit, timeout, wait) = self.time_limits(store, route, command, left, delay, attempts);
+        let conclusive = wait - timeout >= CONCLUSIVE_SLACK + delay;
+        attempts.sent = Sent { limit, conclusive, relayed: route.is_some() };
         let request = RangeRequest { range: descriptor.range, timeout, origin: self.origin, command: command.clone() };
         let progress = AttemptProgress::default();
         let mut sent = self.dispatch(store, route, request, progress.clone());
@@ -505,22 +534,24 @@ impl Router {
 
     /// Returns the time limits of an attempt with `left` until the deadline: what determined them, the replica's
     /// timeout, and how long to wait for the response. The difference between the two lets the replica report whether
-    /// anything was applied.
+    /// anything was applied. `delay` is that of a slow store.
     fn time_limits(
         &self,
         store: StoreId,
         route: Option<Route>,
         command: &Command,
         left: Duration,
+        delay: Duration,
         attempts: &Attempts,
     ) -> (Limit, Duration, Duration) {
         let Shared { config, replicas, transport, .. } = &*self.shared;
+        let factor = attempts.expiry_factor().max(1 << attempts.unanswered.min(UNANSWERED_DOUBLINGS));
         let timeout = match command {
             _ if replicas.is_unresponsive(store) => UNRESPONSIVE_TIMEOUT,
             Command::Admin(_) => config.admin_timeout,
-            _ => config.attempt_timeout * (1 << attempts.unanswered.min(2)).min(TIMEOUT_FACTOR_MAX),
+            _ => config.attempt_timeout * factor + delay * 2,
         };
-        let (wait, half) = (timeout + RESPONSE_SLACK, left / 2);
+        let (wait, half) = (timeout + RESPONSE_SLACK + delay * 2, left / 2);
         if half < wait && attempts.responded != Some(store) {
             let round_trip = route.map(|route| route.round_trip).or_else(|| transport.round_trip(store));
             let round_trip = round_trip.unwrap_or_default();
@@ -555,6 +586,7 @@ impl Router {
     ) -> Next {
         let shared = &self.shared;
         let (range, mono) = (descriptor.range, shared.clock.mono());
+        let previous_store = attempts.last_store.replace(store);
         let error = match error {
             SendError::Range(error) => error,
             SendError::NotSent(message) => {
@@ -590,7 +622,15 @@ impl Router {
                 if leader.is_none_or(|leader| descriptor.on_store(leader).is_some()) {
                     attempts.electing.push(store);
                 }
-                attempts.last = Some(unavailable);
+                // A follower's redirect must not hide why the leader did not serve the request.
+                match leader.filter(|leader| *leader != store) {
+                    Some(leader) if previous_store == Some(leader) => attempts.last_store = previous_store,
+                    Some(leader) if shared.replicas.is_unresponsive(leader) => {
+                        let message = format!("the leader of {range} is on {leader}, which does not respond");
+                        attempts.last = Some(KvError::Unavailable { range: Some(range), message });
+                    }
+                    _ => attempts.last = Some(unavailable),
+                }
                 Next::Replica
             }
             RangeError::RangeNotFound { .. } => {
@@ -622,9 +662,15 @@ impl Router {
                 if learned { Next::Route } else { Next::Replica }
             }
             RangeError::Overloaded { queue, retry_after } => {
+                // A load has its own retry loop, in which an overload postpones the deadline.
+                let waits = self.waits_for_storage
+                    && (queue == RangeError::ENGINE_QUEUE || queue == RangeError::SPLIT_QUEUE)
+                    && !matches!(command, Command::Bulk(_));
                 let overloaded = KvError::Overloaded { queue, retry_after };
-                let Some(left) = attempts.overload_retries.checked_sub(1) else { return attempts.reject(overloaded) };
-                attempts.overload_retries = left;
+                if !waits && attempts.overload_retries == 0 {
+                    return attempts.reject(overloaded);
+                }
+                attempts.overload_retries -= u32::from(!waits);
                 attempts.last = Some(overloaded);
                 Next::Pause(retry_after)
             }
@@ -637,6 +683,7 @@ impl Router {
                 if attempts.sent.limit == Limit::Half { Next::Route } else { Next::Replica }
             }
             RangeError::DeadlineExceeded { .. } => {
+                attempts.expired += 1;
                 let message = format!("{range} could not start the request in time");
                 attempts.out_of_time(KvError::DeadlineExceeded { message })
             }

@@ -288,7 +288,7 @@ impl Router {
                 Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(batch[..done].to_vec())))
             };
             let (reply, _) = self.send(&Target::Key(batch[0].clone()), deadline, build).await?;
-            if let Reply::Resolved { resume: Some(next) } = reply.reply {
+            if let Reply::Resolved { resume: Some(next), .. } = reply.reply {
                 // The range stopped early because the values are large.
                 done = batch.partition_point(|key| *key < next).clamp(1, done);
             }
@@ -306,14 +306,29 @@ impl Router {
         locks: &'a Locks,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<(), KvError>> {
-        let spans = match locks {
-            Locks::Keys(keys) => return self.resolve_keys(meta, outcome, ignored, keys, deadline),
-            Locks::Spans(spans) => spans.clone(),
-        };
+        match locks {
+            Locks::Keys(keys) => self.resolve_keys(meta, outcome, ignored, keys, deadline),
+            Locks::Spans(spans) => self.resolve_by_range(meta, outcome, ignored, spans.clone(), false),
+        }
+    }
+
+    /// Resolves a transaction's locks in sorted `spans`, in a few ranges at a time, beginning with the last ones if
+    /// `reverse` is set.
+    pub(super) fn resolve_by_range<'a>(
+        &'a self,
+        meta: &'a TxnMeta,
+        outcome: Outcome,
+        ignored: &'a [SeqRange],
+        spans: Vec<KeySpan>,
+        reverse: bool,
+    ) -> BoxFuture<'a, Result<(), KvError>> {
         Box::pin(async move {
             let mut tasks = Vec::new();
             for spans in self.spans_by_range(spans, self.shared.clock.mono() + ATTEMPT_TIMEOUT).await {
                 tasks.push(self.resolve_spans(meta, outcome, ignored, spans, true));
+            }
+            if reverse {
+                tasks.reverse();
             }
             for_each_range(tasks, CONCURRENT_SEARCHES).await
         })
@@ -335,10 +350,14 @@ impl Router {
             let mut until = clock.mono() + CLEANUP_TIMEOUT;
             for mut rest in spans {
                 while rest.start < rest.end {
+                    let sent_at = clock.mono();
                     match self.send_to_start_of(&rest, &command, until).await {
-                        Ok((Reply::Resolved { resume: Some(next) }, _)) => {
+                        Ok((Reply::Resolved { resume: Some(next), should_yield }, _)) => {
                             rest.start = next;
                             if is_throttled {
+                                if should_yield {
+                                    self.yield_after(clock.mono().saturating_sub(sent_at));
+                                }
                                 self.throttle(SPAN_LOCKS_MAX, Duration::MAX).await;
                             }
                         }

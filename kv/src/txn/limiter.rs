@@ -8,6 +8,9 @@ use futures::FutureExt;
 use crate::Router;
 use crate::state::txn::limiter::{CLEANUPS_MAX, ROLLBACKS_MAX};
 
+/// Longest time that one yielding request reserves, so that resolution still ends if the replicas are far apart.
+const YIELD_MAX: Duration = Duration::from_millis(250);
+
 impl Router {
     /// Runs a cleanup task in the background, or skips it if too many are running.
     pub(super) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -29,6 +32,12 @@ impl Router {
             drop(permit);
         };
         self.shared.tasks.spawn(task.boxed());
+    }
+
+    /// Lowers the rate limit after a request that has `worked` for so long and was asked to yield, so that the gateway
+    /// has such a request in flight for at most 40 % of the time.
+    pub(super) fn yield_after(&self, worked: Duration) {
+        self.shared.cleanup_limiter.reserve_time((worked * 5 / 2).min(YIELD_MAX), self.shared.clock.mono());
     }
 
     /// Waits until the rate limit allows resolving another `locks` locks of a large transaction.

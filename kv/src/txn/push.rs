@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use flotilla_types::{
     Command, InFlightWrite, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn, RangeDescriptor, RecordOp, Reply,
-    Seq, SeqRange, Staged, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, WaitsFor,
+    Seq, SeqRange, Staged, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, WaitsFor,
 };
 use futures::future::{BoxFuture, try_join_all};
 
+use super::cleanup::CONCURRENT_SEARCHES;
 use crate::router::send::{Action, Target};
-use crate::state::txn::lock_set::Locks;
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.
@@ -30,6 +30,10 @@ const KEEP_WAITING: PushResult = PushResult::Waiting { waits_for: Vec::new(), is
 /// An aborted transaction's `lock_spans` date from its last heartbeat, and only the pusher that aborts it gets them.
 fn suggests_more_locks(lock_spans: &[KeySpan], key: &Key, found: usize) -> bool {
     found >= MANY_LOCKS || lock_spans.iter().any(|span| span.contains(key) && !span.is_point())
+}
+
+fn has_wide_span(spans: &[KeySpan]) -> bool {
+    spans.iter().any(|span| !span.is_point())
 }
 
 impl Router {
@@ -52,7 +56,7 @@ impl Router {
 
     async fn push_and_resolve(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
         let deadline = self.shared.clock.mono() + PUSH_TIMEOUT;
-        let pushee = push.pushee.clone();
+        let (pushee, is_awaited) = (push.pushee.clone(), push.lock_acquired_at != Timestamp::ZERO);
         let wait = |key: &Key| WaitsFor { holder: pushee.clone(), key: key.clone(), kind: push.kind };
         let waits = push.pusher.clone().zip(keys.first().map(wait));
         let mut result = match &waits {
@@ -77,17 +81,23 @@ impl Router {
             }
         }
         if let PushResult::Final { outcome, ignored, lock_spans } = &result {
-            self.resolve_keys(&pushee, *outcome, ignored, &keys, deadline).await?;
-            // The coordinator of a large commit is searching all its spans already. If it has died, each range finds
-            // its own locks, and the record's leader completes the cleanup with a push that names no key.
-            let is_large_commit = *outcome != Outcome::Aborted && lock_spans.iter().any(|span| !span.is_point());
+            // If this times out on an overloaded range, the background cleanup is still needed.
+            let resolved = self.resolve_keys(&pushee, *outcome, ignored, &keys, deadline).await;
+            // The coordinator of a large commit is searching all its spans already. If it has died, the record's leader
+            // completes the cleanup with a push that names no key. Other pushes search a range only if a request waits.
+            // Otherwise all ranges would be resolved at once, and their stores would have no time for other requests.
+            let is_large_commit = *outcome != Outcome::Aborted && has_wide_span(lock_spans);
             if keys.is_empty() || !is_large_commit {
                 self.spawn_record_cleanup(pushee.clone(), *outcome, ignored.clone(), lock_spans.clone());
             }
-            if let Some(key) = keys.first().filter(|key| suggests_more_locks(lock_spans, key, keys.len())) {
+            // After an abort, the record may not know the spans, so the ranges search for themselves, a few at a time.
+            if (is_awaited || (!is_large_commit && self.shared.cleanup_limiter.span_cleanups() < CONCURRENT_SEARCHES))
+                && let Some(key) = keys.first().filter(|key| suggests_more_locks(lock_spans, key, keys.len()))
+            {
                 let range = self.find(&Target::Key(key.clone()), deadline).await?.span.clone();
                 self.spawn_range_cleanup(pushee, *outcome, ignored.clone(), range, key.clone());
             }
+            resolved?;
         }
         Ok(result)
     }
@@ -146,8 +156,10 @@ impl Router {
         spans.sort();
         let router = self.clone();
         self.spawn_cleanup(async move {
+            // The coordinator of a large transaction may still be at work, and has begun with the first range.
+            let reverse = has_wide_span(&spans);
             // After a failure, the remaining locks are resolved by the requests that run into them.
-            let resolved = router.resolve_locks(&meta, outcome, &ignored, &Locks::Spans(spans), Duration::MAX).await;
+            let resolved = router.resolve_by_range(&meta, outcome, &ignored, spans, reverse).await;
             if resolved.is_ok() && matches!(outcome, Outcome::Committed { .. }) {
                 router.collect(meta);
             }

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Key, KeySpan, PackedRows, Processing, RangeDescriptor, ScanMany, ScanOutput, Scanned, TxnHeader, TxnOp,
-    TxnOpResult, Wait, WorkClass,
+    Command, Key, KeySpan, PackedRows, Processing, RangeDescriptor, Reply, ScanMany, ScanOutput, Scanned, TxnHeader,
+    TxnOp, TxnOpResult, Wait, WorkClass,
 };
 use futures::future::BoxFuture;
 
@@ -31,6 +31,9 @@ const REQUEST_BYTES: usize = 1 << 20;
 /// A part's first request ahead is smaller than usual, so that all parts can start at once. It has at least this many
 /// bytes for each span.
 const FIRST_AHEAD_SPAN_BYTES: u64 = 256;
+/// A response can exceed its limit by a row of any size. One that was requested ahead is dropped if the excess is above
+/// both a chunk and this many bytes.
+const AHEAD_EXCESS_BYTES: u64 = 64 << 10;
 /// How many chunks a node reads for one request of a large scan with a program.
 const PROCESSED_CHUNKS: u64 = 16;
 
@@ -149,7 +152,8 @@ impl Txn {
         for (index, part) in scan.parts.iter_mut().enumerate() {
             let Some(request) = part.request.take_if(|request| request.response.is_some()) else { continue };
             match request.response {
-                Some(Ok((reply, end))) => {
+                Some(Ok(None)) => part.has_large_rows = true,
+                Some(Ok(Some((reply, end)))) => {
                     let at = reply.timestamp.max(request.read);
                     read = read.max(at);
                     replies.push((index, at, reply, end, request.own_writes));
@@ -226,12 +230,16 @@ impl Txn {
             };
             let target =
                 if scan.reverse { Target::Before(first.end.clone()) } else { Target::Key(first.start.clone()) };
-            let (start, mut bytes_max) = (first.start.clone(), limits.bytes_max);
+            let (start, mut bytes_max, mut kept_max) = (first.start.clone(), limits.bytes_max, u64::MAX);
             if !is_next(index, part) {
+                if part.has_large_rows {
+                    continue;
+                }
                 if !part.has_started {
                     let for_spans = FIRST_AHEAD_SPAN_BYTES * part.spans.len() as u64;
                     bytes_max = for_spans.clamp(bytes_max.div_ceil(CONCURRENT_PARTS as u64), bytes_max);
                 }
+                kept_max = bytes_max.saturating_add(limits.bytes_max.max(AHEAD_EXCESS_BYTES));
                 ahead_bytes += bytes_max;
                 if ahead_bytes > limits.ahead_bytes || in_flight >= CONCURRENT_PARTS {
                     break;
@@ -258,7 +266,7 @@ impl Txn {
             let (reverse, rows_max, read) = (scan.reverse, limits.rows_max, header.read);
             let is_continued = scan.parts[index].has_started;
             let request = ScanMany { spans, reverse, rows_max, span_rows_max, bytes_max, is_continued, processing };
-            let sending = Box::pin(send(router.clone(), target, header, request, deadline));
+            let sending = Box::pin(send(router.clone(), target, header, request, kept_max, deadline));
             let part = &mut scan.parts[index];
             part.request = Some(Request { read, bytes_max, own_writes, is_inherited: false, sending, response: None });
             part.has_started = true;
@@ -308,8 +316,16 @@ fn poll_all(scan: &mut SpanScan, context: &mut Context<'_>) -> (usize, usize) {
     )
 }
 
-/// Sends the part of `request` that lies in the range at `target`, which is where its spans begin.
-async fn send(router: Router, target: Target, header: TxnHeader, request: ScanMany, deadline: Duration) -> Response {
+/// Sends the part of `request` that lies in the range at `target`, which is where its spans begin. Drops a response
+/// of more than `kept_max` bytes.
+async fn send(
+    router: Router,
+    target: Target,
+    header: TxnHeader,
+    request: ScanMany,
+    kept_max: u64,
+    deadline: Duration,
+) -> Response {
     let mut end = Key::MIN;
     let build = |owner: &RangeDescriptor| {
         let spans: Vec<_> = request.spans.iter().map_while(|span| owner.span.intersection(span)).collect();
@@ -324,5 +340,9 @@ async fn send(router: Router, target: Target, header: TxnHeader, request: ScanMa
         Action::Send(Command::Txn { header: Box::new(header.clone()), op })
     };
     let (reply, _) = router.send(&target, deadline, build).await?;
-    Ok((reply, end))
+    let bytes = match &reply.reply {
+        Reply::Txn { result: TxnOpResult::Scanned(scanned), .. } => scanned.output.size_bytes() as u64,
+        _ => 0,
+    };
+    Ok((bytes <= kept_max).then_some((reply, end)))
 }

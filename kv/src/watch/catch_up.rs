@@ -6,8 +6,8 @@
 //! The changes of one timestamp are already in the right order. A pass that continues a timestamp therefore starts at
 //! the cursor's key and stops when its memory is full, so that a transaction of any size is read about once.
 //!
-//! If a backlog takes more than a few passes, one of them reads all of it and notes in a [`Directory`] which parts of
-//! the span have changes of which age. The later passes read only the parts that they need.
+//! Other passes visit all keys, so their total work would be quadratic. After a few of them, the rest of the backlog is
+//! therefore read once and sorted on disk by the [`ChangeSorter`]. The passes continue only if that fails.
 
 use std::sync::Arc;
 
@@ -16,17 +16,18 @@ use flotilla_types::{
     Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp, WorkClass,
 };
 use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt as _};
 
 use super::REQUEST_TIMEOUT;
 use crate::router::send::{Action, Target};
-use crate::state::watch::backlog::{Backlog, Directory, Part, Remainder};
+use crate::state::watch::backlog::{Backlog, Remainder, SortedChanges};
 use crate::state::watch::buffer::ChangeBuffer;
-use crate::{KvError, Router, WatchCursor};
+use crate::{ChangeSorter, FallibleStream, KvError, Router, WatchCursor};
 
 /// The size of one range's response, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
-/// The number of passes before a directory is built. Two are needed to reach a large transaction behind small ones.
-const PASSES_BEFORE_DIRECTORY: u32 = 2;
+/// The number of passes before a backlog is sorted. Two are needed to reach a large transaction behind small ones.
+const PASSES_BEFORE_SORT: u32 = 2;
 
 /// Changes, and the range from which they were read.
 type Page = (Vec<Change>, Arc<RangeDescriptor>);
@@ -98,8 +99,14 @@ impl ChangeScan {
 }
 
 impl Router {
-    /// Makes one pass over `span`, for the changes between `after` and the resolved timestamp `up_to`.
-    /// `remainder` comes from the pass that ended at `after`, if there was one.
+    /// Lets watches sort large backlogs with `sorter`. Without one, catching up on many transactions takes quadratic
+    /// time. Only the first call has an effect.
+    pub fn set_change_sorter(&self, sorter: Box<dyn ChangeSorter>) {
+        self.shared.change_sorter.get_or_init(|| sorter);
+    }
+
+    /// Returns the oldest changes of `span` between `after` and the resolved timestamp `up_to`, as many as fit into
+    /// memory. `remainder` comes from the backlog that ended at `after`, if there was one.
     pub(super) fn read_backlog<'a>(
         &'a self,
         span: &'a KeySpan,
@@ -110,53 +117,101 @@ impl Router {
     ) -> BoxFuture<'a, Result<Backlog, KvError>> {
         Box::pin(async move {
             let memory = self.with_watches(|registry| registry.reserve_backlog(consumer))?;
-            metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
-            let Remainder { passes, directory } = remainder;
-            let up_to = directory.as_ref().map_or(up_to, |directory| directory.up_to.min(up_to));
-            let mut new_directory = (directory.is_none() && passes >= PASSES_BEFORE_DIRECTORY && !after.is_partial())
-                .then(|| Directory::new(up_to, memory.amount()));
-            let mut changes = ChangeBuffer::default();
-            let mut end = WatchCursor::after(if after.is_partial() { after.timestamp } else { up_to });
-            let (whole, mut scan) = ([Part::unknown(span.clone())], ChangeScan::new(span.clone()));
-            if directory.is_some() {
-                scan.class = WorkClass::Background;
-            }
-            for part in directory.as_ref().map_or(&whole[..], |directory| &directory.parts[..]) {
-                if part.newest <= after.resolved() || part.oldest > end.timestamp {
-                    continue;
-                }
-                (scan.rest, scan.start_up_to) = (part.span.clone(), Timestamp::MAX);
-                if after.is_partial() {
-                    scan.rest.start = part.span.start.clone().max(after.key.next());
-                }
-                while !scan.is_finished() {
-                    // Once the pass has enough of its last timestamp, only older changes can replace some of them.
-                    let needed = if *scan.position() > end.key { end.resolved() } else { end.timestamp };
-                    let page_up_to = if new_directory.is_some() { up_to } else { needed };
-                    if page_up_to <= after.resolved() {
-                        break;
+            let Remainder { passes, mut sorted } = remainder;
+            // A sort that has failed is repeated at growing intervals, so that the attempts add little to the passes.
+            let is_due = passes >= PASSES_BEFORE_SORT && passes.is_power_of_two() && !after.is_partial();
+            if let Some(sorter) = self.shared.change_sorter.get().filter(|_| is_due) {
+                match sorter.sort(self.all_pages(span, after.timestamp, up_to), consumer, memory.amount()).await {
+                    Ok(rest) => {
+                        let (next, rest_after) = (ChangeBuffer::default(), after.clone());
+                        sorted = Some(SortedChanges { next, rest, rest_after, up_to });
                     }
-                    let (page, _) = scan.next_page(self, after.resolved(), page_up_to).await?;
-                    for change in &page {
-                        let position = WatchCursor::after_change(change);
-                        if *after < position && position <= end {
-                            changes.insert(change);
-                        }
-                    }
-                    if let Some(directory) = &mut new_directory {
-                        directory.add_page(&page);
-                    }
-                    let directory_bytes = directory.as_ref().or(new_directory.as_ref()).map_or(0, Directory::bytes);
-                    end = changes.truncate(memory.amount().saturating_sub(directory_bytes)).unwrap_or(end);
+                    Err(error) => tracing::info!(%error, "a watch cannot sort its backlog, and catches up more slowly"),
                 }
             }
-            let remainder = if end < WatchCursor::after(up_to) {
-                let passes = passes.saturating_add(u32::from(!after.is_partial()));
-                Remainder { passes, directory: directory.or(new_directory) }
-            } else {
-                Remainder::default()
-            };
-            Ok(Backlog::new(changes, end, remainder, memory))
+            if let Some(mut sorted) = sorted {
+                let (changes, end) = read_sorted(&mut sorted, memory.amount()).await?;
+                let sorted = (end < WatchCursor::after(sorted.up_to)).then_some(sorted);
+                return Ok(Backlog::new(changes, end, Remainder { passes: 0, sorted }, memory));
+            }
+            let (changes, end) = self.make_pass(span, after, up_to, memory.amount()).await?;
+            let has_left_changes = end < WatchCursor::after(up_to);
+            let passes = if has_left_changes { passes.saturating_add(u32::from(!after.is_partial())) } else { 0 };
+            Ok(Backlog::new(changes, end, Remainder { passes, sorted: None }, memory))
         })
+    }
+
+    /// Makes one pass over `span`. Returns the first `bytes_max` of the changes between `after` and `up_to`, and the
+    /// position up to which they are complete.
+    async fn make_pass(
+        &self,
+        span: &KeySpan,
+        after: &WatchCursor,
+        up_to: Timestamp,
+        bytes_max: usize,
+    ) -> Result<(ChangeBuffer, WatchCursor), KvError> {
+        count_scan();
+        let (mut changes, mut scan) = (ChangeBuffer::default(), ChangeScan::new(span.clone()));
+        let mut end = WatchCursor::after(if after.is_partial() { after.timestamp } else { up_to });
+        if after.is_partial() {
+            scan.rest.start = span.start.clone().max(after.key.next());
+        }
+        while !scan.is_finished() {
+            // Once the pass has enough of its last timestamp, only older changes can replace some of them.
+            let needed = if *scan.position() > end.key { end.resolved() } else { end.timestamp };
+            if needed <= after.resolved() {
+                break;
+            }
+            let (page, _) = scan.next_page(self, after.resolved(), needed).await?;
+            for change in &page {
+                let position = WatchCursor::after_change(change);
+                if *after < position && position <= end {
+                    changes.insert(change);
+                }
+            }
+            end = changes.truncate(bytes_max, &mut ChangeBuffer::default()).unwrap_or(end);
+        }
+        Ok((changes, end))
+    }
+
+    /// Returns all changes of `span` in (`after`, `up_to`], in key order.
+    fn all_pages(&self, span: &KeySpan, after: Timestamp, up_to: Timestamp) -> FallibleStream<'_, Vec<Change>> {
+        count_scan();
+        let scan = ChangeScan { class: WorkClass::Background, ..ChangeScan::new(span.clone()) };
+        Box::pin(stream::unfold(scan, move |mut scan| async move {
+            if scan.is_finished() {
+                return None;
+            }
+            let page = scan.next_page(self, after, up_to).await;
+            Some((page.map(|(changes, _)| changes).map_err(|error| error.to_string()), scan))
+        }))
+    }
+}
+
+fn count_scan() {
+    metrics::counter!("flotilla_watch_catch_up_scans_total", "reason" => "watcher").increment(1);
+}
+
+/// Removes the first `bytes_max` of the `sorted` changes. Returns them, and the position up to which they are complete.
+async fn read_sorted(sorted: &mut SortedChanges, bytes_max: usize) -> Result<(ChangeBuffer, WatchCursor), KvError> {
+    let mut changes = std::mem::take(&mut sorted.next);
+    loop {
+        if let Some(end) = changes.truncate(bytes_max, &mut sorted.next) {
+            return Ok((changes, end));
+        }
+        // Only a single change can exceed the limit now. A second one like it must not be held as well.
+        if changes.bytes() > bytes_max {
+            return Ok((changes, sorted.rest_after.clone()));
+        }
+        let item = sorted.rest.next().await;
+        match item {
+            Some(Ok((change, ends_timestamp))) => {
+                changes.insert(&change);
+                let key = if ends_timestamp { Key::MAX } else { change.key };
+                sorted.rest_after = WatchCursor { timestamp: change.timestamp, key };
+            }
+            Some(Err(message)) => return Err(KvError::Unavailable { range: None, message }),
+            None => return Ok((changes, WatchCursor::after(sorted.up_to))),
+        }
     }
 }

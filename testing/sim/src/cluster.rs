@@ -332,6 +332,18 @@ impl Cluster {
         }
     }
 
+    /// Makes each iteration of every raftstore take `time`, which must not be zero. Store liveness is not affected.
+    pub fn overload(&mut self, time: Duration) {
+        self.world.hosts.values_mut().for_each(|host| host.iteration_time = Some(time));
+    }
+
+    /// Tells every running store that its engine's backlog is at `percent` of the level at which it stalls writes.
+    pub fn set_backlog(&mut self, percent: u8) {
+        for store in self.world.up() {
+            self.world.send_event(store, flotilla_range::event::Event::Backlog(percent));
+        }
+    }
+
     /// Drops all messages from store `from` to store `to`. The opposite direction is not affected.
     pub fn cut(&mut self, from: u64, to: u64) {
         self.world.network.cut_off(StoreId(from), StoreId(to));

@@ -183,6 +183,8 @@ pub(crate) struct Host {
     pub(crate) node: Option<Node>,
     /// The process is paused until this time.
     pub(crate) paused_until: Duration,
+    /// If set, the raftstore iterates only at multiples of this time, like that of an overloaded store.
+    pub(crate) iteration_time: Option<Duration>,
     /// The headroom of the disk in bytes, if it is nearly full.
     pub(crate) disk_headroom: Option<u64>,
     /// Whether the log reports that every range keeps old log files from being deleted, which forces log truncation.
@@ -227,6 +229,7 @@ impl Host {
             wall,
             node: None,
             paused_until: Duration::ZERO,
+            iteration_time: None,
             disk_headroom: None,
             is_pinned: false,
             is_removed: false,
@@ -357,7 +360,10 @@ impl Host {
 
     fn schedule_iteration(&mut self, env: &mut Env<'_>, after: Duration) {
         let Some(node) = &mut self.node else { return };
-        let at = env.time + after;
+        let mut at = env.time + after;
+        if let Some(time) = self.iteration_time {
+            at = time * u32::try_from(at.as_nanos().div_ceil(time.as_nanos())).unwrap_or(u32::MAX);
+        }
         if node.iteration_at.is_none_or(|planned| at < planned) {
             node.iteration_at = Some(at);
             env.schedule_at(at, Work::Iteration);

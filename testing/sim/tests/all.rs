@@ -20,6 +20,7 @@ mod latency;
 mod lock_strengths;
 mod lock_waits;
 mod offline_ranges;
+mod overload;
 mod partial_partitions;
 mod placement;
 mod savepoints;

@@ -9,6 +9,7 @@ use flotilla_kv::{
 };
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait, keys};
+use futures::future::try_join_all;
 
 const LONG: Duration = Duration::from_secs(30);
 const LEVELS: [Isolation; 3] = [Isolation::ReadCommitted, Isolation::Snapshot, Isolation::Serializable];
@@ -334,7 +335,7 @@ fn streamed_writes_pause_only_while_their_store_has_many_other_requests() {
         let done = cluster().call(1, LONG, move |router, deadline| async move {
             let mut txn = router.begin(TxnOptions::default())?;
             router.get(key(4), deadline).await?;
-            futures::future::try_join_all((0..reads).map(|_| router.get(key(4), deadline))).await?;
+            try_join_all((0..reads).map(|_| router.get(key(4), deadline))).await?;
             txn.stream_writes(&inserts(0..1), Wait::Block, deadline).await?;
             txn.finish_writes(Wait::Block, deadline).await?;
             router.clock().sleep(WORK).await;
@@ -373,4 +374,34 @@ fn a_suspended_scan_repeats_its_requests_after_a_write() {
         Ok(values)
     });
     assert_eq!(done.unwrap().result.unwrap(), [Bytes::from_static(b"old"), Bytes::from_static(b"new")]);
+}
+
+/// Streams a batch and waits for it. Returns for how long the next batch then waits until it is accepted.
+async fn pause_after_batch(router: &Router, txn: &mut Txn, at: u32, deadline: Duration) -> Result<Duration, KvError> {
+    txn.stream_writes(&inserts(at..at + 10), Wait::Block, deadline).await?;
+    txn.finish_writes(Wait::Block, deadline).await?;
+    let began = router.clock().mono();
+    txn.stream_writes(&inserts(at + 10..at + 20), Wait::Block, deadline).await?;
+    Ok(router.clock().mono() - began)
+}
+
+#[test]
+fn streamed_writes_pause_only_beside_many_other_requests() {
+    let mut cluster = Cluster::over_datacenters(1, 3, Duration::from_millis(20));
+    let done = cluster.call(1, LONG, |router, deadline| async move {
+        let mut txn = router.begin(TxnOptions::default())?;
+        let alone = pause_after_batch(&router, &mut txn, 0, deadline).await?;
+        let mut readers = Vec::new();
+        for _ in 0..250 {
+            let mut reader = router.begin(TxnOptions::default())?;
+            readers.push(async move { reader.get(key(1000), Wait::Block, deadline).await });
+        }
+        try_join_all(readers).await?;
+        let beside = pause_after_batch(&router, &mut txn, 20, deadline).await?;
+        txn.commit(deadline).await.map(|_| (alone, beside))
+    });
+    let (alone, beside) = done.unwrap().result.unwrap();
+    // The pause exceeds the round of consensus that the batch before it has taken.
+    let round_trip = Duration::from_millis(40);
+    assert!(alone < round_trip && beside > round_trip, "{alone:?} alone, and {beside:?} beside the readers");
 }

@@ -49,6 +49,11 @@ impl CleanupLimiter {
         is_new.then(|| SpanCleanup { running: Arc::clone(&self.span_cleanups), id })
     }
 
+    /// Returns the number of running searches for locks.
+    pub(crate) fn span_cleanups(&self) -> usize {
+        self.span_cleanups.lock().len()
+    }
+
     /// Returns a permit for one task, or `None` if `max` permits are already taken.
     pub(crate) fn try_acquire(&self, max: usize) -> Option<Arc<()>> {
         let permit = Arc::clone(&self.running);
@@ -58,6 +63,12 @@ impl CleanupLimiter {
     /// Reserves rate budget for resolving `locks` locks, and returns how long to wait before starting.
     pub(crate) fn reserve(&self, locks: usize, per_second: u32, mono: Duration) -> Duration {
         let cost = (locks as u64).saturating_mul(1_000_000_000) / u64::from(per_second.max(1));
+        self.reserve_time(Duration::from_nanos(cost), mono)
+    }
+
+    /// Delays all later reservations by `time`, and returns how long the earlier ones still last.
+    pub(crate) fn reserve_time(&self, time: Duration, mono: Duration) -> Duration {
+        let cost = nanoseconds(time);
         let next = |next: u64| Some(next.max(nanoseconds(mono)).saturating_add(cost));
         let reserved = self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         Duration::from_nanos(reserved.unwrap_or_default()).saturating_sub(mono)
@@ -100,5 +111,7 @@ mod tests {
         assert_eq!(cleanup_limiter.reserve(100, 1000, ms(5050)), ms(150));
         assert_eq!(cleanup_limiter.reserve(100, 1000, ms(9000)), ms(0));
         assert_eq!(cleanup_limiter.reserve(100, 1000, ms(9000)), ms(100));
+        assert_eq!(cleanup_limiter.reserve_time(ms(30), ms(9500)), ms(0));
+        assert_eq!(cleanup_limiter.reserve(100, 1000, ms(9500)), ms(30));
     }
 }

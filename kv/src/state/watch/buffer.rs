@@ -50,27 +50,31 @@ impl ChangeBuffer {
         }
     }
 
-    /// Removes the newest changes until the rest fit into `bytes_max`, but keeps at least one. If it removed any,
-    /// returns a cursor between them and the rest. That cursor is partial only if a single timestamp remains.
-    pub(crate) fn truncate(&mut self, bytes_max: usize) -> Option<WatchCursor> {
+    /// Moves the newest changes to `removed` until the rest fit into `bytes_max`, but keeps at least one. If it moved
+    /// any, returns a cursor between them and the rest. That cursor is partial only if a single timestamp remains.
+    pub(crate) fn truncate(&mut self, bytes_max: usize, removed: &mut Self) -> Option<WatchCursor> {
         let mut removed_at = None;
         while self.bytes > bytes_max && self.changes.len() > 1 {
-            removed_at = self.remove_newest();
+            removed_at = self.move_newest(removed);
         }
         let removed_at = removed_at?;
         if self.oldest()? == removed_at {
             return self.changes.keys().next_back().cloned();
         }
         while self.changes.keys().next_back()?.timestamp == removed_at {
-            self.remove_newest();
+            self.move_newest(removed);
         }
         Some(WatchCursor::after(removed_at.prev()))
     }
 
-    fn remove_newest(&mut self) -> Option<Timestamp> {
-        let (_, change) = self.changes.pop_last()?;
-        self.bytes -= change.memory_bytes();
-        Some(change.timestamp)
+    /// Moves the newest change to `other`, which must not have it, and returns its timestamp.
+    fn move_newest(&mut self, other: &mut Self) -> Option<Timestamp> {
+        let (position, change) = self.changes.pop_last()?;
+        let (timestamp, bytes) = (change.timestamp, change.memory_bytes());
+        self.bytes -= bytes;
+        other.bytes += bytes;
+        other.changes.insert(position, change);
+        Some(timestamp)
     }
 
     /// Returns a batch of about `bytes_max` that starts at `after`. The buffer must have all changes from there to
@@ -140,7 +144,10 @@ mod tests {
             }
             prop_assert_eq!(&seen, &all);
 
-            let end = buffer.truncate(batch_len * size).unwrap_or(end);
+            let mut removed = ChangeBuffer::default();
+            let end = buffer.truncate(batch_len * size, &mut removed).unwrap_or(end);
+            prop_assert!(buffer.changes.values().chain(removed.changes.values()).eq(&all));
+            prop_assert_eq!(buffer.bytes() + removed.bytes(), all.len() * size);
             let before_end = all.iter().filter(|change| WatchCursor::after_change(change) <= end);
             prop_assert!(buffer.changes.values().eq(before_end));
             prop_assert!(buffer.bytes() <= batch_len * size && (buffer.bytes() > 0 || all.is_empty()));

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use flotilla_kv::{
     KvError, ScanRequest, TxnOptions, Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats,
 };
+use flotilla_sim::{IS_SPILL_DISK_FULL, with_stack};
 use flotilla_types::{Change, Key, KeySpan, Timestamp, Write};
 
 use super::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECOND, Scenario, bytes, commit_paths, key};
@@ -292,20 +293,47 @@ fn a_transaction_far_above_the_memory_for_watches_is_read_about_once() {
     assert!(reads < 15_000, "{reads} reads");
 }
 
+/// Lets a watch catch up on `count` keys in transactions of ten, and returns the number of engine reads that it takes.
+/// Consecutive keys are `step` apart, which must be coprime to `count`.
+fn reads_of_a_backlog(count: usize, step: usize, value: &str, is_disk_full: bool) -> u64 {
+    with_stack(|| {
+        IS_SPILL_DISK_FULL.set(is_disk_full);
+        let config = WatchConfig { memory_max: 64 << 10, batch_bytes: 2 << 10, ..WatchConfig::default() };
+        let sim = &mut Scenario::with_watch_config(config);
+        let mut watch = open(sim, request(None));
+        let mut expected = Vec::new();
+        for first in (0..count).step_by(10) {
+            let mut names: Vec<_> = (first..first + 10).map(|n| format!("x{:04}", n * step % count)).collect();
+            names.sort();
+            expected.extend(write(sim, &names.iter().map(String::as_str).collect::<Vec<_>>(), value));
+        }
+        // The SQL engine has the node's temporary file.
+        sim.start_sql(GATEWAY).unwrap();
+        sim.run_for(SECOND);
+        let reads = sim.engine_reads();
+        assert_eq!(versions(sim, &mut watch), expected);
+        sim.engine_reads() - reads
+    })
+}
+
 #[test]
-fn a_long_backlog_of_appended_keys_is_read_a_few_times() {
-    let config = WatchConfig { memory_max: 64 << 10, batch_bytes: 2 << 10, ..WatchConfig::default() };
-    let sim = &mut Scenario::with_watch_config(config);
-    let mut watch = open(sim, request(None));
-    let names: Vec<_> = (0..1500).map(|n| format!("x{n:04}")).collect();
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
-    let expected: Vec<_> = names.chunks(10).flat_map(|names| write(sim, names, "appended")).collect();
-    sim.run_for(SECOND);
-    let reads = sim.engine_reads();
-    assert_eq!(versions(sim, &mut watch), expected);
+fn a_long_backlog_is_read_a_few_times_in_any_key_order() {
     // Each of more than 30 passes would otherwise step over all keys.
-    let reads = sim.engine_reads() - reads;
-    assert!(reads < 30_000, "{reads} reads");
+    let [appended, random] = [1, 617].map(|step| reads_of_a_backlog(1500, step, "v", false));
+    assert!(appended < 30_000 && random < 30_000, "{appended} and {random} reads");
+    let of_a_third = reads_of_a_backlog(500, 617, "v", false);
+    assert!(random < 4 * of_a_third, "{random} reads, but {of_a_third} for a third of the changes");
+}
+
+#[test]
+fn a_sorted_backlog_may_have_changes_that_exceed_the_memory_of_a_pass() {
+    reads_of_a_backlog(50, 617, &"v".repeat(10_000), false);
+}
+
+#[test]
+fn a_watch_that_cannot_spill_catches_up_in_passes() {
+    let reads = reads_of_a_backlog(1500, 617, "v", true);
+    assert!(reads > 30_000, "only {reads} reads, so the backlog was sorted without a disk");
 }
 
 #[test]
