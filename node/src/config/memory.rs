@@ -7,6 +7,7 @@
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
 //! - the temporary memory of SQL function calls, which is limited to the size of the SQL share;
+//! - the copies of SQL rows of 1 MiB or more, which are limited to twice that size;
 //! - compactions, and the few snapshots in transit;
 //! - the state of connections and streams, and the locks of open transactions;
 //! - the unreplicated locks of the store's ranges, which are limited to 1/64 of the budget and to 64 MiB;

@@ -88,6 +88,10 @@ pub(crate) trait SessionState: Send + Sync {
     fn is_repeating(&self) -> bool {
         false
     }
+    /// Returns whether the current statement is a transaction by itself.
+    fn is_only_statement(&self) -> bool {
+        false
+    }
     /// Changes the progress that the running statement shows, if any.
     fn update_progress(&self, _change: &dyn Fn(&mut Option<Progress>)) {}
     /// Reads the progress of the statements on other nodes, for the next call of [`Self::rows`].

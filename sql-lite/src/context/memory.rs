@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A data structure is charged through its [`Reservation`]. A large value is charged from when it is built until
-//! nothing refers to it, wherever it was kept (see [`MemoryBudget::track`]).
+//! nothing refers to it, wherever it was kept (see [`MemoryBudget::track`]). A statement on very large
+//! rows gets further memory from a separate budget (see [`MemoryBudget::allow_for_row`]).
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::SpillSpace;
 use super::large_values::{LARGE_BYTES, LargeValues, may_be_large};
+use super::transaction::ROW_BYTES_MAX;
 use crate::error::{Result, SqlError, error};
 use crate::value::Datum;
 
@@ -26,6 +28,11 @@ const GRANULE_BYTES: usize = 4 << 10;
 /// The initial size of a reservation is a multiple of this. A session can keep thousands of small reservations that
 /// never grow.
 const INITIAL_GRANULE_BYTES: usize = 512;
+/// The size of a stored row from which a statement gets further memory, in bytes.
+const LARGE_ROW_BYTES: usize = 1 << 20;
+/// That memory, as a multiple of the row's size. Each scan, sort or join has several copies of its current row, which
+/// cannot spill.
+const ROW_COPIES: usize = 16;
 
 /// The memory of a node's SQL layer. Clones share the state.
 #[derive(Clone)]
@@ -33,6 +40,8 @@ pub(crate) struct NodeMemory {
     pub(crate) budget: Budget,
     /// As much again, for what statements allocate without a reservation while they cannot yield.
     pub(crate) temporaries: Budget,
+    /// Twice as much, for [`MemoryBudget::allow_for_row`].
+    large_rows: Budget,
     /// The disk space for what does not fit in `budget`.
     pub(crate) spill: SpillSpace,
     /// The part of `budget` that cached descriptors take, in bytes.
@@ -68,13 +77,22 @@ pub(crate) fn owner_consumer(owner: &str) -> Consumer {
 impl NodeMemory {
     pub(crate) fn new(limit: usize, spill: SpillSpace) -> Self {
         let (budget, temporaries) = (Budget::new(limit), Budget::new(limit));
-        Self { budget, temporaries, spill, catalog_bytes: Arc::default(), jobs: Arc::default() }
+        let large_rows = Budget::new(limit.saturating_mul(2));
+        Self { budget, temporaries, large_rows, spill, catalog_bytes: Arc::default(), jobs: Arc::default() }
+    }
+
+    /// Creates the budget for everything that one session of `consumer` holds.
+    pub(crate) fn begin_session(&self, consumer: &Consumer) -> MemoryBudget {
+        let own = self.budget.share(consumer).reservation();
+        let for_rows = Some(self.large_rows.share(consumer).reservation());
+        MemoryBudget::of_kind(Kind::Total(Mutex::new(SessionMemory { own, for_rows })), usize::MAX)
     }
 
     /// Returns the memory that sessions hold, in bytes.
     pub(crate) fn session_bytes(&self) -> usize {
         let job_bytes: usize = self.jobs().iter().map(|job| job.budget.used_bytes()).sum();
-        self.budget.used().saturating_sub(self.catalog_bytes.load(Ordering::Relaxed) + job_bytes)
+        let used = self.budget.used() + self.large_rows.used();
+        used.saturating_sub(self.catalog_bytes.load(Ordering::Relaxed) + job_bytes)
     }
 
     /// Charges a descriptor of the latest catalog to its owner. The charge is never rejected, because no statement can
@@ -157,6 +175,8 @@ pub(crate) struct MemoryBudget(Arc<Account>);
 struct Account {
     kind: Kind,
     limit: usize,
+    /// What [`MemoryBudget::allow_for_row`] has added to `limit`. For a session, the sum over its statements.
+    row_allowance: AtomicUsize,
     used: AtomicUsize,
     peak: AtomicUsize,
     values: Mutex<TrackedValues>,
@@ -166,11 +186,40 @@ struct Account {
 enum Kind {
     /// Everything that a session holds. It is one reservation, because only a small reservation may use the
     /// administrators' reserve: a session that has filled the common pool cannot also take the reserve.
-    Total(Mutex<budget::Reservation>),
+    Total(Mutex<SessionMemory>),
     /// Everything that a step of a job holds.
     Job(Mutex<budget::Reservation>),
     Session(MemoryBudget),
     Statement(MemoryBudget),
+}
+
+#[derive(Debug)]
+struct SessionMemory {
+    own: budget::Reservation,
+    /// The part in [`NodeMemory::large_rows`]. It is taken first, which leaves the share to the user's other sessions.
+    for_rows: Option<budget::Reservation>,
+}
+
+impl SessionMemory {
+    fn row_bytes(&self) -> usize {
+        self.for_rows.as_ref().map_or(0, budget::Reservation::amount)
+    }
+
+    fn take(&mut self, bytes: usize, row_allowance: usize) -> Result<()> {
+        let is_allowed = self.row_bytes().saturating_add(bytes) <= row_allowance;
+        if is_allowed && self.for_rows.as_mut().is_some_and(|memory| memory.try_grow(bytes).is_ok()) {
+            return Ok(());
+        }
+        self.own.try_grow(bytes).map_err(exhausted)
+    }
+
+    fn give_back(&mut self, bytes: usize) {
+        let row_bytes = bytes.min(self.row_bytes());
+        if let Some(memory) = self.for_rows.as_mut().filter(|_| row_bytes > 0) {
+            memory.shrink(row_bytes);
+        }
+        self.own.shrink(bytes - row_bytes);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -181,9 +230,9 @@ struct TrackedValues {
 }
 
 impl Kind {
-    fn take(&self, bytes: usize) -> Result<()> {
+    fn take(&self, bytes: usize, row_allowance: usize) -> Result<()> {
         match self {
-            Self::Total(reservation) => reservation.lock().try_grow(bytes).map_err(exhausted),
+            Self::Total(memory) => memory.lock().take(bytes, row_allowance),
             Self::Job(reservation) => grow_for_job(&mut reservation.lock(), bytes),
             Self::Session(parent) | Self::Statement(parent) => parent.take(bytes),
         }
@@ -191,7 +240,8 @@ impl Kind {
 
     fn give_back(&self, bytes: usize) {
         match self {
-            Self::Total(reservation) | Self::Job(reservation) => reservation.lock().shrink(bytes),
+            Self::Total(memory) => memory.lock().give_back(bytes),
+            Self::Job(reservation) => reservation.lock().shrink(bytes),
             Self::Session(parent) | Self::Statement(parent) => parent.give_back(bytes),
         }
     }
@@ -215,13 +265,17 @@ impl Drop for Account {
         if taken > 0 {
             self.kind.give_back(taken);
         }
+        let row_allowance = *self.row_allowance.get_mut();
+        if let (Kind::Statement(parent), 1..) = (&self.kind, row_allowance) {
+            parent.0.row_allowance.fetch_sub(row_allowance, Ordering::Relaxed);
+        }
     }
 }
 
 impl MemoryBudget {
-    /// Creates the budget for everything that one session holds. Only `share` limits it.
+    /// Creates a budget that only `share` limits.
     pub(crate) fn new(share: &Share) -> Self {
-        Self::of_kind(Kind::Total(Mutex::new(share.reservation())), usize::MAX)
+        Self::of_kind(Kind::Total(Mutex::new(SessionMemory { own: share.reservation(), for_rows: None })), usize::MAX)
     }
 
     /// Creates a budget within this one for what a session keeps, such as syntax trees, plans and settings.
@@ -241,25 +295,39 @@ impl MemoryBudget {
     }
 
     fn of_kind(kind: Kind, limit: usize) -> Self {
-        let (used, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Self(Arc::new(Account { kind, limit, used, peak, values: Mutex::default() }))
+        let (row_allowance, used, peak) = Default::default();
+        Self(Arc::new(Account { kind, limit, row_allowance, used, peak, values: Mutex::default() }))
+    }
+
+    /// Declares that the statement reads or writes a stored row of `bytes`. If that is large, the statement may exceed
+    /// its limit and its user's share by [`ROW_COPIES`] such rows, as long as the node has memory for large rows.
+    #[inline]
+    pub(crate) fn allow_for_row(&self, bytes: usize) {
+        if bytes >= LARGE_ROW_BYTES
+            && let Kind::Statement(parent) = &self.0.kind
+        {
+            let wanted = ROW_COPIES * bytes.min(ROW_BYTES_MAX);
+            let before = self.0.row_allowance.fetch_max(wanted, Ordering::Relaxed);
+            parent.0.row_allowance.fetch_add(wanted.saturating_sub(before), Ordering::Relaxed);
+        }
     }
 
     /// Returns the consumer whose share this budget belongs to.
     pub(crate) fn consumer(&self) -> Consumer {
         match &self.0.kind {
-            Kind::Total(reservation) | Kind::Job(reservation) => reservation.lock().share().consumer().clone(),
+            Kind::Total(memory) => memory.lock().own.share().consumer().clone(),
+            Kind::Job(reservation) => reservation.lock().share().consumer().clone(),
             Kind::Session(parent) | Kind::Statement(parent) => parent.consumer(),
         }
     }
 
     /// Moves everything that a session holds to `share`, even if that exceeds it.
     pub(crate) fn move_to(&self, share: &Share) {
-        if let Kind::Total(reservation) = &self.0.kind {
-            let mut reservation = reservation.lock();
-            let amount = reservation.amount();
-            *reservation = share.reservation();
-            reservation.resize(amount);
+        if let Kind::Total(memory) = &self.0.kind {
+            let mut memory = memory.lock();
+            let amount = memory.own.amount();
+            memory.own = share.reservation();
+            memory.own.resize(amount);
         }
     }
 
@@ -292,11 +360,14 @@ impl MemoryBudget {
 
     /// Returns what would be free if the limits of the budgets and of the node's pool were reduced by these functions.
     fn available(&self, of_limit: fn(usize) -> usize, of_pool: fn(usize) -> usize) -> usize {
+        let of_share = |share: &Share| share.available_within(of_pool(share.pool_limit()));
         let inherited = match &self.0.kind {
-            Kind::Total(reservation) | Kind::Job(reservation) => {
-                let reservation = reservation.lock();
-                reservation.share().available_within(of_pool(reservation.share().pool_limit()))
+            Kind::Total(memory) => {
+                // Otherwise the containers would fill the memory for large rows before they spill.
+                let memory = memory.lock();
+                of_share(memory.own.share()).saturating_sub(memory.row_bytes())
             }
+            Kind::Job(reservation) => of_share(reservation.lock().share()),
             Kind::Session(parent) | Kind::Statement(parent) => parent.available(of_limit, of_pool),
         };
         inherited.min(of_limit(self.0.limit).saturating_sub(self.used_bytes()))
@@ -349,10 +420,12 @@ impl MemoryBudget {
     }
 
     fn take(&self, bytes: usize) -> Result<()> {
-        let Account { kind, limit, used, peak, .. } = &*self.0;
-        let add = |used: usize| used.checked_add(bytes).filter(|sum| sum <= limit);
-        let before = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| kind.exceeded(*limit))?;
-        if let Err(error) = kind.take(bytes) {
+        let Account { kind, used, peak, .. } = &*self.0;
+        let row_allowance = self.0.row_allowance.load(Ordering::Relaxed);
+        let limit = self.0.limit.saturating_add(row_allowance);
+        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
+        let before = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| kind.exceeded(limit))?;
+        if let Err(error) = kind.take(bytes, row_allowance) {
             used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(error);
         }
@@ -491,6 +564,23 @@ mod tests {
         b.grow(2 * MIB).unwrap();
         drop(b);
         assert_eq!((node.budget.used(), first.peak_bytes()), (0, 2 * MIB));
+    }
+
+    #[test]
+    fn a_large_row_gives_its_statement_memory_beyond_the_share() {
+        let node = NodeMemory::new(64 * MIB, SpillSpace::for_test());
+        let session = node.begin_session(&Consumer::user("ann", false));
+        let statement = session.for_statement(64 * MIB);
+        statement.allow_for_row(MIB - 1);
+        assert!(statement.reserve_bytes(50 * MIB).is_err());
+        statement.allow_for_row(4 * MIB);
+        let first = statement.reserve_bytes(64 * MIB).unwrap();
+        assert_eq!((node.budget.used(), statement.spare_bytes()), (0, 0));
+        let second = statement.reserve_bytes(40 * MIB).unwrap();
+        assert!(statement.reserve_bytes(20 * MIB).is_err());
+        drop((second, first, statement));
+        assert_eq!(node.session_bytes(), 0);
+        assert!(session.reserve_bytes(50 * MIB).is_err());
     }
 
     #[test]

@@ -27,6 +27,8 @@ use crate::schema::{Oid, StorageId};
 
 /// Time after which a request to an unavailable range fails. A wait for a lock is repeated instead.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The additional time of a streamed write. A store that is behind rejects it until a compaction has finished.
+const STREAM_TIME: Duration = Duration::from_secs(300);
 /// A range gives up on a request up to 250 ms before its deadline, so that it can still report that the request had no
 /// effect. This is the time before a deadline in which a failure is taken for that.
 const EARLY_TIMEOUT_MAX: Duration = Duration::from_millis(500);
@@ -45,7 +47,7 @@ const SINGLE_ROW_BYTES: u64 = 64 << 20;
 /// Maximum size of an encoded index key, in bytes. PostgreSQL's limit is 2,704.
 const KEY_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of an encoded row, in bytes.
-const ROW_BYTES_MAX: usize = 8 << 20;
+pub(super) const ROW_BYTES_MAX: usize = 8 << 20;
 
 /// The time limits of a statement.
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,6 +85,7 @@ struct Shared {
     traffic: Mutex<Traffic>,
     /// Whether a step has found a lock lost, which only giving up that lock can repair.
     has_lost_lock: AtomicBool,
+    has_streamed: AtomicBool,
     /// The budget for large responses while they are received, if the transaction belongs to a session.
     memory: OnceLock<MemoryBudget>,
     /// The number of keys to read in one step, for the indexes in which [`BATCH_KEYS`] rows have been too large.
@@ -182,9 +185,10 @@ impl Transaction {
     /// Begins a transaction. Nothing is sent, and no timestamp is chosen, before the first statement.
     pub(crate) fn begin(router: &Router, options: TxnOptions) -> Result<Self> {
         let (isolation, began) = (options.isolation, router.clock().now().map_err(KvError::from)?);
+        let router = router.waiting_for_storage();
         let txn = router.begin(options)?;
         let shared = Shared {
-            router: router.clone(),
+            router,
             isolation,
             began,
             wait_handle: txn.wait_handle(),
@@ -194,6 +198,7 @@ impl Transaction {
             round_trips: AtomicU64::new(0),
             traffic: Mutex::default(),
             has_lost_lock: AtomicBool::new(false),
+            has_streamed: AtomicBool::new(false),
             memory: OnceLock::new(),
             key_limits: Mutex::default(),
             state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false }),
@@ -311,6 +316,11 @@ impl Transaction {
     /// Returns whether a step has found a lock lost. Repeating the statement would then fail in the same way.
     pub(crate) fn has_lost_lock(&self) -> bool {
         self.0.has_lost_lock.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a statement has written more than one batch, with [`Self::stream_writes`].
+    pub(crate) fn has_streamed(&self) -> bool {
+        self.0.has_streamed.load(Ordering::Relaxed)
     }
 
     /// Makes the next [`Self::begin_statement`] start another attempt of the current statement.
@@ -573,6 +583,7 @@ impl Transaction {
     /// Returns the writes, also of earlier calls, whose keys had to be absent but exist. Checks the size limits.
     pub(crate) async fn stream_writes(&self, writes: Vec<KeyWrite>) -> Result<Vec<KeyWrite>> {
         writes.iter().try_for_each(|write| check_write_size(&write.key, write.value.as_ref()))?;
+        self.0.has_streamed.store(true, Ordering::Relaxed);
         self.run_stream(Step::Stream(writes)).await
     }
 
@@ -610,7 +621,9 @@ impl Transaction {
         let mut state = self.0.state.lock().await;
         loop {
             let mut txn = state.txn()?.projected(self.1.clone());
-            let deadline = self.step_deadline(&txn).min(lock_deadline);
+            let extra = if matches!(step, Step::Stream(_) | Step::FinishStream) { STREAM_TIME } else { Duration::ZERO };
+            let limit = self.limits().deadline.unwrap_or(Duration::MAX).min(lock_deadline);
+            let deadline = self.step_deadline(&txn).saturating_add(extra).min(limit);
             let result = self.reported(pin!(step.send(&mut txn, policy, deadline))).await;
             match result {
                 Ok(response) => return Ok(response),
@@ -626,9 +639,9 @@ impl Transaction {
                         self.0.has_lost_lock.store(true, Ordering::Relaxed);
                     }
                     let is_lost = matches!(error, KvError::RetryTxn { reason: RetryReason::ResponseLost, .. });
+                    let is_overloaded = matches!(error, KvError::Overloaded { .. });
                     let (is_locked, error) = (matches!(error, KvError::Locked(_)), SqlError::from(error));
-                    let limit = self.limits().deadline.unwrap_or(Duration::MAX).min(lock_deadline);
-                    if self.has_expired(limit, is_lost || may_be_timeout(&error)).await {
+                    if self.has_expired(limit, is_lost || is_overloaded || may_be_timeout(&error)).await {
                         return Err(if limit == lock_deadline { lock_timed_out() } else { statement_timeout() });
                     }
                     // A wait for a lock is repeated when it reaches `REQUEST_TIMEOUT`.

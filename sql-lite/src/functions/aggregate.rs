@@ -16,7 +16,7 @@ use super::declared::*;
 use super::{Accumulator, Args, Body, Declared, Function, WindowFunction};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::value::{Datum, Numeric, NumericSum, check_value_size};
+use crate::value::{Datum, Numeric, NumericSum, ROW_BYTES_MAX};
 
 /// Declares an aggregate whose groups start in the given state.
 macro_rules! aggregate {
@@ -555,6 +555,15 @@ impl Combinable for Extreme {
     }
 }
 
+/// Fails with SQLSTATE 54000 if a result of `bytes` would not fit in a row. It may be larger than that of a scalar
+/// function, because its state is charged as it grows. The statement's memory therefore usually ends first.
+pub(super) fn check_result_size(bytes: usize) -> Result<()> {
+    if bytes > ROW_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the result of an aggregate exceeds {ROW_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
 #[derive(Default)]
 struct Concatenation {
     is_binary: bool,
@@ -565,7 +574,11 @@ impl Accumulator for Concatenation {
     fn add(&mut self, args: Args<'_>) -> Result<()> {
         let delimiter = if self.bytes.is_none() || args[1].is_null() { &[] } else { content(&args[1])? };
         let (bytes, value) = (self.bytes.get_or_insert_default(), content(&args[0])?);
-        check_value_size(bytes.len() + delimiter.len() + value.len())?;
+        check_result_size(bytes.len() + delimiter.len() + value.len())?;
+        if bytes.len() > 64 << 10 && bytes.capacity() - bytes.len() < delimiter.len() + value.len() {
+            // The capacity is charged, so doubling it would halve the largest result that fits in memory.
+            bytes.reserve_exact(bytes.len() / 4 + delimiter.len() + value.len());
+        }
         bytes.extend_from_slice(delimiter);
         bytes.extend_from_slice(value);
         Ok(())
@@ -604,7 +617,7 @@ impl Accumulator for Elements {
             return Err(SqlError::unsupported("a multidimensional array"));
         }
         self.bytes += args[0].size_bytes();
-        check_value_size(self.bytes)?;
+        check_result_size(self.bytes)?;
         self.elements.push(args[0].clone());
         Ok(())
     }

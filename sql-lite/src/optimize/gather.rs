@@ -7,22 +7,24 @@
 //!                                    Filter, Scan                                               Filter, Scan
 //! ```
 //!
-//! Only immutable expressions move. The gateway supplies the values of parameters and of folded constants.
+//! Only expressions that need neither a session nor the catalog move. The gateway supplies the values of parameters and
+//! of folded constants, and the settings on which conversions depend.
 
 use flotilla_types::Wait;
 use rustc_hash::FxHashMap;
 
 use super::estimate::Estimator;
 use super::rewrite::is_safe;
+use super::top_n::rows_before_end;
 use super::{access, for_each_subquery, is_volatile, parts, take};
 use crate::context::{Environment, Pushdown};
 use crate::error::Result;
-use crate::functions::{self, Body, Declared, Volatility, function_id};
+use crate::functions::{Body, Volatility, function_id};
 use crate::plan::{
     AggregateCall, Call, Expr, ExprKind, JoinMethod, Node, Plan, QuantifiedOp, Scan, Statement, SubqueryKind, Var,
     Vars, conjuncts,
 };
-use crate::value::Type;
+use crate::value::{BaseType, Type};
 
 /// The number of rows, and their size in bytes, from either of which a scan is worth the cost of a program.
 const ROWS_MIN: f64 = 1000.0;
@@ -69,7 +71,7 @@ impl Pass<'_, '_> {
             }
             return Ok(());
         }
-        if self.split_aggregate(plan) || self.split_top(plan) || self.split_filter(plan) {
+        if self.split_aggregate(plan, is_limited) || self.split_top(plan) || self.split_filter(plan) {
             self.has_gather = true;
             return Ok(());
         }
@@ -113,7 +115,7 @@ impl Pass<'_, '_> {
     }
 
     /// Divides an aggregation into a partial and a final one.
-    fn split_aggregate(&mut self, plan: &mut Plan) -> bool {
+    fn split_aggregate(&mut self, plan: &mut Plan, is_limited: bool) -> bool {
         let Plan::Aggregate { input, group_by, aggregates } = plan else { return false };
         let is_splittable = |(_, aggregate): &(Var, AggregateCall)| {
             aggregate.call.function.stages.is_some()
@@ -121,8 +123,9 @@ impl Pass<'_, '_> {
                 && aggregate.order_by.is_empty()
                 && aggregate.call.args.iter().chain(&aggregate.filter).all(is_movable)
         };
-        // If the rows of each group are adjacent, a response has all of them, however many groups there are.
-        let groups_max = |scan: &Scan| match input.is_grouped_by(group_by) {
+        // If the rows of each group are adjacent, a response has all of them, however many groups there are. A limit
+        // needs only a few of many.
+        let groups_max = |scan: &Scan| match input.is_grouped_by(group_by) && !is_limited {
             true => GROUPS_MAX.max(self.estimator.entries(scan) / 2.0),
             false => GROUPS_MAX,
         };
@@ -165,10 +168,7 @@ impl Pass<'_, '_> {
         if !ties.is_empty() || !offset.iter().chain([&*count]).all(is_movable) || self.chain_scan(input).is_none() {
             return false;
         }
-        let Some(count) = offset.as_ref().map_or_else(|| Some(count.clone()), |offset| bounded_sum(count, offset))
-        else {
-            return false;
-        };
+        let Some(count) = rows_before_end(count, offset.as_ref()) else { return false };
         let sort = Box::new(Plan::Sort { input: Box::new(take(input)), keys: keys.clone() });
         **input = gather(Plan::Limit { input: sort, offset: None, count: Some(count), ties: Vec::new() });
         true
@@ -214,8 +214,35 @@ fn is_movable(expr: &Expr) -> bool {
         _ => true,
     };
     is_known
-        && Node::Expr(expr).own_volatility() == Volatility::Immutable
+        && (Node::Expr(expr).own_volatility() == Volatility::Immutable || depends_only_on_format(expr))
         && expr.operands().into_iter().all(is_movable)
+}
+
+/// Returns whether a stable node depends only on the time zone, the output styles and the transaction's time, which a
+/// program includes. Even `day > now()` has such a node, the cast of the column.
+fn depends_only_on_format(expr: &Expr) -> bool {
+    const FUNCTIONS: [&str; 13] = [
+        "+",
+        "-",
+        "||",
+        "age",
+        "concat",
+        "date_part",
+        "date_trunc",
+        "extract",
+        "make_timestamptz",
+        "overlaps",
+        "to_char",
+        "to_date",
+        "to_timestamp",
+    ];
+    // The text of these types can have names from the catalog.
+    let is_plain = |ty: &Type| !ty.base.is_reg() && ty.base != BaseType::Record;
+    match &expr.kind {
+        ExprKind::Cast { input, .. } => is_plain(&input.ty) && is_plain(&expr.ty),
+        ExprKind::Call(call) => FUNCTIONS.contains(&call.function.name) && call.types.iter().all(is_plain),
+        _ => false,
+    }
 }
 
 fn drops_rows(chain: &Plan, scan: &Scan) -> bool {
@@ -233,16 +260,6 @@ fn drops_columns(chain: &Plan, scan: &Scan) -> bool {
         && (2 * scan.columns.len() <= table.columns.len()
             || columns.any(|(position, column)| has_variable_size(column.ty) && !is_read(position))
             || matches!(chain, Plan::Compute { exprs, .. } if exprs.iter().all(|(_, it)| !has_variable_size(it.ty))))
-}
-
-/// Returns an expression for at least `count + offset` rows that cannot fail. A NULL counts as very many.
-fn bounded_sum(count: &Expr, offset: &Expr) -> Option<Expr> {
-    let add = functions::all().find(|it| it.name == "+" && it.parameters == [Declared::Exact(Type::INT8); 2])?;
-    let bounded = |rows: &Expr| {
-        let args = vec![rows.clone(), Expr::constant(i64::MAX / 2, Type::INT8)];
-        Expr::new(ExprKind::Extreme { greatest: false, args }, Type::INT8)
-    };
-    Some(Expr::new(ExprKind::Call(Call::new(add, vec![bounded(count), bounded(offset)])), Type::INT8))
 }
 
 /// Counts how often each variable is read at or below `plan`.

@@ -40,7 +40,7 @@ impl Planner<'_> {
         let conditions = [conditions, &[is_not_null]].concat();
         for nulls_first in [false, true] {
             let keys = [SortKey { var, descending: name == "max", nulls_first }];
-            let path = self.access_path(scan, &conditions, Order { keys: &keys, limit: Some(1.0) })?;
+            let path = self.access_path(scan, &conditions, Order::new(&keys, Some(1.0)))?;
             if path.is_ordered() {
                 let input = Box::new(self.filtered_scan(scan, path, conditions, Needs::default())?);
                 let count = Some(Expr::constant(1_i64, Type::INT8));

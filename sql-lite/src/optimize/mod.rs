@@ -24,6 +24,7 @@ mod joins;
 mod min_max;
 mod physical;
 mod rewrite;
+mod top_n;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -43,8 +44,8 @@ pub(crate) fn optimize(statement: Statement, env: &Environment) -> Result<Statem
     Ok(optimize_for(statement, Arguments::default(), env)?.0)
 }
 
-/// Rewrites the plan so that it runs faster with `arguments`. It is valid for all arguments and for all values of
-/// stable functions, so it can be cached. The assumptions say for which of them it is also a good plan.
+/// Rewrites the plan so that it runs faster with `arguments`. It is valid for all values of stable functions, so it can
+/// be cached, but it may be used only with arguments for which the assumptions hold.
 pub(crate) fn optimize_for(
     mut statement: Statement,
     arguments: Arguments<'_>,

@@ -11,7 +11,7 @@ use super::rewrite::Rewriter;
 use super::{apply_conditions, for_each_subquery, has_subquery, has_subquery_on, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::plan::{Expr, ExprKind, KeyValues, LockTarget, Node, Plan, Scan, SortKey, Vars, conjuncts};
+use crate::plan::{Expr, ExprKind, KeyValues, LockTarget, Node, Plan, Scan, SortKey, Var, Vars, conjuncts};
 
 /// The work that a statement may spend on optional alternatives, in nodes that are planned a further time or in pairs
 /// of inputs that are joined. Without a limit it would be exponential in the depth of subqueries.
@@ -78,6 +78,13 @@ fn is_sorted(plan: &Plan) -> bool {
     }
 }
 
+/// Returns whether `keys` sort by all of `vars`, and by nothing else.
+fn is_order_of(keys: &[SortKey], vars: &[Var]) -> bool {
+    !keys.is_empty()
+        && keys.iter().all(|key| vars.contains(&key.var))
+        && vars.iter().all(|var| keys.iter().any(|key| key.var == *var))
+}
+
 impl<'a> Planner<'a> {
     pub(super) const fn new(vars: &'a RefCell<Vars>, estimator: &'a Estimator<'a>, env: &'a Environment) -> Self {
         Self { env, vars, estimator, is_rechecked: Cell::new(false), remaining_effort: Cell::new(EFFORT_MAX) }
@@ -112,12 +119,17 @@ impl<'a> Planner<'a> {
             let plan = self.filtered_scan(scan, path, conditions, Needs::new(order, is_ordered))?;
             return Ok(Planned { plan, is_ordered });
         }
+        if let Some(plan) = self.plan_first_groups(&plan, order)? {
+            return Ok(Planned { plan, is_ordered: true });
+        }
         match plan {
             plan if is_join_group(&plan) => self.plan_join_group(plan, order),
             Plan::Join(join) => self.plan_single_join(*join, order),
             Plan::Filter { input, predicate } => {
                 let is_sorted = is_sorted(&input);
-                let Planned { plan, is_ordered } = self.plan_ordered(*input, order)?;
+                // `HAVING` may reject any number of groups.
+                let limit = order.limit.filter(|_| !matches!(*input, Plan::Aggregate { .. }));
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { limit, ..order })?;
                 let needs = Needs::new(order, is_ordered).or_sorted(is_sorted);
                 Ok(Planned { plan: self.filtered(plan, conjuncts([predicate]), needs)?, is_ordered })
             }
@@ -125,13 +137,19 @@ impl<'a> Planner<'a> {
                 let Planned { plan, is_ordered } = self.plan_ordered(*input, order)?;
                 Ok(Planned { plan: Plan::Barrier { input: Box::new(plan), view }, is_ordered })
             }
+            // The limit counts distinct rows, which says nothing about how much of the input is read.
+            Plan::Distinct { input, on } if is_order_of(order.keys, &on) => {
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { limit: None, ..order })?;
+                Ok(Planned { plan: Plan::Distinct { input: Box::new(plan), on }, is_ordered })
+            }
             Plan::Compute { input, exprs } => {
                 let source = |key: &SortKey| match exprs.iter().find(|(var, _)| *var == key.var) {
                     Some((_, Expr { kind: ExprKind::Var(var), .. })) => SortKey { var: *var, ..*key },
                     _ => *key,
                 };
                 let (keys, is_sorted): (Vec<_>, _) = (order.keys.iter().map(source).collect(), is_sorted(&input));
-                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { keys: &keys, ..order })?;
+                let input_order = Order { keys: &keys, computed: &exprs, limit: order.limit };
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, input_order)?;
                 let needs = Needs::new(order, is_ordered).or_sorted(is_sorted);
                 Ok(Planned {
                     plan: self.finish_node(Plan::Compute { input: Box::new(plan), exprs }, needs)?,
@@ -157,12 +175,12 @@ impl<'a> Planner<'a> {
         }
         match plan {
             Plan::Sort { input, keys } => {
-                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order { keys: &keys, limit })?;
+                let Planned { plan, is_ordered } = self.plan_ordered(*input, Order::new(&keys, limit))?;
                 Ok(if is_ordered { plan } else { Plan::Sort { input: Box::new(plan), keys } })
             }
             Plan::Lock { input, targets } => {
                 let was_rechecked = self.is_rechecked.replace(true);
-                let input = self.plan_ordered(*input, Order { keys: &[], limit })?.plan;
+                let input = self.plan_ordered(*input, Order::new(&[], limit))?.plan;
                 self.is_rechecked.set(was_rechecked);
                 Ok(lock(input, targets, limit.is_some()))
             }
@@ -173,6 +191,7 @@ impl<'a> Planner<'a> {
                 Ok(Plan::Recursive(union))
             }
             mut plan => {
+                self.limit_sort_input(&mut plan)?;
                 let limit = match &plan {
                     Plan::Limit { offset, count, .. } => {
                         Some(self.estimator.rows_wanted(offset.as_ref(), count.as_ref()))
@@ -181,7 +200,7 @@ impl<'a> Planner<'a> {
                 };
                 let needs = Needs::default().or_sorted(plan.inputs().into_iter().any(is_sorted));
                 for input in plan.inputs_mut() {
-                    *input = self.plan_ordered(take(input), Order { keys: &[], limit })?.plan;
+                    *input = self.plan_ordered(take(input), Order::new(&[], limit))?.plan;
                 }
                 self.finish_node(plan, needs)
             }

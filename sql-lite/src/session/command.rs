@@ -14,7 +14,7 @@ use super::request::Request;
 use super::rows::{self, Columns, Rows, Tag, named_columns};
 use super::shared::Shared;
 use super::transaction::{Block, SqlTransaction, Work, check_writable, needs_block, resolve_as_of};
-use super::{Format, Output, copy, cursor, utility};
+use super::{Format, Output, copy, cursor, starvation, utility};
 use crate::catalog::Sequences;
 use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
@@ -240,12 +240,18 @@ impl Executor<'_, '_> {
         let Invocation { statement, parameters } = invocation;
         let context = ExecContext { is_restartable: self.is_restartable, ..context };
         self.before_plan(&statement, &context).await?;
+        if self.request.blocks_writers() && self.call.query.parsed.as_of.is_none() {
+            Box::pin(starvation::block_writers(&statement, &context)).await?;
+        }
         if statement.output.is_some() {
             return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context).await?)));
         }
         let tag = Tag::of(statement.command);
         let mut execution = Execution::start(statement, parameters, context).await?;
         while execution.next_batch(1).await?.is_some() {}
+        if self.validates_early() {
+            Box::pin(self.validate_reads()).await?;
+        }
         self.request.usage.rows = execution.row_count();
         Ok(Outcome::Done(tag.text(execution.row_count())))
     }

@@ -31,6 +31,7 @@ use crate::ddl::{self, DdlServices};
 use crate::error::{SqlError, error};
 use crate::restore::{RepairJob, RestoreCatalog};
 use crate::schema::{Oid, Privilege};
+use crate::spill::BacklogSorter;
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -127,7 +128,8 @@ pub(super) struct NodeState {
 }
 
 impl Engine {
-    /// Creates the engine. It does nothing until a session runs a statement.
+    /// Creates the engine, and lets the router's watches use its temporary file. It does nothing else until a session
+    /// runs a statement.
     #[must_use]
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
         let EngineServices { router, roles, jobs, events, range_ids, stores, spill } = services;
@@ -136,6 +138,7 @@ impl Engine {
         hash_rng.set_stream(1);
         let spill = SpillSpace::new(spill, config.spill_bytes, rand::Rng::random(&mut hash_rng));
         let memory = NodeMemory::new(config.memory_bytes, spill);
+        router.set_change_sorter(Box::new(BacklogSorter(memory.clone())));
         let limited = Arc::clone(&roles);
         let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));
         Self(Arc::new(NodeState {

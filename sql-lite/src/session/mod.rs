@@ -40,6 +40,7 @@ mod runner;
 mod settings;
 mod shared;
 mod signal;
+mod starvation;
 mod statistics;
 mod temporaries;
 mod transaction;

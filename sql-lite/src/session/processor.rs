@@ -51,16 +51,18 @@ impl ScanProcessor {
 }
 
 async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply, RangeError>> {
-    let ProgramHeader { user, statement_memory, extra_float_digits } = ProgramHeader::decode(scan.program())?;
+    let ProgramHeader { user, statement_memory, extra_float_digits, time_zone, has_iso_intervals, transaction_time } =
+        ProgramHeader::decode(scan.program())?;
     let (memory, clock) = (node.memory.begin_job(&user), Arc::clone(node.router.clock()));
     // Each class has its own queue, so that nothing waits behind a thread with a lower priority.
     let turns = node.catalog.scheduler().turns(&format!("{user}\0{:?}", scan.origin().class));
     let (budget, mut settings) = (memory.budget.clone(), Settings::default());
-    settings.extra_float_digits = extra_float_digits;
+    (settings.extra_float_digits, settings.has_iso_intervals) = (extra_float_digits, has_iso_intervals);
+    settings.time_zone = time_zone;
     let (cancel, temporaries) =
         (CancelHandle::new(Arc::clone(&turns)), Temporaries::new(Arc::clone(&node), budget.clone()));
     let task = Arc::new(Task { cancel, temporaries, memory, clock: Arc::clone(&clock) });
-    // The expressions are immutable, so the other fields have placeholder values.
+    // The expressions depend only on the header, so the other fields have placeholder values.
     let env = Environment {
         snapshot: Snapshot::default(),
         statistics: Statistics::default(),
@@ -71,7 +73,7 @@ async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply,
         user,
         roles: node.roles.current(),
         settings: Arc::new(settings),
-        transaction_time: 0,
+        transaction_time,
         statement_time: 0,
         clock: Arc::clone(&clock),
         rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),

@@ -13,9 +13,10 @@ use flotilla_kv::Backoff;
 
 use super::shared::Shared;
 use super::statistics::Usage;
+use super::transaction::Work;
 use super::{Client, Output};
 use crate::context::{MemoryBudget, TimeLimits};
-use crate::error::{ErrorFields, Notice, Result, Severity, SqlError};
+use crate::error::{ErrorFields, Notice, Result, Severity, SqlError, SqlState};
 
 /// Maximum size of the output that is held back, in bytes.
 const HELD_BYTES_MAX: usize = 64 << 10;
@@ -23,6 +24,8 @@ const HELD_BYTES_MAX: usize = 64 << 10;
 const RETRIES_MAX: u32 = 200;
 /// Time from the first conflict after which there is no further retry.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
+/// Time since its first attempt began after which the retry of a large transaction blocks the writers of its tables.
+const STARVED_AFTER: Duration = Duration::from_secs(5);
 
 /// The messages for the client, of which the latest can still be withdrawn.
 pub(super) struct Outbox<'a> {
@@ -107,6 +110,8 @@ pub(super) struct Request<'a> {
     retries: Option<Retries>,
     /// Whether `retries` belongs to a READ COMMITTED statement.
     is_in_statement: bool,
+    /// Whether the statements of the current transaction first lock their tables against writers.
+    blocks_writers: bool,
 }
 
 impl<'a> Request<'a> {
@@ -122,6 +127,7 @@ impl<'a> Request<'a> {
             limits: TimeLimits::default(),
             retries: None,
             is_in_statement: false,
+            blocks_writers: false,
         };
         request.update_limits();
         request
@@ -163,6 +169,31 @@ impl<'a> Request<'a> {
     /// Gives the next transaction its own allowance of retries.
     pub(super) const fn reset_retries(&mut self) {
         self.retries = None;
+        self.blocks_writers = false;
+    }
+
+    pub(super) const fn blocks_writers(&self) -> bool {
+        self.blocks_writers
+    }
+
+    /// Returns whether the current statement has run for so long that its retry would block writers.
+    pub(super) fn is_long(&self) -> bool {
+        self.session.node.now() >= self.started + STARVED_AFTER
+    }
+
+    /// Makes a retry block the writers of its tables, if `work` has written much, has run for long since `checkpoint`,
+    /// and has now conflicted with a writer. That retry is allowed even if the time for retries has run out.
+    pub(super) fn check_starvation(&mut self, checkpoint: Checkpoint, error: &SqlError, work: Option<&Work>) {
+        let is_large = work.is_some_and(|work| work.catalog.txn().has_streamed() && !work.is_read_committed());
+        let is_conflict = error.state == SqlState::SERIALIZATION_FAILURE && error.conflict_key.is_some();
+        let now = self.session.node.now();
+        if self.blocks_writers || !is_large || !is_conflict || now < checkpoint.started + STARVED_AFTER {
+            return;
+        }
+        self.blocks_writers = true;
+        if let Some(retries) = &mut self.retries {
+            (retries.count, retries.give_up_at) = (0, now + RETRY_TIME_MAX);
+        }
     }
 
     /// Gives a READ COMMITTED statement its own allowance of retries, and returns that of its transaction.
@@ -198,6 +229,7 @@ impl<'a> Request<'a> {
         self.usage.retries += 1;
         self.session.is_repeating.store(true, Ordering::Relaxed);
         metrics::counter!("flotilla_sql_retries_total").increment(1);
+        metrics::counter!("flotilla_sql_locking_retries_total").increment(u64::from(self.blocks_writers));
         let retries = self.retries.get_or_insert_with(|| Retries {
             count: 0,
             backoff: Backoff::new(Duration::from_millis(1), Duration::from_millis(100)),

@@ -14,6 +14,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use flotilla_types::Isolation;
 use futures::FutureExt;
@@ -108,7 +109,11 @@ impl Runner {
         let (checkpoint, begins_here) = (request.checkpoint(), self.txn.is_none());
         request.reset_retries();
         loop {
-            match self.attempt_transaction(calls, rows, request).await {
+            let result = self.attempt_transaction(calls, rows, request).await;
+            if let Err(error) = &result {
+                request.check_starvation(checkpoint, error, self.txn.as_ref().and_then(|txn| txn.work.as_ref()));
+            }
+            match result {
                 Err(error) if begins_here && request.may_retry(checkpoint, &error) => {
                     *rows = None;
                     self.roll_back().await;
@@ -182,6 +187,7 @@ impl Runner {
             (true, false) => TxnPosition::FirstInPipeline,
             (false, _) => TxnPosition::InBlock,
         };
+        session.is_only_statement.store(position == TxnPosition::Only, Ordering::Relaxed);
         let txn = self.txn.get_or_insert_with(|| SqlTransaction::begin(&session, Block::Implicit));
         if let Some(control) = call.query.as_control() {
             let tag = self.control(control, call.query, request).await?;
@@ -379,6 +385,7 @@ impl Attempt {
         if error.state == SqlState::DEADLOCK_DETECTED && !session.advisory_locks.lock().await.is_empty() {
             session.note_side_effect();
         }
+        request.check_starvation(self.checkpoint, &error, txn.work.as_ref());
         if !request.may_retry(self.checkpoint, &error) || !txn.undo_statement(self.is_first, &error).await {
             return Err(error);
         }

@@ -61,6 +61,8 @@ pub(super) struct Shared {
     side_effects: AtomicU64,
     /// See [`SessionState::is_repeating`].
     pub(super) is_repeating: AtomicBool,
+    /// See [`SessionState::is_only_statement`].
+    pub(super) is_only_statement: AtomicBool,
     /// What [`SessionState::fetch_progress`] has read.
     fetched_progress: Mutex<Vec<Report>>,
     pub(super) work: WorkMeter,
@@ -103,8 +105,8 @@ impl Shared {
         let now = node.wall_time();
         let user_created = node.roles.current().roles().get(&options.user).map(|role| role.created).unwrap_or_default();
         let consumer = Consumer::user(&options.user, node.is_admin(&options.user));
-        let (total_memory, turns) =
-            (MemoryBudget::new(&node.memory.budget.share(&consumer)), node.catalog.scheduler().turns(&options.user));
+        let total_memory = node.memory.begin_session(&consumer);
+        let turns = node.catalog.scheduler().turns(&options.user);
         let memory = total_memory.for_session(SESSION_BYTES_MAX);
         let router = node.router.for_user(&options.user);
         Self {
@@ -137,6 +139,7 @@ impl Shared {
             rng: Arc::new(Mutex::new(rng)),
             side_effects: AtomicU64::new(0),
             is_repeating: AtomicBool::new(false),
+            is_only_statement: AtomicBool::new(false),
             fetched_progress: Mutex::default(),
             work: WorkMeter::new(turns),
             node,
@@ -266,6 +269,10 @@ impl SessionState for Shared {
 
     fn is_repeating(&self) -> bool {
         self.is_repeating.load(Ordering::Relaxed)
+    }
+
+    fn is_only_statement(&self) -> bool {
+        self.is_only_statement.load(Ordering::Relaxed)
     }
 
     fn update_progress(&self, change: &dyn Fn(&mut Option<Progress>)) {

@@ -13,6 +13,7 @@
 //! it is dropped. After an error, or if one of its futures was dropped, it must not be used again, unless it is a
 //! [`RowStore`].
 
+mod changes;
 mod file;
 mod memory;
 mod merge;
@@ -23,6 +24,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::changes::BacklogSorter;
 pub(crate) use self::memory::Allowance;
 pub(crate) use self::merge::Sorted;
 pub(crate) use self::rows::{RowReader, RowStore};

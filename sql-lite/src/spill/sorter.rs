@@ -47,8 +47,12 @@ pub(crate) struct Sorter {
 
 impl Sorter {
     pub(crate) fn new(env: &Environment) -> Self {
+        Self::with_allowance(Allowance::new(env))
+    }
+
+    pub(super) const fn with_allowance(allowance: Allowance) -> Self {
         Self {
-            allowance: Allowance::new(env),
+            allowance,
             files: Vec::new(),
             spills: 0,
             runs: Vec::new(),
@@ -119,6 +123,36 @@ impl Sorter {
         }
         self.allowance.workspace.work.yield_if_due().await;
         Ok(())
+    }
+
+    /// Returns the size of the records in memory, in bytes.
+    pub(crate) const fn held_bytes(&self) -> usize {
+        self.allowance.memory.bytes()
+    }
+
+    /// Writes the records in memory to disk, for a caller that must also work without a disk. Returns false, and keeps
+    /// the records, if that fails or if there are as many runs as can be merged at once. Unless [`Self::flush`] is used
+    /// too, [`Self::finish`] then writes nothing.
+    pub(crate) async fn try_spill(&mut self) -> bool {
+        self.end_chunk();
+        let (held, workspace) = (self.held_bytes(), self.allowance.workspace.clone());
+        let (mut copies, mut buffer_bytes, buffer_bytes_max) = (Vec::new(), 0, workspace.limit() / 4);
+        let Ok(memory) = workspace.budget.reserve_bytes(self.run_bytes) else { return false };
+        for run in &self.runs {
+            match run {
+                Run::Memory(block) => copies.push(Run::Memory(block.clone())),
+                Run::Disk(file) => buffer_bytes += file.block_bytes_max(),
+            }
+        }
+        if copies.is_empty() || buffer_bytes >= buffer_bytes_max {
+            return false;
+        }
+        let Ok(file) = Box::pin(write_merged(copies, memory, held, &workspace)).await else { return false };
+        self.runs.retain(|run| matches!(run, Run::Disk(_)));
+        self.runs.push(Run::Disk(file));
+        (self.run_bytes, self.is_full) = (0, false);
+        self.allowance.spilled();
+        true
     }
 
     /// Each file needs some memory, so every [`FAN_IN`] files of similar size become one. Their number then grows with

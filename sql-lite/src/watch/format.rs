@@ -14,6 +14,8 @@ pub(super) const PART_BYTES: usize = 16 << 20;
 /// Maximum size of a line, in bytes. The largest row needs less, before and after a change, even if each character has
 /// to be escaped. Only arrays of numbers with huge exponents need more.
 const LINE_BYTES_MAX: usize = 16 * PART_BYTES;
+/// The initial capacity of a line, in bytes. The names, the timestamp and the transaction's id fill half of it.
+const SHORT_LINE_BYTES: usize = 256;
 /// A longer text is escaped in steps of this many bytes.
 const ESCAPE_BYTES: usize = 64 << 10;
 
@@ -119,7 +121,7 @@ impl<'a> LineFormat<'a> {
             (Some(_), None) if self.previous_values => "insert",
             (Some(_), None) => "upsert",
         };
-        let mut line = LinePart { skip: offset, ..LinePart::default() };
+        let mut line = LinePart { text: String::with_capacity(SHORT_LINE_BYTES), skip: offset, ..LinePart::default() };
         line.push(r#"{"table":"#);
         line.push_string(self.name)?;
         [r#","op":""#, op, r#"","key":"#].into_iter().for_each(|text| line.push(text));

@@ -5,14 +5,16 @@
 
 use pg_query::NodeEnum;
 
-use super::{Lets, all, any, is_distinct};
+use super::{Lets, all, any, is_distinct, is_repeatable};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
-use crate::plan::{Comparison, Expr};
+use crate::plan::{Comparison, Expr, Node};
 use crate::value::{CastContext, Category, Type};
 
 /// Maximum length of the rows in `<` and similar comparisons, whose expansion is nested once for each field.
 const ORDERED_ROW_MAX: usize = 100;
+/// Maximum number of nodes of a field that such a comparison evaluates twice.
+const REPEATED_NODES_MAX: usize = 8;
 
 /// One side of a comparison. Two row constructors are compared field by field in three-valued logic, whereas values of
 /// type `record` treat NULLs as equal.
@@ -103,7 +105,11 @@ impl Binder<'_> {
         let mut rest = self.compare(op, left, right)?;
         for (left, right) in pairs {
             let mut lets = Lets::default();
-            let (left, right) = (self.share(left, &mut lets), self.share(right, &mut lets));
+            // An index scan cannot use a shared operand, so a small one is repeated instead.
+            let [left, right] = [left, right].map(|operand| {
+                let is_small = Node::Expr(&operand).descendants().nth(REPEATED_NODES_MAX).is_none();
+                if is_small && is_repeatable(&operand) { operand } else { self.share(operand, &mut lets) }
+            });
             let bound = self.compare(inclusive, left.clone(), right.clone())?;
             rest = lets.around(all(vec![bound, any(vec![self.compare(strict, left, right)?, rest])]));
         }

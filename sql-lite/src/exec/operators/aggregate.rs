@@ -25,6 +25,10 @@ const ROW: u8 = 1;
 const SEEN_BYTES_MAX: usize = 512 << 10;
 /// Maximum memory of a finished group that stays reserved for the next one, in bytes.
 const KEPT_BYTES_MAX: usize = 16 << 10;
+/// The mean size of the groups in a table, in bytes, from which they count [`LARGE_GROUP_FACTOR`] times. The table
+/// stays in memory while such a group is completed and copied to its result, and must leave enough for that.
+const LARGE_GROUP_BYTES: usize = 64 << 10;
+const LARGE_GROUP_FACTOR: usize = 4;
 
 /// Creates an empty list for the states of an aggregate.
 pub(super) fn new_states(call: &Call) -> Result<Box<dyn States>> {
@@ -265,10 +269,15 @@ impl<'p> Aggregates<'p> {
         Ok(())
     }
 
-    /// Writes the results of `group` to the slots.
+    /// Writes the results of `group` to the slots. Its states must not be used afterwards.
     fn write_results(&mut self, group: usize, runtime: &mut Runtime<'p>) -> Result<()> {
         for column in &mut self.columns {
             let result = column.states.get(group).result(runtime.env())?;
+            // A large state is freed before its result is charged, so that the budget need not hold both.
+            if column.states.get(group).size_bytes() > KEPT_BYTES_MAX {
+                column.states.start(group, &mut self.memory)?;
+                self.memory.resize_exactly(self.memory.bytes())?;
+            }
             runtime.set(column.var, result);
         }
         Ok(())
@@ -460,7 +469,8 @@ impl<'p> Aggregate<'p> {
                 let key_bytes = table.keys.size_bytes() + table.values.size_bytes();
                 table.allowance.memory.resize(key_bytes)?;
                 checked_bytes = state_bytes;
-                if table.allowance.is_full(key_bytes + state_bytes) {
+                let factor = if state_bytes > table.keys.len() * LARGE_GROUP_BYTES { LARGE_GROUP_FACTOR } else { 1 };
+                if table.allowance.is_full(key_bytes + factor * state_bytes) {
                     (is_full, is_closed) = (true, !is_new);
                 }
             }
@@ -490,6 +500,10 @@ impl<'p> Aggregate<'p> {
         let Some((key, mut bytes)) = sorted.peek() else { return Ok(false) };
         let (aggregates, env) = (&mut self.aggregates, runtime.env());
         key[..key.len() - 1].clone_into(group_key);
+        // The results of the last group may be large, and would stay in memory beside those of this one.
+        for column in &aggregates.columns {
+            runtime.set(column.var, Datum::Null);
+        }
         // All groups that are not in the table reuse the first number after those of the table.
         let mut group = groups.table.as_ref().map_or(0, |table| table.values.len());
         if let Some(table) = groups.table.as_ref().filter(|_| key.last() == Some(&MARKER)) {

@@ -124,6 +124,8 @@ impl SpanReader {
             runtime.defer_limit();
         }
         let bytes = output.as_ref().map_or(0, ScanOutput::size_bytes);
+        // A response exceeds its limit only by its last row.
+        runtime.memory().allow_for_row(bytes.saturating_sub(bytes_max));
         self.memory.resize_exactly(bytes + self.scan.memory_bytes() as usize)?;
         Ok(output)
     }

@@ -188,6 +188,7 @@ impl<'p> Runtime<'p> {
         key: &[u8],
         value: &[u8],
     ) -> Result<()> {
+        self.context.memory.allow_for_row(value.len());
         decoder.decode_into(key, value, &mut self.slots, |column| columns[column].1.0)?;
         columns.iter().try_for_each(|(_, var)| self.context.memory.track(&self.slots[var.0]))
     }

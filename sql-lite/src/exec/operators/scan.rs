@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_kv::Projection;
-use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput, Wait};
+use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Wait};
 
 use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
@@ -34,6 +34,12 @@ fn key_bytes(key: &Key) -> usize {
 
 pub(super) fn entry_bytes((key, value): &Entry) -> usize {
     key_bytes(key) + size_of::<Bytes>() + value.len()
+}
+
+/// Returns the values of `rows`, and lets the statement take the memory for large ones.
+fn values_of(rows: Vec<Option<Row>>, runtime: &Runtime<'_>) -> Vec<Option<Bytes>> {
+    rows.iter().flatten().for_each(|row| runtime.memory().allow_for_row(row.value.len()));
+    rows.into_iter().map(|row| row.map(|row| row.value)).collect()
 }
 
 /// Returns the decoder for the columns of `scan`, and the projection of its reads. That is `None` if the scan uses the
@@ -147,7 +153,7 @@ impl<'p> IndexScan<'p> {
         runtime.before_effect().await?;
         let request = txn.lock_some(keys, KeyLock::Present(strength), self.scan.wait);
         let rows = runtime.request(self.plan, &self.scan.table, request).await?;
-        Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+        Ok(values_of(rows, runtime))
     }
 
     /// Reads the first of `keys` without locks: at least one, and as many as fit in a batch.
@@ -170,7 +176,7 @@ impl<'p> IndexScan<'p> {
         if rows.len() == BATCH_ROWS {
             self.fetch_keys = self.fetch_keys.max(BATCH_ROWS + 1);
         }
-        Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+        Ok(values_of(rows, runtime))
     }
 
     /// Reads `keys` in the order of the index. If they do not fit in a batch, lowers `fetch_keys`, and returns only the

@@ -114,6 +114,7 @@ impl Batch {
         }
         // The row is written even if it is unchanged, so that concurrent updates of it conflict.
         let Some(Entry { key, value, .. }) = entry else { return Ok(false) };
+        env.statement_memory.allow_for_row(value.len());
         self.memory.grow(ELEMENT_BYTES + key.as_bytes().len() + value.len())?;
         let has_new_key = !keeps_key && !has_row_id(table);
         if has_new_key || old.is_some() {

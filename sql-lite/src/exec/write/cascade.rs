@@ -74,7 +74,8 @@ struct Action<'a> {
     /// Whether the parents were updated, and not deleted.
     is_update: bool,
     writer: Writer,
-    /// The primary index keys of the children that have been changed for the current chunk.
+    /// The primary index keys of the children that have been changed for the current chunk. If a later chunk locks one
+    /// of them, it finds the row absent if the change was streamed, and otherwise its old values, which it ignores.
     changed: KeySet,
 }
 

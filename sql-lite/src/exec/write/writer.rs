@@ -9,7 +9,7 @@
 //! `SET id = id + 1`, the new entry of row 1 can equal the old entry of row 2, and must be written after its deletion.
 //!
 //! The keys of a secondary index are usually scattered, and a store looks up each key that it writes. The entries that
-//! need no uniqueness check are therefore collected for several batches, and streamed in key order.
+//! need no uniqueness check are therefore collected for many batches, and streamed in key order.
 
 use std::sync::Arc;
 
@@ -28,8 +28,10 @@ use crate::exec::{ExecContext, moves};
 use crate::schema::Table;
 use crate::spill::Sorter;
 
-/// Index entries are sorted and sent once they have this many times the size of a batch.
-const SORTED_BATCHES: u64 = 16;
+/// Index entries are spilled once those in memory have this many times the size of a batch.
+const HELD_BATCHES: usize = 16;
+/// They are sent once all of them have this many times `write_batch_size`.
+const SORTED_BATCHES: u64 = 512;
 
 pub(super) struct Writer {
     pub(super) batch: Batch,
@@ -48,7 +50,7 @@ struct Stream {
     /// each failed request adds a rolled-back sequence number, which all later requests of the transaction carry.
     has_collided: bool,
     /// The unsent writes to secondary indexes that need no uniqueness check, and no lock besides that of their row.
-    /// They never spill, because `DELETE` must work on a full disk.
+    /// They are sent early if they cannot spill, because `DELETE` must work on a full disk.
     entries: Sorter,
     /// The postponed insertions.
     postponed: Sorter,
@@ -132,8 +134,10 @@ impl Writer {
             // The transaction now accounts for the writes, so the batch's memory is free for the next steps.
             drop(batch);
             stream.postpone_or_fail(collisions, &self.tables, context).await?;
-            let bytes_max = SORTED_BATCHES * batch_bytes(context) as u64;
-            if stream.entries.is_flush_due() || stream.entries.bytes() >= bytes_max {
+            let is_due = stream.entries.bytes() >= SORTED_BATCHES * env.settings.write_batch_size as u64;
+            let held_max = HELD_BATCHES * batch_bytes(context);
+            let is_full = stream.entries.is_flush_due() || stream.entries.held_bytes() >= held_max;
+            if is_due || (is_full && !stream.entries.try_spill().await) {
                 let entries = std::mem::replace(&mut stream.entries, Sorter::new(env));
                 stream.send(entries, &decode_write, &self.tables, context).await?;
             }

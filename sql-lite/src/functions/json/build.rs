@@ -5,7 +5,7 @@
 
 use crate::context::Environment;
 use crate::error::{Result, error};
-use crate::functions::aggregate::aggregate;
+use crate::functions::aggregate::{aggregate, check_result_size};
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Accumulator, Args, Body, Function};
@@ -41,13 +41,21 @@ macro_rules! builders {
 pub(in crate::functions) const FUNCTIONS: &[Function] = builders!("json" JSON "jsonb" JSONB);
 
 fn finish(text: &str, ty: Type) -> Result<Datum> {
-    let value = if ty == Type::JSONB { Json::parse(text)?.into() } else { Datum::from(text) };
+    let value = from_text(text, ty)?;
     check_value_size(value.size_bytes())?;
     Ok(value)
 }
 
+fn from_text(text: &str, ty: Type) -> Result<Datum> {
+    Ok(if ty == Type::JSONB { Json::parse(text)?.into() } else { Datum::from(text) })
+}
+
 /// Appends `text` as a JSON string.
 pub(crate) fn write_string(text: &str, out: &mut String) -> Result<()> {
+    // Most strings have nothing to escape, and then need no copies. A table watch writes several for each row.
+    if text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') {
+        return ["\"", text, "\""].into_iter().try_for_each(|part| append(out, part));
+    }
     append(out, &Json::String(text.to_owned()).to_string())
 }
 
@@ -161,22 +169,34 @@ impl Collector {
 
 impl Accumulator for Collector {
     fn add(&mut self, args: Args<'_>) -> Result<()> {
+        // Each element has the size limit of a value, and the result has that of an aggregate.
+        let mut element = String::new();
         if !self.content.is_empty() {
             let starts_line = matches!(args.values, [Datum::Array(_) | Datum::Record(_)]);
-            self.content.push_str(if starts_line { ", \n " } else { ", " });
+            element.push_str(if starts_line { ", \n " } else { ", " });
         }
         match args.values {
-            [_] => write_argument(args, 0, &mut self.content),
-            [Datum::Null, _] => Err(error!(INVALID_PARAMETER_VALUE, "field name must not be null")),
-            _ => write_member(args, 0, &mut self.content),
+            [_] => write_argument(args, 0, &mut element)?,
+            [Datum::Null, _] => return Err(error!(INVALID_PARAMETER_VALUE, "field name must not be null")),
+            _ => write_member(args, 0, &mut element)?,
         }
+        let length = self.content.len();
+        check_result_size(length + element.len())?;
+        if length > 64 << 10 && self.content.capacity() - length < element.len() {
+            // The capacity is charged, so doubling it would halve the largest result that fits in memory.
+            self.content.reserve_exact(length / 4 + element.len());
+        }
+        self.content.push_str(&element);
+        Ok(())
     }
 
     fn result(&self, _: &Environment) -> Result<Datum> {
         if self.content.is_empty() {
             return Ok(Datum::Null);
         }
-        finish(&[self.opening, &self.content, self.closing].concat(), self.ty)
+        let value = from_text(&[self.opening, &self.content, self.closing].concat(), self.ty)?;
+        check_result_size(value.size_bytes())?;
+        Ok(value)
     }
 
     fn size_bytes(&self) -> usize {

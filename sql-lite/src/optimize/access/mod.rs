@@ -7,21 +7,23 @@
 //!   cheaper. TiDB calls this skyline pruning. Under a `LIMIT`, for example, a scan with a filter looks cheap although
 //!   its rows may all be at the end, as the new jobs of a queue are.
 
+mod implication;
 mod ranges;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use self::ranges::{Matcher, range_bytes};
+use self::ranges::{Matcher, depth, range_bytes};
 use super::estimate::{Estimate, Read, Source};
 use super::physical::Planner;
-use super::{VarSet, has_subquery, parts};
+use super::{VarSet, has_subquery, is_invariant, parts};
 use crate::error::{Result, SqlError};
 use crate::plan::{
     Branch, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Node, Plan, Scan, SetOperator, SortKey,
     Var,
 };
 use crate::schema::{Index, KeyPart};
+use crate::value::Datum;
 
 /// The cost by which a narrower path may exceed another one and still win. It is about ten round trips.
 const NARROWER_ALLOWANCE: f64 = 3000.0;
@@ -39,16 +41,24 @@ const DISJUNCTIONS_MAX: usize = 32;
 const SHARED_MAX: usize = 64;
 /// An `OR` with more branches uses several indexes only if no single one serves it.
 const UNION_BRANCHES_MAX: usize = 64;
+/// Maximum number of branches of an `OR` that makes a condition optional.
+const OPTIONAL_BRANCHES_MAX: usize = 4;
 
 /// The order in which a plan's rows are wanted, and how many of them.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Order<'a> {
     pub(super) keys: &'a [SortKey],
+    /// The expressions of the keys that are computed above the plan. An index may be sorted by them.
+    pub(super) computed: &'a [(Var, Expr)],
     /// The number of rows after which a `LIMIT` stops the reading.
     pub(super) limit: Option<f64>,
 }
 
-impl Order<'_> {
+impl<'a> Order<'a> {
+    pub(super) const fn new(keys: &'a [SortKey], limit: Option<f64>) -> Self {
+        Self { keys, computed: &[], limit }
+    }
+
     /// Returns the cost of the wanted rows, including a sort if one is needed.
     pub(super) fn cost(self, estimate: Estimate, is_ordered: bool) -> f64 {
         let estimate = if is_ordered || self.keys.is_empty() { estimate } else { estimate.sorted() };
@@ -130,7 +140,8 @@ impl Planner<'_> {
         left_vars: Option<&VarSet>,
     ) -> Result<Option<AccessPath>> {
         let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
-        let (source, matchers) = (self.estimator.source(scan), Matcher::all(scan, &own, self.env)?);
+        let (source, matchers) = (self.estimator.source(scan), Matcher::all(scan, &own, self.estimator, self.env)?);
+        let conditions = conditions.into_iter().map(|condition| self.deciding_branch(condition)).collect();
         let paths = Paths { planner: self, scan, source: &source, matchers: &matchers, conditions, order };
         let mut candidates = paths.candidates(left_vars.is_none())?;
         if let Some(left_vars) = left_vars {
@@ -163,6 +174,20 @@ impl Planner<'_> {
             }
         }
         Ok(best.map(|(position, _)| candidates.swap_remove(position).path))
+    }
+
+    /// Returns `a = $1` for an optional condition such as `$1 IS NULL OR a = $1`, if the arguments make the other
+    /// branches false. Otherwise returns `condition`.
+    fn deciding_branch<'e>(&self, condition: &'e Expr) -> &'e Expr {
+        let branches = match &condition.kind {
+            ExprKind::Or(branches) if branches.len() <= OPTIONAL_BRANCHES_MAX => branches,
+            _ => return condition,
+        };
+        let (fixed, varying): (Vec<&Expr>, Vec<&Expr>) = branches.iter().partition(|branch| is_invariant(branch));
+        match varying[..] {
+            [branch] if fixed.iter().all(|other| self.estimator.fixed_truth(other) == Some(false)) => branch,
+            _ => condition,
+        }
     }
 
     /// Returns the plan that reads `scan` by `path`, without a filter.
@@ -205,14 +230,29 @@ impl<'a> Paths<'a> {
     /// Returns all paths that are worth considering. Their estimates do not include the filter yet.
     fn candidates(&self, allows_unions: bool) -> Result<Vec<Candidate<'a>>> {
         let env = self.planner.env;
-        let complete: Vec<&Matcher<'a>> = self.matchers.iter().filter(|it| it.has_rows_of(&self.conditions)).collect();
-        let mut candidates = Vec::new();
-        for matcher in &complete {
+        let (mut complete, mut candidates) = (Vec::new(), Vec::<Candidate<'a>>::new());
+        for matcher in self.matchers.iter().filter(|it| it.has_rows_of(&self.conditions)) {
             env.check_canceled()?;
-            candidates.push(self.single(matcher, vec![matcher.range(&self.conditions)]));
+            let mut candidate = self.single(matcher, vec![matcher.range(&self.conditions)]);
+            let (_, ranges) = &mut candidate.path.indexes[0];
+            *ranges = matcher.split_at_row(ranges.remove(0), &self.conditions);
+            // Matching further indexes could tie the plan to its arguments.
+            if allows_unions && matcher.position == 0 && candidate.path.is_one_row {
+                return Ok(vec![candidate]);
+            }
+            complete.push(matcher);
+            candidates.push(candidate);
         }
         if candidates.iter().any(|candidate| candidate.path.is_one_row) {
             return Ok(candidates);
+        }
+        // Tools ask for the columns of a table with `WHERE 1 = 0`.
+        if self.conditions.iter().any(|condition| self.planner.estimator.fixed_truth(condition) == Some(false)) {
+            let (primary, table) = (&self.matchers[0], &self.scan.table);
+            let null = |id| Ok(KeyValues::Equal(Expr::constant(Datum::Null, table.columns[table.position(id)?].ty)));
+            let prefix = primary.index.key_columns().map(null).collect::<Result<_>>()?;
+            let range = KeyRange { prefix, lower: Bound::Unbounded, upper: Bound::Unbounded };
+            return Ok(vec![self.single(primary, vec![range])]);
         }
         // The ranges of all candidates exist at the same time.
         let mut memory = env.memory.reserve();
@@ -277,11 +317,10 @@ impl<'a> Paths<'a> {
         let (index, table) = (matcher.index, &self.scan.table);
         let is_covering = self.scan.columns.iter().all(|(column, _)| table.covers(index, table.columns[*column].id));
         let read = self.planner.estimator.read(self.source, index, &ranges, is_covering);
-        let depth = |range: &KeyRange| range.prefix.len() + usize::from(range.has_bounds());
         let keys = index.keys.iter().take(ranges.iter().map(depth).min().unwrap_or(0));
         let narrowed = keys.map(|key| Some(&key.part)).chain(index.predicate.as_ref().map(|_| None)).collect();
         let path = AccessPath {
-            reverse: direction(self.scan, index, &ranges, self.order.keys),
+            reverse: direction(self.scan, matcher, &ranges, self.order),
             read: Some(read),
             estimate: read.estimate(),
             is_one_row: is_one_row(index, &ranges),
@@ -315,25 +354,29 @@ impl<'a> Paths<'a> {
     }
 }
 
-/// Returns `Some(false)` if a forward scan of `index` yields `order`, `Some(true)` if a reverse scan does, and `None`
+/// Returns `Some(false)` if a forward scan of the index yields `order`, `Some(true)` if a reverse scan does, and `None`
 /// if neither does or `order` is empty. Entries with equal keys are sorted by the primary key.
-fn direction(scan: &Scan, index: &Index, ranges: &[KeyRange], order: &[SortKey]) -> Option<bool> {
-    order.first()?;
+fn direction(scan: &Scan, matcher: &Matcher<'_>, ranges: &[KeyRange], order: Order<'_>) -> Option<bool> {
+    order.keys.first()?;
+    let index = matcher.index;
     let prefix = if let [range] = ranges { &range.prefix[..] } else { &[] };
     // The keys that cannot affect the order any further: those with a single value, and those already matched.
     let fixed = index.keys.iter().zip(prefix).filter(|(_, values)| !matches!(values, KeyValues::AnyOf(_)));
     let mut settled: Vec<_> = fixed.map(|(key, _)| &key.part).collect();
     let (mut keys, mut reverse) = (index.keys.iter().chain(&scan.table.primary_index().keys), None);
-    for wanted in order {
-        let (position, _) = scan.columns.iter().find(|(_, var)| *var == wanted.var)?;
-        let column = &scan.table.columns[*position];
-        let part = KeyPart::Column(column.id);
+    for wanted in order.keys {
+        let column = scan.columns.iter().find(|(_, var)| *var == wanted.var).map(|(at, _)| &scan.table.columns[*at]);
+        let part = match column {
+            Some(column) => KeyPart::Column(column.id),
+            None => matcher.part_of(&order.computed.iter().find(|(var, _)| *var == wanted.var)?.1)?.clone(),
+        };
         if settled.contains(&&part) {
             continue;
         }
         let key = keys.find(|key| !settled.contains(&&key.part)).filter(|key| key.part == part)?;
         let is_reversed = key.descending != wanted.descending;
-        let has_null_order = column.not_null || (key.nulls_first != wanted.nulls_first) == is_reversed;
+        let is_not_null = column.is_some_and(|column| column.not_null);
+        let has_null_order = is_not_null || (key.nulls_first != wanted.nulls_first) == is_reversed;
         if !has_null_order || *reverse.get_or_insert(is_reversed) != is_reversed {
             return None;
         }

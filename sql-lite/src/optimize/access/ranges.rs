@@ -7,14 +7,16 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::implication::implies;
 use crate::bind::bind_table;
 use crate::context::Environment;
 use crate::error::Result;
+use crate::optimize::estimate::Estimator;
 use crate::optimize::{VarSet, has_subquery, is_volatile, mirrored, parts, uses_any, without_noop_casts};
 use crate::plan::{
     BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts,
 };
-use crate::schema::{Index, IndexState, Table};
+use crate::schema::{Index, IndexState, KeyPart, Table};
 use crate::value::{Datum, Type};
 
 /// Matches conditions with the keys of one index.
@@ -28,18 +30,24 @@ pub(super) struct Matcher<'a> {
     predicate: Vec<Option<Expr>>,
     /// The variables that the scan produces. A key range is computed before the scan starts, so it cannot use them.
     own: &'a VarSet,
+    estimator: &'a Estimator<'a>,
 }
 
 impl<'a> Matcher<'a> {
     /// Returns a matcher for each index that `scan` may read. The first is that of the primary index.
-    pub(super) fn all(scan: &'a Scan, own: &'a VarSet, env: &Environment) -> Result<Vec<Self>> {
+    pub(super) fn all(
+        scan: &'a Scan,
+        own: &'a VarSet,
+        estimator: &'a Estimator<'a>,
+        env: &Environment,
+    ) -> Result<Vec<Self>> {
         let mut matchers = Vec::new();
         for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
             env.check_canceled()?;
             if index.state == IndexState::Public && (position == 0 || !env.awaits_repair) {
                 let keys = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
                 let predicate = conjuncts(bound.predicate).into_iter().map(|part| in_scan(part, scan)).collect();
-                matchers.push(Self { index, position, keys, predicate, own });
+                matchers.push(Self { index, position, keys, predicate, own, estimator });
             }
         }
         Ok(matchers)
@@ -48,8 +56,14 @@ impl<'a> Matcher<'a> {
     /// Returns whether the index has all rows that satisfy `conditions`. For a partial index, each conjunct of its
     /// predicate must follow from one of them.
     pub(super) fn has_rows_of(&self, conditions: &[&Expr]) -> bool {
-        let is_implied = |part: &Expr| conditions.iter().any(|given| implies(given, part));
+        let is_implied = |part: &Expr| conditions.iter().any(|given| implies(given, part, self.estimator));
         self.predicate.iter().all(|part| part.as_ref().is_some_and(is_implied))
+    }
+
+    /// Returns the key of the index that `expr` computes.
+    pub(super) fn part_of(&self, expr: &Expr) -> Option<&'a KeyPart> {
+        let position = self.keys.iter().position(|key| key.as_ref().is_some_and(|key| is_key(key, expr)))?;
+        Some(&self.index.keys[position].part)
     }
 
     /// Returns the range for a branch of an `OR`, together with the conditions `shared`. Returns `None` if the branch
@@ -59,7 +73,7 @@ impl<'a> Matcher<'a> {
         let narrows = |key: &Expr, condition: &Expr| {
             self.values(key, condition).is_some()
                 || self.limit(key, condition).is_some()
-                || like_prefix(key, condition).is_some()
+                || self.text_prefix(key, condition).is_some()
         };
         if !self.keys.iter().map_while(Option::as_ref).any(|key| conditions.iter().any(|it| narrows(key, it))) {
             return None;
@@ -85,7 +99,7 @@ impl<'a> Matcher<'a> {
                     Comparison::Equal | Comparison::NotEqual => {}
                 }
             }
-            if let Some(prefix) = conditions.iter().find_map(|condition| like_prefix(key, condition)) {
+            if let Some(prefix) = conditions.iter().find_map(|condition| self.text_prefix(key, condition)) {
                 upper.extend(successor(&prefix).map(|end| (Comparison::Less, Expr::constant(end, Type::TEXT))));
                 lower.push((Comparison::GreaterOrEqual, Expr::constant(prefix, Type::TEXT)));
             }
@@ -93,6 +107,27 @@ impl<'a> Matcher<'a> {
             break;
         }
         range
+    }
+
+    /// Narrows `range`, which is that of `conditions`, by a comparison of rows. For `(a, b) > (x, y)`, the range starts
+    /// at `a = x`, and each page of a keyset pagination would read all earlier rows with that value. The result is then
+    /// `a = x AND b > y` and `a > x`. It keeps the single values of the leading keys, and so the order of the scan.
+    pub(super) fn split_at_row(&self, range: KeyRange, conditions: &[&Expr]) -> Vec<KeyRange> {
+        let rows = conditions.windows(2).enumerate();
+        let mut rows = rows.filter_map(|(position, pair)| Some((position, RowComparison::new(pair[0], pair[1])?)));
+        let Some((position, row)) = rows.next().filter(|_| range.has_bounds()) else { return vec![range] };
+        let mut untied = [&conditions[..position], &conditions[position + 2..]].concat();
+        let mut tied = untied.clone();
+        untied.push(row.strict);
+        tied.push(&row.equality);
+        tied.extend(parts(row.rest));
+        let tied_range = self.range(&tied);
+        if depth(&tied_range) <= depth(&range) {
+            return vec![range];
+        }
+        let mut ranges = self.split_at_row(tied_range, &tied);
+        ranges.push(self.range(&untied));
+        ranges
     }
 
     /// Returns the values to which `condition` restricts `key`.
@@ -117,6 +152,9 @@ impl<'a> Matcher<'a> {
 
     /// Returns `op` and `value` if `condition` means `key op value`.
     fn comparison<'e>(&self, key: &Expr, condition: &'e Expr) -> Option<(Comparison, &'e Expr)> {
+        if let ExprKind::Not(test) = &condition.kind {
+            return self.comparison(key, test).map(|(op, value)| (negated(op), value));
+        }
         let ExprKind::Compare { op, left, right } = &condition.kind else { return None };
         if is_key(key, left) && self.is_known_before_scan(right) {
             return Some((*op, right));
@@ -145,10 +183,66 @@ impl<'a> Matcher<'a> {
         (!has_subquery(value)).then_some((op, day))
     }
 
+    /// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'` or `starts_with`.
+    fn text_prefix(&self, key: &Expr, condition: &Expr) -> Option<String> {
+        let ExprKind::Call(call) = &condition.kind else { return None };
+        let [operand, pattern] = &call.args[..] else { return None };
+        let special: &[char] = match call.function.name {
+            "~~" => &['%', '_', '\\'],
+            "^@" | "starts_with" => &[],
+            _ => return None,
+        };
+        if operand.ty.without_modifier() != Type::TEXT || !is_key(key, operand) {
+            return None;
+        }
+        // All parameters that start with `%` share a plan, instead of getting one each.
+        let compare = |op, text: &str| Expr::compare(op, pattern.clone(), Expr::constant(text, Type::TEXT));
+        let open = Expr::and(vec![compare(Comparison::GreaterOrEqual, "%"), compare(Comparison::Less, "&")])?;
+        if !pattern.is_constant() && self.estimator.fixed_truth(&open) != Some(false) {
+            return None;
+        }
+        let Datum::Text(pattern) = self.estimator.fixed_value(pattern)? else { return None };
+        let prefix = pattern.split(special).next()?;
+        (!prefix.is_empty()).then(|| prefix.to_owned())
+    }
+
     /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts.
     fn is_known_before_scan(&self, expr: &Expr) -> bool {
         !uses_any(expr, self.own) && !is_volatile(expr)
     }
+}
+
+/// The binder's form of a comparison of rows: `a >= x AND (a > x OR rest)`, or the same with `<`.
+struct RowComparison<'e> {
+    /// `a > x`.
+    strict: &'e Expr,
+    /// `a = x`, which holds together with `rest` unless `strict` does.
+    equality: Expr,
+    rest: &'e Expr,
+}
+
+impl<'e> RowComparison<'e> {
+    fn new(bound: &'e Expr, test: &'e Expr) -> Option<Self> {
+        let ExprKind::Compare { op, left, right } = &bound.kind else { return None };
+        let ExprKind::Or(branches) = &test.kind else { return None };
+        let [strict, rest] = &branches[..] else { return None };
+        let ExprKind::Compare { op: strict_op, left: strict_left, right: strict_right } = &strict.kind else {
+            return None;
+        };
+        let ops = (*op, *strict_op);
+        let is_match = (ops == (Comparison::GreaterOrEqual, Comparison::Greater)
+            || ops == (Comparison::LessOrEqual, Comparison::Less))
+            && left == strict_left
+            && right == strict_right
+            && !has_subquery(test);
+        let equality = || Expr::compare(Comparison::Equal, Expr::clone(left), Expr::clone(right));
+        is_match.then(|| Self { strict, equality: equality(), rest })
+    }
+}
+
+/// Returns the number of keys that `range` restricts.
+pub(super) fn depth(range: &KeyRange) -> usize {
+    range.prefix.len() + usize::from(range.has_bounds())
 }
 
 /// Estimates the memory of a range, in bytes.
@@ -197,28 +291,20 @@ fn tightest(mut limits: Vec<(Comparison, Expr)>) -> Bound<Expr> {
     if is_included { Bound::Included(value) } else { Bound::Excluded(value) }
 }
 
-/// Returns whether `needed` is the same as `given`, or says that an operand which `given` compares is not NULL.
-fn implies(given: &Expr, needed: &Expr) -> bool {
-    if let (ExprKind::Compare { left, right, .. }, ExprKind::Not(test)) = (&given.kind, &needed.kind)
-        && let ExprKind::IsNull(operand) = &test.kind
-    {
-        return is_key(operand, left) || is_key(operand, right);
+/// Returns the operator that holds for two values if `op` does not.
+const fn negated(op: Comparison) -> Comparison {
+    match op {
+        Comparison::Equal => Comparison::NotEqual,
+        Comparison::NotEqual => Comparison::Equal,
+        Comparison::Less => Comparison::GreaterOrEqual,
+        Comparison::LessOrEqual => Comparison::Greater,
+        Comparison::Greater => Comparison::LessOrEqual,
+        Comparison::GreaterOrEqual => Comparison::Less,
     }
-    needed.matches(given)
 }
 
-fn is_key(key: &Expr, operand: &Expr) -> bool {
+pub(super) fn is_key(key: &Expr, operand: &Expr) -> bool {
     without_noop_casts(key).matches(without_noop_casts(operand))
-}
-
-/// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'`.
-fn like_prefix(key: &Expr, condition: &Expr) -> Option<String> {
-    let ExprKind::Call(call) = &condition.kind else { return None };
-    let [operand, pattern] = &call.args[..] else { return None };
-    let applies = call.function.name == "~~" && operand.ty.without_modifier() == Type::TEXT && is_key(key, operand);
-    let Datum::Text(pattern) = applies.then(|| pattern.constant_value())?? else { return None };
-    let prefix = pattern.split(['%', '_', '\\']).next()?;
-    (!prefix.is_empty()).then(|| prefix.to_owned())
 }
 
 /// Returns an exclusive upper bound for the strings that start with `prefix`, by incrementing its last character, or

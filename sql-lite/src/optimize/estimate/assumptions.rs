@@ -3,16 +3,22 @@
 //! A plan records the estimates that depend on those values. An execution computes them again for its own, which takes
 //! a few lookups in the statistics. If one has changed much, as for a common value or a much wider range, the statement
 //! gets another plan. A lookup of a unique key, and a condition on a table without statistics, record nothing.
+//!
+//! A plan may also be correct only for some arguments, as when it reads a partial index for `status = $1`. It then
+//! records the expressions whose values it has used, and suits only the arguments that give exactly those.
 
 use std::collections::BTreeMap;
 
 use super::selectivity::{Column, Columns, Selectivity};
 use super::{Arguments, Estimator, call_rows, limit_rows, rounded};
+use crate::bind::is_same;
 use crate::context::Environment;
 use crate::error::Result;
-use crate::optimize::{VarSet, has_subquery, is_single_row, parts, plans_in};
+use crate::functions::Volatility;
+use crate::optimize::{VarSet, has_subquery, is_invariant, is_single_row, parts, plans_in};
 use crate::plan::{Call, Expr, ExprKind, Node, Plan};
 use crate::schema::Statistics;
+use crate::value::Datum;
 
 /// The factor by which an estimate may change before the plan is no longer used.
 const TOLERANCE: f64 = 3.0;
@@ -27,6 +33,8 @@ const COLUMN_BYTES: usize = 128;
 /// The estimates on which a plan rests, as far as they depend on its arguments.
 #[derive(Default)]
 pub(crate) struct Assumptions {
+    /// The expressions that must keep their values. `None` stands for an error, or for parameters that were not known.
+    fixed: Vec<(Expr, Option<Datum>)>,
     /// Each subject has its estimated number of rows.
     subjects: Vec<(Subject, f64)>,
     /// They are kept without statistics, which an old plan would hold in memory after they have been replaced.
@@ -73,11 +81,14 @@ impl Subject {
 
 impl Assumptions {
     pub(crate) fn is_empty(&self) -> bool {
-        self.subjects.is_empty()
+        self.subjects.is_empty() && self.fixed.is_empty()
     }
 
     /// Returns whether the plan suits `arguments`.
     pub(crate) fn hold(&self, arguments: Arguments<'_>, env: &Environment) -> bool {
+        if self.fixed.iter().any(|(expr, value)| arguments.value(expr, env) != *value) {
+            return false;
+        }
         let columns = with_statistics(&self.columns, &env.statistics);
         self.subjects.iter().all(|(subject, assumed)| {
             let rows = subject.rows(&columns, arguments, env);
@@ -94,16 +105,44 @@ impl Assumptions {
     /// Estimates the memory, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         let exprs = self.subjects.iter().flat_map(|(subject, _)| subject.exprs());
+        let exprs = exprs.chain(self.fixed.iter().map(|(expr, _)| expr));
         size_of_val(&self.subjects[..])
+            + self.fixed.iter().filter_map(|(_, value)| value.as_ref()).map(Datum::size_bytes).sum::<usize>()
             + self.columns.len() * COLUMN_BYTES
             + exprs.map(|expr| Node::Expr(expr).size_bytes()).sum::<usize>()
     }
 }
 
 impl Estimator<'_> {
+    /// Returns the value of `expr`, if it depends on nothing but the arguments. The plan may rely on it, and is then
+    /// used only with arguments that give the same value. So prefer a condition to a value that often changes.
+    pub(crate) fn fixed_value(&self, expr: &Expr) -> Option<Datum> {
+        if expr.is_constant() {
+            return expr.constant_value();
+        }
+        let node = Node::Expr(expr);
+        let is_immutable = |node: Node<'_>| {
+            matches!(node, Node::Expr(Expr { kind: ExprKind::Parameter(_), .. }))
+                || node.own_volatility() == Volatility::Immutable
+        };
+        if !is_invariant(expr) || !node.descendants().all(is_immutable) || node.size_bytes() > ASSUMPTION_BYTES_MAX {
+            return None;
+        }
+        let mut fixed = self.fixed.borrow_mut();
+        if fixed.len() < ASSUMPTIONS_MAX && fixed.iter().all(|(known, _)| !is_same(known, expr)) {
+            fixed.push((expr.clone(), self.arguments.value(expr, self.env)));
+        }
+        fixed.iter().find(|(known, _)| is_same(known, expr)).and_then(|(_, value)| value.clone())
+    }
+
+    /// Like [`Self::fixed_value`], for a condition. NULL counts as false.
+    pub(crate) fn fixed_truth(&self, condition: &Expr) -> Option<bool> {
+        self.fixed_value(condition).map(|value| value.is_true())
+    }
+
     /// Returns the assumptions of a finished plan, which has all conditions in its filters and joins.
     pub(crate) fn assumptions(&self, root: &Plan) -> Result<Assumptions> {
-        let mut assumptions = Assumptions::default();
+        let mut assumptions = Assumptions { fixed: self.fixed.take(), ..Assumptions::default() };
         for plan in plans_in(root) {
             match plan {
                 Plan::Filter { input, .. } if matches!(**input, Plan::Scan(_)) && is_single_row(input) => {}

@@ -89,13 +89,16 @@ pub(super) struct Estimator<'a> {
     columns: RefCell<Columns>,
     /// The number of rows of each CTE and working table, and the variables that are its columns.
     ctes: RefCell<BTreeMap<CteId, (f64, Vec<Var>)>>,
+    /// The results of [`Self::fixed_value`].
+    fixed: RefCell<Vec<(Expr, Option<Datum>)>>,
     /// Set for `EXPLAIN`.
     recorded: Option<RefCell<Estimates>>,
 }
 
 impl<'a> Estimator<'a> {
     pub(super) fn new(arguments: Arguments<'a>, env: &'a Environment) -> Self {
-        Self { arguments, env, columns: RefCell::default(), ctes: RefCell::default(), recorded: None }
+        let (columns, ctes, fixed) = Default::default();
+        Self { arguments, env, columns, ctes, fixed, recorded: None }
     }
 
     fn with_columns<T>(&self, estimate: impl FnOnce(&Selectivity<'_>) -> T) -> T {

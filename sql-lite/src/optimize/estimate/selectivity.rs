@@ -264,7 +264,9 @@ impl Selectivity<'_> {
     fn union(&self, branches: &[Expr]) -> f64 {
         let sample = branches.iter().step_by(branches.len().div_ceil(SAMPLE_MAX).max(1));
         let scale = branches.len() as f64 / sample.len().max(1) as f64;
-        let missed: f64 = sample.map(|branch| 1.0 - self.all(&[branch], &VarSet::new())).product();
+        // A branch such as `$1 IS NULL` makes the others optional.
+        let possible = sample.filter(|branch| self.arguments.value(branch, self.env).is_none_or(|it| it.is_true()));
+        let missed: f64 = possible.map(|branch| 1.0 - self.all(&[branch], &VarSet::new())).product();
         1.0 - missed.powf(scale)
     }
 

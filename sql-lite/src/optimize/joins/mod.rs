@@ -46,7 +46,7 @@ impl Planner<'_> {
     pub(super) fn left_join(&self, left: Plan, right: Plan, on: Vec<Expr>, limit: Option<f64>) -> Result<Plan> {
         let left = Member { is_finished: true, ..Member::free(left) };
         let members = vec![left, Member { may_repeat: false, ..Member::attached(JoinKind::Left, right, on) }];
-        Ok(self.plan_members(members, Vec::new(), Order { keys: &[], limit })?.plan)
+        Ok(self.plan_members(members, Vec::new(), Order::new(&[], limit))?.plan)
     }
 
     fn plan_members(&self, members: Vec<Member>, conditions: Vec<Expr>, order: Order<'_>) -> Result<Planned> {

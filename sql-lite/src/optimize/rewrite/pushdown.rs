@@ -16,7 +16,9 @@ use crate::error::Result;
 use crate::optimize::{
     VarSet, apply_conditions, as_var, for_each_subquery, has_subquery, is_volatile, outputs, plans_in, take, uses_any,
 };
-use crate::plan::{Expr, ExprKind, Join, JoinKind, Node, Plan, QuantifiedOp, SetOperator, Var, conjuncts};
+use crate::plan::{
+    Expr, ExprKind, Join, JoinKind, Node, Plan, QuantifiedOp, SetOperator, SubqueryKind, Var, conjuncts,
+};
 
 /// Maximum total size of the copies of a condition in the inputs of a set operation, in bytes.
 const COPIES_BYTES_MAX: usize = 4 << 20;
@@ -91,10 +93,8 @@ impl Rewriter<'_> {
     }
 
     fn push_into_join(self, mut join: Join, mut conditions: Vec<Expr>) -> Result<Plan> {
-        let (left_vars, right_vars) = (outputs(&join.left), outputs(&join.right));
-        if join.kind == JoinKind::Left && conditions.iter().any(|condition| rejects_null(condition, &right_vars)) {
-            join.kind = JoinKind::Inner;
-        }
+        reduce_outer_join(&mut join, &conditions);
+        let left_vars = outputs(&join.left);
         if let Some(plan) = self.decorrelate_lateral(&mut join, &left_vars) {
             return self.push_down(plan, conditions);
         }
@@ -126,6 +126,9 @@ impl Rewriter<'_> {
             let for_right = implied_for(&join.right, &join.left, known());
             left.extend(for_left);
             right.extend(for_right);
+            // The conditions that stay here can still make outer joins below unnecessary.
+            reduce_outer_joins(&mut join.left, &above);
+            reduce_outer_joins(&mut join.right, if is_inner { &above } else { &on });
         }
         let inner = Self { is_joined: self.is_joined || join.kind == JoinKind::Inner, ..self };
         let (left, right) = (inner.push_down(join.left, left)?, inner.push_down(join.right, right)?);
@@ -161,6 +164,42 @@ impl Rewriter<'_> {
     }
 }
 
+/// Keeps `join` from adding rows with NULLs that `conditions` on its result would remove.
+fn reduce_outer_join(join: &mut Join, conditions: &[Expr]) {
+    let is_required = |side: &Plan| {
+        let vars = outputs(side);
+        conditions.iter().any(|condition| rejects_null(condition, &vars))
+    };
+    if join.kind == JoinKind::Full {
+        if is_required(&join.right) {
+            std::mem::swap(&mut join.left, &mut join.right);
+        }
+        if is_required(&join.left) {
+            join.kind = JoinKind::Left;
+        }
+    }
+    if join.kind == JoinKind::Left && is_required(&join.right) {
+        join.kind = JoinKind::Inner;
+    }
+}
+
+/// Calls [`reduce_outer_join`] for the tree of joins at `plan`.
+fn reduce_outer_joins(plan: &mut Plan, conditions: &[Expr]) {
+    match plan {
+        _ if conditions.is_empty() => {}
+        Plan::Filter { input, predicate } if !is_volatile(predicate) => reduce_outer_joins(input, conditions),
+        Plan::Compute { input, exprs } if !exprs.iter().any(|(_, expr)| is_volatile(expr)) => {
+            reduce_outer_joins(input, conditions);
+        }
+        Plan::Join(join) => {
+            reduce_outer_join(join, conditions);
+            reduce_outer_joins(&mut join.left, conditions);
+            reduce_outer_joins(&mut join.right, conditions);
+        }
+        _ => {}
+    }
+}
+
 /// Returns the variables that a condition must not use if it is to move below `plan`, or `None` if none may move.
 fn blocked_vars(plan: &Plan) -> Option<VarSet> {
     let all_except = |keys: &[Var]| Some(plan.output_vars().into_iter().filter(|var| !keys.contains(var)).collect());
@@ -176,11 +215,16 @@ fn blocked_vars(plan: &Plan) -> Option<VarSet> {
     }
 }
 
-/// Replaces the variables that only copy another one.
+/// Replaces the variables that copy another one, or are a function of one such as `lower`, which an index may have.
 fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
+    let is_simple = |source: &Expr| match &source.kind {
+        ExprKind::Var(_) => true,
+        ExprKind::Call(call) => matches!(&call.args[..], [arg] if as_var(arg).is_some()) && is_safe(source),
+        _ => false,
+    };
     if let ExprKind::Var(var) = expr.kind
         && let Some(source) = computed.get(&var)
-        && matches!(source.kind, ExprKind::Var(_))
+        && is_simple(source)
     {
         expr.kind = source.kind.clone();
     }
@@ -190,12 +234,26 @@ fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
 /// Returns whether `condition` cannot be true when all of `vars` are NULL. It then removes the rows that an outer join
 /// adds, so an inner join has the same result, and that can start with either side.
 pub(crate) fn rejects_null(condition: &Expr, vars: &VarSet) -> bool {
-    let is_null = |expr: &Expr| as_var(expr).is_some_and(|var| vars.contains(&var));
     match &condition.kind {
-        ExprKind::Compare { left, right, .. } => is_null(left) || is_null(right),
-        ExprKind::Quantified { op: QuantifiedOp::Compare(_), all: false, left, .. } => is_null(left),
-        ExprKind::Call(call) => call.function.is_strict && call.args.iter().any(is_null),
-        ExprKind::Not(test) => matches!(&test.kind, ExprKind::IsNull(operand) if is_null(operand)),
-        _ => is_null(condition),
+        ExprKind::And(parts) => parts.iter().any(|part| rejects_null(part, vars)),
+        ExprKind::Or(branches) => branches.iter().all(|branch| rejects_null(branch, vars)),
+        ExprKind::Quantified { op: QuantifiedOp::Compare(_), all: false, left, .. } => is_null(left, vars),
+        ExprKind::Subquery(subquery) => matches!(&subquery.kind, SubqueryKind::Any(test) if rejects_null(test, vars)),
+        ExprKind::Not(test) => match &test.kind {
+            ExprKind::IsNull(operand) => is_null(operand, vars),
+            _ => is_null(test, vars),
+        },
+        _ => is_null(condition, vars),
+    }
+}
+
+/// Returns true only if `expr` is NULL when all of `vars` are.
+fn is_null(expr: &Expr, vars: &VarSet) -> bool {
+    match &expr.kind {
+        ExprKind::Var(var) => vars.contains(var),
+        ExprKind::Cast { input, .. } => is_null(input, vars),
+        ExprKind::Compare { left, right, .. } => is_null(left, vars) || is_null(right, vars),
+        ExprKind::Call(call) => call.function.is_strict && call.args.iter().any(|arg| is_null(arg, vars)),
+        _ => false,
     }
 }

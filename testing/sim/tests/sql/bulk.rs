@@ -112,6 +112,23 @@ fn a_load_into_an_empty_table_neither_blocks_nor_aborts_its_other_users() {
 }
 
 #[test]
+fn repeatable_read_loads_in_bulk_only_if_no_later_statement_needs_its_snapshot() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = connect(&mut sql, 1, "1");
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int)");
+        sql.run(&a, "SET default_transaction_isolation = 'repeatable read'");
+        for (load, switches) in [(insert(1, 20), true), (format!("BEGIN; {}; COMMIT", insert(1, 20)), false)] {
+            sql.run(&a, "DELETE FROM t");
+            let before = storage(&mut sql, &a);
+            sql.run(&a, &load);
+            assert_eq!(storage(&mut sql, &a) != before, switches, "{load}");
+            assert_eq!(sql.run(&a, "CHECK TABLE t"), ["t_pkey 20 0 0"]);
+        }
+    });
+}
+
+#[test]
 fn a_transaction_that_is_older_than_a_load_can_still_use_the_table() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
@@ -289,6 +306,39 @@ fn dropped_storage_stays_readable_until_the_gc_ttl_and_is_then_cleared_with_a_fe
         wait_until(&mut sql, |sql| stored(sql).is_empty() && sql.jobs(2).iter().all(|job| job.state.is_finished()));
         for (before, after) in entries.into_iter().zip(applied(&sql)) {
             assert!(after - before <= 5, "clearing a range took {} entries", after - before);
+        }
+    });
+}
+
+#[test]
+fn the_storage_of_cancelled_statements_a_dropped_index_and_a_truncated_table_is_cleared() {
+    with_stack(|| {
+        let mut sql = SqlCluster::with_delay(SHORT_GC_TTL, Duration::from_millis(2));
+        let (a, b) = (connect(&mut sql, 1, "1"), connect(&mut sql, 1, "16"));
+        sql.run(&b, "CREATE TABLE t (k int PRIMARY KEY, v int); CREATE TABLE u (k int PRIMARY KEY, v int)");
+        sql.run(&b, &insert(1, 600));
+        let cancel = a.session.try_lock().unwrap().cancel_handle();
+        for statement in [
+            "INSERT INTO u TABLE t",
+            "ALTER TABLE t ALTER v TYPE bigint USING v + 1",
+            "SELECT 1; CREATE INDEX ON t (v)",
+            "CREATE INDEX ON t (v)",
+        ] {
+            let (requests, deadline) = (sql.cluster.count("bulk requests"), sql.cluster.now() + 60 * SECOND);
+            let running = sql.start(&a, statement, Recorder::default());
+            while sql.cluster.count("bulk requests") < requests + 30 {
+                assert!(sql.cluster.now() < deadline, "{statement} sends no batches");
+                sql.cluster.run_for(Duration::from_millis(5));
+            }
+            cancel.cancel();
+            assert_eq!(sql.wait(&running).unwrap_err().state.code(), "57014", "{statement}");
+        }
+        sql.run(&b, "CREATE INDEX by_v ON t (v)");
+        wait_until(&mut sql, |sql| stored(sql).len() == 2 * 600);
+        assert_eq!(sql.run(&b, "CHECK TABLE t"), ["t_pkey 600 0 0", "by_v 600 0 0"]);
+        for (statement, left) in [("DROP INDEX by_v", 600), ("TRUNCATE t", 0)] {
+            sql.run(&b, statement);
+            wait_until(&mut sql, |sql| stored(sql).len() == left);
         }
     });
 }

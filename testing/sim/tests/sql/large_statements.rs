@@ -141,6 +141,30 @@ fn statements_on_large_rows_need_memory_for_only_a_few() {
     });
 }
 
+/// Each row is in a range of its own. The statements have 1 MiB, and 16 rows' worth because the rows are large.
+#[test]
+fn rows_above_a_mebibyte_are_read_sorted_and_joined_with_little_memory() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (0, '')");
+        sql.run(&a, "ALTER TABLE t SPLIT AT SELECT g FROM generate_series(2, 12) g");
+        sql.run(&a, "INSERT INTO t SELECT g, repeat('x', 1200000) || g FROM generate_series(1, 12) g");
+        sql.run(&a, "SET flotilla.pushdown = off");
+        let plan = sql.run(&a, "EXPLAIN ANALYZE SELECT sum(octet_length(v)) FROM t").join("\n");
+        let peak = plan.lines().find_map(|line| line.strip_prefix("Peak Memory: ")?.strip_suffix(" kB"));
+        assert!(peak.unwrap().parse::<usize>().unwrap() < 13_000, "{plan}");
+        sql.run(&a, "SET statement_memory = '1MB'");
+        let steps = [
+            ("SELECT id FROM t WHERE id IN (1, 2, 3) ORDER BY v DESC", "3, 2, 1"),
+            ("SELECT count(*) FROM t a JOIN t b USING (v) WHERE a.id IN (1, 2) AND b.id IN (2, 3)", "1"),
+            ("UPDATE t SET v = v || 'y' WHERE id = 1", "UPDATE 1"),
+            ("WITH d AS (DELETE FROM t WHERE id > 10 RETURNING v) SELECT sum(octet_length(v)) FROM d", "2400004"),
+        ];
+        check(&mut sql, &a, &steps);
+    });
+}
+
 #[test]
 fn read_committed_checks_changed_rows_again_that_it_could_not_keep_in_memory() {
     with_stack(|| {
@@ -166,6 +190,27 @@ fn read_committed_changes_a_row_once_that_has_moved_to_the_key_of_another() {
         let update = sql.start_and_pause(&b, "UPDATE t SET v = v + 1");
         sql.run(&a, "COMMIT");
         assert_eq!(sql.wait(&update).unwrap().tag(), Some("UPDATE 1"));
+    });
+}
+
+/// The search for the second chunk of values returns the key of a child that the first chunk has changed.
+#[test]
+fn a_cascade_changes_each_child_once_although_they_swap_their_keys_after_its_scan() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect_read_committed(1), sql.connect_read_committed(2));
+        sql.run(
+            &a,
+            "CREATE TABLE p (id int PRIMARY KEY); INSERT INTO p VALUES (1), (2);
+             CREATE TABLE c (id int PRIMARY KEY, p int REFERENCES p ON UPDATE CASCADE);
+             INSERT INTO c VALUES (1, 1), (2, 2)",
+        );
+        sql.run(&a, "BEGIN; UPDATE c SET id = 3 - id");
+        sql.run(&b, "SET write_batch_size = 1");
+        let update = sql.start_and_pause(&b, "UPDATE p SET id = id + 1");
+        sql.run(&a, "COMMIT");
+        assert_eq!(sql.wait(&update).unwrap().tag(), Some("UPDATE 2"));
+        assert_eq!(sql.run(&a, "SELECT id, p FROM c ORDER BY id"), ["1 3", "2 2"]);
     });
 }
 
@@ -196,6 +241,15 @@ fn the_index_entries_of_several_batches_are_written_in_key_order() {
         sql.run(&a, "SET write_batch_size = 4000; INSERT INTO t SELECT g, g % 10 FROM generate_series(1, 400) g");
         let entries = applied(&sql) - before;
         assert!(entries < 12, "{entries} Raft entries");
+        // These entries are sorted on disk. Without a disk, they are sent whenever the memory is full.
+        sql.run(&a, "SET flotilla.spill_rows = 5");
+        let counts = [(-1, 400), (0, 800)].map(|(limit, first)| {
+            let (before, rows) = (applied(&sql), format!("generate_series({first} + 1, {first} + 400) g"));
+            sql.run(&a, &format!("SET temp_file_limit = {limit}; INSERT INTO t SELECT g, g % 10 FROM {rows}"));
+            applied(&sql) - before
+        });
+        assert!(counts[0] < 12 && counts[1] >= 12, "{counts:?} Raft entries");
+        sql.run(&a, "RESET temp_file_limit");
         check_indexes(&mut sql, &a, "t");
     });
 }
@@ -426,5 +480,99 @@ fn the_constants_of_a_long_values_list_are_packed() {
         sql.call(1, async move { session.lock().await.parse("s", &text, &[]).await }).unwrap();
         let bytes = super::limits::memory_bytes(&a);
         assert!(bytes < 40_000 * 30, "{bytes} bytes for 40,000 constants");
+    });
+}
+
+#[test]
+fn large_statements_commit_beside_changes_to_other_rows_and_to_their_parents() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect(2));
+        sql.run(&a, "CREATE TABLE p (id int PRIMARY KEY, n int); INSERT INTO p VALUES (1, 0), (2, 0)");
+        sql.run(&a, "CREATE TABLE t (id int PRIMARY KEY, p int REFERENCES p, v int); CREATE INDEX ON t (v)");
+        sql.run(&a, "INSERT INTO t VALUES (100, 1, 0)");
+        sql.run(&a, "SET write_batch_size = 1000");
+        for (round, level) in (1..).zip(LEVELS) {
+            sql.run(&a, &format!("BEGIN ISOLATION LEVEL {level}"));
+            sql.run(&a, "INSERT INTO t SELECT g, 1 + g % 2, 0 FROM generate_series(1, 40) g");
+            sql.run(&a, "UPDATE t SET v = v + 1 WHERE id BETWEEN 1 AND 40");
+            sql.run(&b, &format!("INSERT INTO t VALUES (100 + {round}, 1, 0)"));
+            sql.run(&b, "UPDATE t SET v = v + 1 WHERE id = 100");
+            sql.run(&b, "UPDATE p SET n = n + 1 WHERE id = 1");
+            // This read pushes the transaction, so that SERIALIZABLE has to refresh above those changes.
+            assert_eq!(sql.run(&b, "SELECT count(*) FROM t WHERE id <= 40"), ["0"], "{level}");
+            check(&mut sql, &a, &[("DELETE FROM t WHERE id BETWEEN 1 AND 40", "DELETE 40"), ("COMMIT", "COMMIT")]);
+        }
+        check_indexes(&mut sql, &a, "t");
+    });
+}
+
+#[test]
+fn a_large_serializable_statement_finishes_beside_steady_writers_of_its_table() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect(1), sql.connect_read_committed(2));
+        sql.run(&a, "CREATE TABLE t (id int PRIMARY KEY, v int, slept bool)");
+        sql.run(&a, "INSERT INTO t SELECT g, 0, false FROM generate_series(1, 20) g");
+        sql.run(&a, "SET write_batch_size = 1");
+        // Each attempt takes six seconds.
+        let update = "UPDATE t SET v = v + 1, slept = pg_sleep(0.6) IS NULL WHERE id % 2 = 0";
+        let mut inserted = 0_u32;
+        for is_in_block in [false, true] {
+            if is_in_block {
+                sql.run(&a, "BEGIN");
+            }
+            let (pending, before) = (sql.start(&a, update, Recorder::default()), inserted);
+            sql.cluster.run_for(Duration::from_secs(1));
+            while !pending.is_complete() {
+                inserted += 1;
+                let changes =
+                    format!("INSERT INTO t VALUES (101 + 2 * {inserted}); UPDATE t SET v = v + 1 WHERE id = 1");
+                let write = sql.start(&b, &changes, Recorder::default());
+                sql.cluster.run_until(sql.cluster.now() + Duration::from_secs(60), || {
+                    write.is_complete() || pending.is_complete()
+                });
+                if is_in_block && pending.is_complete() {
+                    sql.run(&a, "COMMIT");
+                    sql.wait(&write).unwrap();
+                    break;
+                }
+                sql.wait(&write).unwrap();
+                // A reader does not wait, and pushes the statement above the writes.
+                sql.run(&b, "SELECT count(*) FROM t");
+                sql.cluster.run_for(Duration::from_millis(500));
+            }
+            assert_eq!(sql.wait(&pending).unwrap().tag(), Some("UPDATE 10"));
+            assert!(inserted > before + 2, "the first attempt has blocked the writer");
+        }
+        assert_eq!(sql.run(&b, "SELECT sum(v) FROM t WHERE id % 2 = 0"), ["20"]);
+        assert_eq!(sql.run(&b, "SELECT v FROM t WHERE id = 1"), [inserted.to_string()]);
+    });
+}
+
+#[test]
+fn a_retry_blocks_the_writers_of_a_table_only_if_its_user_could_lock_it() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let root = sql.connect_read_committed(1);
+        sql.run(&root, "CREATE USER ann");
+        sql.run(
+            &root,
+            "CREATE TABLE t (id int PRIMARY KEY, slept bool); INSERT INTO t VALUES (1), (2);
+             CREATE TABLE s (v int); INSERT INTO s VALUES (1); GRANT ALL ON t TO ann; GRANT SELECT ON s TO ann",
+        );
+        let ann = sql.connect_as(1, "ann", "flotilla").unwrap();
+        sql.run(&ann, "SET write_batch_size = 1");
+        // Each attempt takes eight seconds, and the first conflicts with the insertion.
+        let update = "UPDATE t SET slept = pg_sleep(4) IS NULL WHERE id <= (SELECT count(*) + 1 FROM s) AND id < 3";
+        let pending = sql.start(&ann, update, Recorder::default());
+        sql.cluster.run_for(Duration::from_secs(2));
+        sql.run(&root, "INSERT INTO s VALUES (2)");
+        sql.cluster.run_for(Duration::from_secs(11));
+        assert!(!pending.is_complete());
+        assert_eq!(sql.error(&root, "BEGIN; LOCK t IN ROW EXCLUSIVE MODE NOWAIT"), "55P03");
+        sql.run(&root, "ROLLBACK");
+        sql.run(&root, "BEGIN; LOCK s IN ROW EXCLUSIVE MODE NOWAIT; ROLLBACK");
+        assert_eq!(sql.wait(&pending).unwrap().tag(), Some("UPDATE 2"));
     });
 }

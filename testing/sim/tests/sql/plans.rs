@@ -51,6 +51,27 @@ fn explain_analyze_shows_that_a_lookup_join_reads_all_its_keys_in_one_round_trip
     });
 }
 
+#[test]
+fn keyset_pagination_reads_no_row_of_an_earlier_page() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, SCHEMA);
+        sql.run(&session, "INSERT INTO orders VALUES (1, 2, 7), (2, 0, 8)");
+        for (rest, expected) in [
+            ("w = 1 AND (d, id) > (1, 38) ORDER BY d, id", ["39", "40", "7"]),
+            ("w = 1 AND (d, id) >= (abs(1), 39) ORDER BY d, id", ["39", "40", "7"]),
+            ("w = 1 AND (d, id) < (1, 5) ORDER BY d DESC, id DESC", ["4", "3", "2"]),
+            ("(w, d, id) > (1, 1, 39) ORDER BY w, d, id", ["40", "7", "8"]),
+        ] {
+            let query = format!("SELECT id FROM orders WHERE {rest} LIMIT 3");
+            assert_eq!(sql.run(&session, &query), expected, "{query}");
+            let plan = sql.run(&session, &format!("EXPLAIN ANALYZE {query}")).join("\n");
+            assert!(!plan.contains("Rows Removed") && !plan.contains("Sort"), "{plan}");
+        }
+    });
+}
+
 /// Tables with NULLs, duplicates, and references that match no row.
 const BLOG: &str = "
     CREATE TABLE authors (id int PRIMARY KEY, name varchar(9) UNIQUE, team int);
@@ -77,6 +98,7 @@ fn statements_about_a_few_rows_read_only_a_few() {
              WHERE a.id = 3",
             "SELECT min(id), max(id), min(day), max(day) FROM posts",
             "SELECT * FROM posts ORDER BY author, id LIMIT 3",
+            "SELECT DISTINCT author FROM posts ORDER BY author LIMIT 3",
             "SELECT * FROM authors a JOIN posts p ON a.id = author ORDER BY p.id DESC LIMIT 3",
             "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author ORDER BY day DESC, p.id LIMIT 3",
             "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author WHERE name = 'a3'",
@@ -93,11 +115,67 @@ fn statements_about_a_few_rows_read_only_a_few() {
             "SELECT * FROM posts WHERE done AND author = 7",
             "SELECT * FROM authors WHERE upper(name) = 'A3'",
             "SELECT * FROM generate_series(3, 4) g LEFT JOIN posts ON day >= g AND day < g + 1",
+            "SELECT * FROM posts WHERE 1 = 0",
+            "SELECT * FROM posts WHERE NOT (id > 3)",
+            "SELECT * FROM (SELECT id, upper(name) AS big FROM authors) a WHERE big = 'A3'",
+            "SELECT * FROM authors WHERE upper(name) > 'A' ORDER BY upper(name) LIMIT 3",
+            "SELECT * FROM posts ORDER BY author, views LIMIT 2 OFFSET 1",
+            "SELECT id FROM posts UNION ALL SELECT id FROM authors ORDER BY 1 DESC LIMIT 3",
+            "SELECT a.id, count(p.id) FROM authors a LEFT JOIN posts p ON a.id = author GROUP BY 1 ORDER BY 1 LIMIT 1",
+            "SELECT * FROM posts p FULL JOIN authors a ON a.id = author WHERE p.id = 3",
+            "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author WHERE name = 'a3' OR name = 'a4'",
+            "SELECT * FROM posts p LEFT JOIN authors a ON a.id = author LEFT JOIN authors b ON b.id = a.id \
+             WHERE b.name = 'a3'",
             "DELETE FROM posts WHERE id IN (SELECT id FROM posts ORDER BY day LIMIT 3)",
         ] {
             let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, COSTS off) {statement}")).join("\n");
             let counts = plan.split("rows=").skip(1).map(|rest| rest.split(' ').next().unwrap().parse::<u32>());
             assert!(counts.map(Result::unwrap).max().unwrap() <= 10, "{statement}:\n{plan}");
+            assert!(!statement.ends_with("1 = 0") || plan.contains("Spans: none"), "{plan}");
+            let is_exact = statement.contains("NOT (id") || statement.contains("big =");
+            assert!(!is_exact || !plan.contains("Rows Removed"), "{plan}");
+        }
+    });
+}
+
+#[test]
+fn a_plan_that_relies_on_its_arguments_is_not_used_for_others() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (optimized, reference) = (sql.connect(1), sql.connect(1));
+        sql.run(
+            &optimized,
+            "CREATE TABLE t (id int PRIMARY KEY, a int, b int, c int, s text);
+             CREATE INDEX large ON t (a) WHERE a > 10; CREATE INDEX listed ON t (id) WHERE b IN (1, 2);
+             CREATE INDEX known ON t (c) WHERE c IS NOT NULL; CREATE INDEX words ON t (s);
+             INSERT INTO t SELECT g, g, g % 4, nullif(g % 3, 0), 's' || g FROM generate_series(1, 20) g",
+        );
+        sql.run(&reference, "SET enable_optimizer = off");
+        // The first argument allows the index, and the second does not.
+        for (condition, index, [first, second]) in [
+            ("a > $1", "large", ["10", "9"]),
+            ("a >= $1", "large", ["11", "10"]),
+            ("b = $1", "listed", ["2", "3"]),
+            ("b IN (1, $1)", "listed", ["2", "NULL"]),
+            ("$1::int IS NULL OR c IN (1, $1)", "known", ["2", "NULL"]),
+            ("s LIKE $1", "words", ["'s1%'", "'%1'"]),
+            ("s LIKE $1 || '%'", "words", ["'s1'", "'_2'"]),
+            ("starts_with(s, $1)", "words", ["'s2'", "''"]),
+        ] {
+            for session in [&optimized, &reference] {
+                sql.run(session, &format!("DEALLOCATE ALL; PREPARE p AS SELECT * FROM t WHERE {condition}"));
+            }
+            for (argument, is_used) in [(first, true), (second, false), (first, true)] {
+                let execute = format!("EXECUTE p({argument})");
+                let [actual, expected] = [&optimized, &reference].map(|session| {
+                    let mut rows = sql.run(session, &execute);
+                    rows.sort();
+                    rows
+                });
+                assert_eq!(actual, expected, "{condition} for {argument}");
+                let plan = sql.run(&optimized, &format!("EXPLAIN {execute}")).join("\n");
+                assert_eq!(plan.contains(index), is_used, "{condition} for {argument}:\n{plan}");
+            }
         }
     });
 }

@@ -66,6 +66,8 @@ fn filters_aggregates_and_top_n_receive_under_a_hundredth_of_the_table_and_see_o
                 "SELECT sum(v), count(*) FROM t WHERE v > 3",
                 "SELECT v % 3, avg(k), max(length(note)) FROM t GROUP BY 1 ORDER BY 1",
                 "SELECT k FROM t WHERE k % 250 = 0",
+                "SELECT sum(v) FROM t WHERE date '2000-01-01' + k < now() + interval '100 years'",
+                "SELECT max(extract(hour FROM to_timestamp(k))) FROM t WHERE to_timestamp(k)::date < date '2000-01-01'",
                 "SELECT k, v FROM t ORDER BY v DESC, k LIMIT 3 OFFSET 1",
             ] {
                 let [local, pushed] = ["off", "auto"].map(|mode| {
@@ -97,6 +99,7 @@ fn ten_thousand_lookups_in_a_non_unique_index_share_their_requests() {
         for (query, expected) in [
             (format!("SELECT count(k) FROM {join}"), "1500"),
             (format!("SELECT sum(v) FROM {join}"), "3000"),
+            (format!("SELECT sum(v) FROM (SELECT v FROM {join} FOR UPDATE OF items) locked"), "3000"),
             (format!("SELECT sum(v) FROM items WHERE owner IN ({list})"), "3000"),
         ] {
             assert_eq!(sql.run(&session, &query), [expected]);
@@ -200,6 +203,9 @@ fn pushdown_changes_no_result_and_no_error() {
             "SELECT k FROM t WHERE v IN (1, 2) ORDER BY k DESC",
             "SELECT k, (SELECT sum(u.k) FROM t u WHERE u.v = t.k) FROM t WHERE k < 4",
             "SET LOCAL TimeZone = 'Asia/Tokyo'; SELECT max(to_timestamp(k)::text) FROM t",
+            "SET LOCAL TimeZone = '-3.5'; SELECT max(to_timestamp(k)::timestamp), min(to_timestamp(k)::date) FROM t",
+            "SET LOCAL IntervalStyle = iso_8601; SELECT max((k * interval '1 hour')::text) FROM t",
+            "SELECT count(*) FROM t WHERE ('now' || left(note, 0))::timestamptz = now()",
             "SET LOCAL extra_float_digits = -10; SELECT max((k / 7::float8)::text) FROM t",
             // The scan must not see the rows that its own statement has already sent.
             "BEGIN; SET LOCAL write_batch_size = 1; INSERT INTO t SELECT k + 60, v, note FROM t WHERE v < 5; \

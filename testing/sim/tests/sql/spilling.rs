@@ -65,6 +65,34 @@ fn every_operator_handles_more_rows_than_its_statement_has_memory() {
 }
 
 #[test]
+fn a_full_hash_table_leaves_memory_for_completing_large_groups() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect_with_settings(1, &[("statement_memory", "16MB")]);
+        let query = "SELECT length(string_agg(repeat('x', 999) || g % 10, '')) FROM generate_series(1, 21000) g \
+                     GROUP BY g % 6";
+        assert_eq!(sql.run(&a, query), ["3500000"; 6]);
+    });
+}
+
+#[test]
+fn the_memory_of_a_statement_limits_the_result_of_an_aggregate() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let query = |result: &str, rows: usize| {
+            format!("SELECT {result} FROM (SELECT repeat('x', 9999) || g % 10 FROM generate_series(1, {rows}) g) t(v)")
+        };
+        // The 64 MiB of the statement cannot hold both the state and the result.
+        assert_eq!(sql.run(&a, &query("length(string_agg(v, ''))", 4000)), ["40000000"]);
+        assert_eq!(sql.run(&a, &query("array_length(array_agg(v), 1)", 2000)), ["2000"]);
+        assert_eq!(sql.run(&a, &query("length(json_agg(v)::text)", 1700)), ["17006800"]);
+        assert_eq!(sql.run(&a, &query("jsonb_array_length(jsonb_agg(v))", 1700)), ["1700"]);
+        assert_eq!(sql.error(&a, &query("length(string_agg(v, ''))", 7000)), "53200");
+    });
+}
+
+#[test]
 fn concurrent_statements_spill_when_their_user_has_little_memory_left() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);

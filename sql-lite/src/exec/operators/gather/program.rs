@@ -2,8 +2,8 @@
 //!
 //! It is a list of values in the format of `codec::write_datum`. Nodes are written in preorder, each as a tag and its
 //! fields. The gateway replaces everything that is the same for all rows by its value, such as parameters and `now()`.
-//! What remains depends only on the row, so the receiver needs no session and no catalog. It declines a program whose
-//! version or functions it does not know.
+//! What remains depends only on the row and the header, so the receiver needs no session and no catalog. It declines a
+//! program whose version or functions it does not know.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::functions::{Function, function_by_id, function_id};
 use crate::plan::{Call, Comparison, Expr, ExprKind, Plan, QuantifiedOp, SortKey, Var};
-use crate::value::{BaseType, Datum, Type};
+use crate::value::{BaseType, Datum, TimeZone, Type};
 
 /// Change this with the format of programs, of their output, or of the states of aggregates.
 const VERSION: usize = 1;
@@ -71,6 +71,10 @@ pub(crate) struct ProgramHeader {
     pub(crate) statement_memory: usize,
     /// Casts of floats to text count as immutable, as in PostgreSQL, but depend on this.
     pub(crate) extra_float_digits: i32,
+    pub(crate) time_zone: TimeZone,
+    pub(crate) has_iso_intervals: bool,
+    /// The value of `now()`, which conversions such as `'today'::date` use.
+    pub(crate) transaction_time: i64,
 }
 
 /// A decoded program. Its variables are numbered from 0.
@@ -115,6 +119,9 @@ pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<B
     writer.value(&Datum::Text(Arc::clone(&env.session_user)));
     writer.number(env.settings.statement_memory);
     writer.value(&env.settings.extra_float_digits.into());
+    writer.value(&env.settings.time_zone.name().into());
+    writer.flag(env.settings.has_iso_intervals);
+    writer.value(&Datum::Int(env.transaction_time));
 
     // Slots are numbered by their first use, so the first step's variables are those below this number.
     let mut early_slots = None;
@@ -425,7 +432,10 @@ impl<'a> Reader<'a> {
             return Err(invalid());
         }
         let user = self.value()?.as_str()?.into();
-        Ok(ProgramHeader { user, statement_memory: self.number()?, extra_float_digits: self.int32()? })
+        let (statement_memory, extra_float_digits) = (self.number()?, self.int32()?);
+        let time_zone = TimeZone::parse(self.value()?.as_str()?)?;
+        let (has_iso_intervals, transaction_time) = (self.flag()?, self.value()?.as_int()?);
+        Ok(ProgramHeader { user, statement_memory, extra_float_digits, time_zone, has_iso_intervals, transaction_time })
     }
 
     fn columns(&mut self) -> Result<Columns> {

@@ -119,7 +119,11 @@ impl BulkLoader {
     /// Like [`Self::add`], but never waits. Call [`Self::flush`] afterwards if that is due.
     fn push(&mut self, row: &[Datum]) -> Result<()> {
         for position in &self.indexes {
+            let before = self.sorter.bytes();
             self.buffer.sort(&mut self.sorter, &self.target, *position, row, &self.context.env)?;
+            if *position == 0 {
+                self.context.env.statement_memory.allow_for_row((self.sorter.bytes() - before) as usize);
+            }
         }
         Ok(())
     }

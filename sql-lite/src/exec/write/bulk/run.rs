@@ -30,7 +30,7 @@ const SPLIT_BYTES: u64 = 32 << 20;
 const SPLIT_BYTES_PER_BATCH_ROW: u64 = 16 << 10;
 /// Maximum number of batches in flight.
 const IN_FLIGHT_MAX: usize = 8;
-/// Time for which a batch is repeated while its range is overloaded or unavailable.
+/// Time for which a batch is repeated while its range is unavailable. An overload does not count.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum pause after a batch. A batch that took longer has waited for the network, and not used the CPU.
 const PAUSE_MAX: Duration = Duration::from_millis(30);

@@ -60,12 +60,14 @@ impl TableLoad {
             } else if is_private {
                 is_empty(txn, original).await?
             } else {
-                // The transaction must move above the entries. REPEATABLE READ would lose its snapshot. SERIALIZABLE
-                // fails if the source of the rows has changed, which may be why the statement is being repeated.
+                // The transaction must move above the entries. Later statements at REPEATABLE READ would lose their
+                // snapshot. The move fails if the source of the rows has changed, which may be why the statement is
+                // being repeated.
+                let session = &context.env.session;
                 let may_move = match txn.isolation() {
                     Isolation::ReadCommitted => true,
-                    Isolation::Snapshot => false,
-                    Isolation::Serializable => !context.env.session.is_repeating(),
+                    Isolation::Snapshot => session.is_only_statement() && !session.is_repeating(),
+                    Isolation::Serializable => !session.is_repeating(),
                 };
                 may_move && catalog.is_first_write(original.header.id) && has_no_committed_rows(txn, original).await?
             };

@@ -30,6 +30,18 @@ const TEMP_FILE_LIMIT: &str = "16MB";
 /// The most that the process may really allocate during a statement, in bytes. Besides the budget, this allows for one
 /// function call with a few copies of the largest value, and for the three simulated stores.
 const PEAK_BYTES_MAX: usize = 96 << 20;
+/// The size of the generator's large values, in bytes.
+const LARGE_VALUE_BYTES: usize = 2_000_000;
+
+/// Returns the most that a statement may allocate if the stores together have appended `logged` bytes to their logs.
+fn peak_bytes_max(logged: usize) -> usize {
+    if logged < LARGE_VALUE_BYTES {
+        return PEAK_BYTES_MAX;
+    }
+    // A statement that writes large rows may exceed its budget by 16 of them. The simulated stores are in memory, and
+    // have each row in a message, the log, the entry cache and the engine.
+    PEAK_BYTES_MAX + 16 * LARGE_VALUE_BYTES + 4 * logged
+}
 
 /// Returns the value of an environment variable.
 fn number(name: &str, default: u64) -> u64 {
@@ -61,10 +73,12 @@ fn run_seed(seed: u64, statements: u64, outcomes: &mut BTreeMap<&'static str, u6
         let session = &mut sessions[usize::from(generator.chance(10))];
         let text = generator.statement();
         let context = format!("seed {seed}: {text}");
+        let logged_before = sql.cluster.count("bytes appended to Raft logs");
         let (result, peak) = peak_growth(|| run(&mut sql, session, &mut generator, text));
+        let logged = (sql.cluster.count("bytes appended to Raft logs") - logged_before) as usize;
         let result = result.unwrap_or_else(|| panic!("no end: {context}"));
-        if peak > PEAK_BYTES_MAX {
-            failures.push(format!("allocated {peak} bytes: {context}"));
+        if peak > peak_bytes_max(logged) {
+            failures.push(format!("allocated {peak} bytes and logged {logged}: {context}"));
         }
         let state = result.as_ref().map_or_else(|error| error.state, |()| SqlState::SUCCESSFUL_COMPLETION);
         *outcomes.entry(state.code()).or_default() += 1;

@@ -14,7 +14,8 @@ const TABLES: [&str; 3] = ["r", "s", "t"];
 const SCHEMA: &str = "
     CREATE TABLE r (id int PRIMARY KEY, a int, b int, c int NOT NULL); CREATE INDEX ON r (a); CREATE INDEX ON r (b, c);
     CREATE TABLE s (id int, a int, b int, c int NOT NULL, PRIMARY KEY (c, id)); CREATE INDEX ON s (a DESC) INCLUDE (b);
-    CREATE TABLE t (id int UNIQUE, a int, b int, c int NOT NULL); CREATE INDEX ON t (b) WHERE b IS NOT NULL";
+    CREATE TABLE t (id int UNIQUE, a int, b int, c int NOT NULL); CREATE INDEX ON t (b) WHERE b IS NOT NULL;
+    CREATE INDEX ON t (a) WHERE a > 0; CREATE INDEX ON t (c) WHERE b IN (0, 1, 2)";
 
 #[test]
 fn the_optimizer_changes_no_result_whatever_the_statistics_are() {
@@ -94,8 +95,16 @@ fn statement(generator: &mut Generator) -> (String, bool) {
     let (first, second) = (column(generator, &scope), column(generator, &scope));
     let rows = format!("SELECT {first} AS x, {second} AS y FROM {from} WHERE {filter}");
     let value = scalar(generator, &scope, 1);
-    match generator.below(8) {
-        0 => (format!("{rows} ORDER BY 1 {}, 2 LIMIT 4", generator.expand("{|DESC}")), true),
+    match generator.below(9) {
+        0 | 5 => {
+            let template = generator.pick(&[
+                "$ROWS ORDER BY 1 {|DESC}, 2",
+                "$ROWS ORDER BY 1 {|DESC}, 2 DESC",
+                "$ROWS UNION ALL SELECT id, a FROM {r|s|t} ORDER BY 1 {|DESC}, 2",
+                "SELECT x, sum(y) FROM ($ROWS) z GROUP BY 1 ORDER BY 1 {|DESC}",
+            ]);
+            (generator.expand(template).replace("$ROWS", &rows) + &generator.expand(" LIMIT {1|4} {|OFFSET 1}"), true)
+        }
         1 => {
             let (table, limit) = (generator.pick(&TABLES), generator.expand("{|LIMIT 5}"));
             let count = format!("(SELECT count(*) FROM {table} WHERE a {} x)", generator.expand("{=|>}"));
