@@ -155,7 +155,8 @@ impl Client {
         let request = v1::ChecksumRequest { range_id };
         let stream =
             self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.checksum(r).await }).await?;
-        read_all(stream, self.timeout(), on_range).await
+        // Stores hash at a limited rate, so the server gives a range several minutes.
+        read_all(stream, self.timeout().max(Duration::from_secs(600)), on_range).await
     }
 }
 

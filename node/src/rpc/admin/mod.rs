@@ -34,6 +34,9 @@ use crate::auth::audit;
 const RANGES_PER_PAGE: usize = 500;
 /// Number of ranges that are checksummed concurrently. A checksum reads all of the range's data on every replica.
 const CHECK_CONCURRENCY: usize = 4;
+/// Time limit for the first hash of a range. A store hashes the concurrent ranges one after another and at a limited
+/// rate, so each gets the two minutes that it has in a periodic check.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120 * CHECK_CONCURRENCY as u64);
 /// Number of transactions listed if the client sets no limit. `TRANSACTIONS_MAX` keeps the response to a few MB.
 const TRANSACTIONS_DEFAULT: usize = 1000;
 const TRANSACTIONS_MAX: usize = 10_000;
@@ -337,18 +340,59 @@ async fn check(
         Ok(checked) => (checked, None),
         Err(error) => (range, Some(error.to_string())),
     };
-    let fetches = range.replicas.iter().map(|replica| {
+    let deadline = router.clock().mono() + timeout.max(HASH_TIMEOUT);
+    let mut fetches = Vec::new();
+    for replica in &range.replicas {
         let response = match &failed {
             Some(message) => Box::pin(futures::future::ready(Err(message.clone()))),
             None => context.hash(replica.store, range.range, check, deadline),
         };
-        async move { convert::hash(replica, response.await) }
-    });
-    let hashes = futures::future::join_all(fetches).await;
+        fetches.push(response);
+    }
+    let responses = wait_for_hashes(fetches, timeout).await;
+    let hashes: Vec<_> = range.replicas.iter().zip(responses).map(|(replica, it)| convert::hash(replica, it)).collect();
     let states: Vec<_> = hashes.iter().map(|hash| (hash.applied_index, hash.hash, hash.pairs)).collect();
     let agree = hashes.iter().all(|hash| hash.error.is_none()) && states.windows(2).all(|pair| pair[0] == pair[1]);
     if !agree {
         tracing::warn!(range = %range.range, ?states, "replica checksums differ or are missing");
     }
     v1::ChecksumResponse { range_id: range.range.0, hashes, agree }
+}
+
+/// Returns the results of `fetches`, in their order. A replica that has skipped the check never responds, so once a
+/// hash has arrived, the others get only twice as long in total as that one took, but at least `timeout`.
+async fn wait_for_hashes<T, F>(fetches: Vec<F>, timeout: Duration) -> Vec<Result<T, String>>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let (mut results, mut pending) = (Vec::new(), stream::FuturesUnordered::new());
+    for (position, fetch) in fetches.into_iter().enumerate() {
+        results.push(Err("timed out waiting for the replica's hash".to_owned()));
+        pending.push(async move { (position, fetch.await) });
+    }
+    let started = tokio::time::Instant::now();
+    let mut until = started + timeout.max(HASH_TIMEOUT);
+    while let Ok(Some((position, result))) = tokio::time::timeout_at(until, pending.next()).await {
+        if result.is_ok() {
+            until = started + timeout.max(started.elapsed() * 2);
+        }
+        results[position] = result;
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_hashes_are_awaited_but_a_missing_one_is_not() {
+        let hash_after = |ms: u64| async move {
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+            Ok::<_, String>(ms)
+        };
+        let fetches = Vec::from([60, 3_600_000, 50].map(hash_after));
+        let results = wait_for_hashes(fetches, Duration::from_millis(10)).await;
+        assert_eq!(results.into_iter().map(Result::ok).collect::<Vec<_>>(), [Some(60), None, Some(50)]);
+    }
 }
