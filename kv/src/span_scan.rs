@@ -32,12 +32,14 @@ pub struct SpanScan {
     pub(crate) has_deferred_limit: bool,
     /// The transaction's count of writes at the last step.
     pub(crate) write_count: u64,
+    /// The keys of the result that was returned last.
+    last_spans: Vec<KeySpan>,
 }
 
 /// The limits of one step of a [`SpanScan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkLimits {
-    /// Maximum number of rows in a response, or 0 for no limit. Buffered writes may add to them.
+    /// Maximum number of rows in a response, or 0 for no limit. It can be exceeded if the transaction has written.
     pub rows_max: u64,
     /// If not 0, the rest of a span may be skipped after so many rows. Only that many rows of each span are then sure
     /// to be consecutive, but the whole span counts as read.
@@ -65,6 +67,8 @@ pub(crate) struct Part {
     pub(crate) is_declined: bool,
     /// Whether a response that was requested ahead has been too large to keep, so that none is requested again.
     pub(crate) has_large_rows: bool,
+    /// The number of consecutive responses without a row. See [`grown_limit`].
+    pub(crate) empty_responses: u32,
 }
 
 pub(crate) struct Chunk {
@@ -125,7 +129,7 @@ impl SpanScan {
     #[must_use]
     pub fn new(spans: VecDeque<KeySpan>, reverse: bool, program: Option<Bytes>) -> Self {
         let parts = VecDeque::from([Part { spans, ..Part::default() }]);
-        Self { reverse, program, parts, has_deferred_limit: false, write_count: 0 }
+        Self { reverse, program, parts, has_deferred_limit: false, write_count: 0, last_spans: Vec::new() }
     }
 
     /// Lets the keys on both sides of `key` be read concurrently, even within one range. Call this before the first
@@ -170,6 +174,14 @@ impl SpanScan {
         self.parts.pop_front().map(|part| part.spans).unwrap_or_default()
     }
 
+    /// Makes the scan read the result of the last step again, which must not have been empty. Frees all later results.
+    pub fn repeat_last(&mut self) {
+        self.parts.iter_mut().for_each(Part::rewind);
+        if let Some(first) = self.parts.front_mut() {
+            self.last_spans.drain(..).rev().for_each(|span| first.spans.push_front(span));
+        }
+    }
+
     /// Returns the keys for which no result has been returned, in the order of the scan.
     #[must_use]
     pub fn into_remaining(self) -> VecDeque<KeySpan> {
@@ -185,7 +197,10 @@ impl SpanScan {
         loop {
             let first = self.parts.front_mut()?;
             match first.chunks.pop_front() {
-                Some(chunk) if chunk.output.size_bytes() > 0 => return Some(chunk.output),
+                Some(chunk) if chunk.output.size_bytes() > 0 => {
+                    self.last_spans = chunk.spans;
+                    return Some(chunk.output);
+                }
                 Some(_) => {}
                 None if first.spans.is_empty() => drop(self.parts.pop_front()),
                 None => return first.is_declined.then_some(ScanOutput::Declined),
@@ -217,6 +232,13 @@ pub(crate) fn take_before(spans: &mut VecDeque<KeySpan>, at: &Key, reverse: bool
         });
     }
     before
+}
+
+/// Returns the row limit of a request that follows `short_responses` with too few rows. A limit applies to the stored
+/// rows, before the transaction's own deletions remove some. Without growth, each deletion could cost a request.
+pub(crate) fn grown_limit(rows_max: u64, short_responses: u32) -> u64 {
+    const GROWN_MAX: u64 = 4096;
+    rows_max.saturating_mul(8_u64.saturating_pow(short_responses)).min(GROWN_MAX).max(rows_max)
 }
 
 /// Returns the position of a scan that has read all of `span`.

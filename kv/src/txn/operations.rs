@@ -23,6 +23,7 @@ use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
 use crate::router::send::{Action, Failed, Target};
+use crate::span_scan::grown_limit;
 use crate::{KvError, RetryReason, ScanMeter};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
@@ -247,12 +248,13 @@ impl Txn {
     async fn scan_once(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         let mut builder = ChunkBuilder::new(request);
         let call = Call { keeps_snapshot: true, ..Call::new(wait, deadline) };
-        let cutoff = self.router.halfway_to(deadline);
+        let (cutoff, mut short_responses) = (self.router.halfway_to(deadline), 0);
         loop {
             let (rest, (rows_max, bytes_max)) = (&builder.rest, builder.bounds());
             // Buffered deletions may remove rows from the response, so request as many more.
             let deletions = || self.buffer.newest_in(rest).filter(|(_, value)| value.is_none()).count() as u64;
             let stored_max = if rows_max == 0 { 0 } else { rows_max.saturating_add(deletions()) };
+            let stored_max = grown_limit(stored_max, short_responses);
             let mut requested = rest.clone();
             let (result, _) = self
                 .step_at(&start_target(request, rest), &rest.start, call, |owner| {
@@ -265,8 +267,11 @@ impl Txn {
             if !self.buffer.is_empty() {
                 let (read, at) = (covered(&requested, &result, request.reverse), self.timestamps()?.write);
                 self.buffer.overlay(&read, request.reverse, at, &mut result.rows);
+            }
+            if !self.buffer.is_empty() || short_responses > 0 {
                 result.truncate(request.reverse, rows_max, bytes_max);
             }
+            short_responses += u32::from(self.meta.is_some() && result.resume.is_some());
             // Record each piece immediately, because the next piece may trigger a refresh that must include it.
             self.record_read(covered(&requested, &result, request.reverse));
             if builder.add(&requested, result) || self.router.shared.clock.mono() >= cutoff {

@@ -18,7 +18,9 @@ use futures::future::BoxFuture;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe};
 use super::{Timestamps, Txn};
 use crate::router::send::{Action, Failed, Target};
-use crate::span_scan::{Chunk, ChunkLimits, Part, Request, Response, SpanScan, far_end, overlay, take_before};
+use crate::span_scan::{
+    Chunk, ChunkLimits, Part, Request, Response, SpanScan, far_end, grown_limit, overlay, take_before,
+};
 use crate::state::txn::buffer::{Mutation, write_bytes};
 use crate::{KvError, Router};
 
@@ -197,6 +199,8 @@ impl Txn {
                 (_, None) => return Err(self.unexpected_reply()),
             };
             let part = &mut scan.parts[index];
+            let is_empty = self.meta.is_some() && output.size_bytes() == 0;
+            part.empty_responses = if is_empty { part.empty_responses.saturating_add(1) } else { 0 };
             let spans = take_before(&mut part.spans, &position, scan.reverse);
             spans.iter().for_each(|span| self.record_read(span.clone()));
             self.keys_read += output.rows_read();
@@ -261,9 +265,12 @@ impl Txn {
                 own_writes: own_writes.clone(),
                 input_bytes_max: limits.bytes_max.saturating_mul(chunks),
             });
+            let empty_responses = scan.parts[index].empty_responses;
             // Buffered deletions could leave fewer rows of a span than the limit, although its rest was skipped.
             let span_rows_max = if own_writes.is_empty() { limits.span_rows_max } else { 0 };
-            let (reverse, rows_max, read) = (scan.reverse, limits.rows_max, header.read);
+            let span_rows_max = grown_limit(span_rows_max, empty_responses);
+            let (reverse, read) = (scan.reverse, header.read);
+            let rows_max = grown_limit(limits.rows_max, empty_responses);
             let is_continued = scan.parts[index].has_started;
             let request = ScanMany { spans, reverse, rows_max, span_rows_max, bytes_max, is_continued, processing };
             let sending = Box::pin(send(router.clone(), target, header, request, kept_max, deadline));

@@ -7,12 +7,43 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_types::{Row, Wait};
+use flotilla_types::{Command, Key, RangeDescriptor, Reply, Row, Strength, TxnOp, TxnOpResult, Wait};
 
 use super::{GetManyRequest, Txn};
+use crate::router::send::{Action, Target};
 use crate::{KvError, ScanChunk, ScanRequest};
 
 impl Txn {
+    /// Returns those of `keys` on which another open transaction has a lock that conflicts with `strength`, with one
+    /// request for each range. Takes no lock. Both lists are sorted and distinct. The result lacks the keys from a
+    /// failed request on, which the caller then finds out about by trying to lock them.
+    ///
+    /// # Errors
+    /// Fails if the transaction is no longer usable.
+    pub async fn find_locked(
+        &mut self,
+        keys: &[Key],
+        strength: Strength,
+        deadline: Duration,
+    ) -> Result<Vec<Key>, KvError> {
+        self.check_usable(false)?;
+        let (mut locked, mut rest) = (Vec::new(), keys);
+        while let Some(first) = rest.first() {
+            let (header, mut sent) = (self.header(first, self.seq, Wait::Skip)?, 1);
+            let build = |owner: &RangeDescriptor| {
+                sent = rest.iter().take_while(|key| owner.span.contains(key)).count().max(1);
+                let op = TxnOp::GetMany { keys: rest[..sent].to_vec(), lock: Some(strength), bytes_max: u64::MAX };
+                Action::Send(Command::Txn { header: Box::new(header.clone()), op })
+            };
+            let response = self.router.send(&Target::Key(first.clone()), deadline, build).await;
+            let Ok((response, _)) = response else { break };
+            let Reply::Txn { result: TxnOpResult::Rows(found), .. } = response.reply else { break };
+            locked.extend(found.rows.into_iter().map(|row| row.key));
+            rest = &rest[sent..];
+        }
+        Ok(locked)
+    }
+
     /// Reads the next chunk of a scan without waiting for intents, and without adding it to the transaction's read
     /// set. The chunk ends at the first key that is skipped, so it may be empty although it has a resume key.
     ///

@@ -102,6 +102,9 @@ pub enum TxnOp {
         lock: Option<Strength>,
     },
     /// Reads several keys and optionally locks them. If a lock blocks one of them, none is read.
+    ///
+    /// With a lock and [`Wait::Skip`](crate::Wait::Skip), it neither reads nor locks. It returns an empty row for each
+    /// key that a locking `Get` would skip because of an open transaction.
     GetMany {
         /// Distinct keys in ascending order. Must not be empty.
         keys: Vec<Key>,

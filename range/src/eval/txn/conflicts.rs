@@ -1,6 +1,6 @@
 //! Conflict detection: finds the locks that block a request (docs/design/transactions.md, "Locks").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::mvcc::ReadWindow;
@@ -18,7 +18,11 @@ pub(super) const BLOCKERS_MAX: usize = 8;
 /// The results must not be shared between requests: a reader that began later cannot rely on them, because the
 /// transaction may have committed and been acknowledged in the meantime.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PushedTxns(BTreeMap<TxnId, (Timestamp, Timestamp)>);
+pub(crate) struct PushedTxns {
+    passed: BTreeMap<TxnId, (Timestamp, Timestamp)>,
+    /// The transactions that a search for locked keys has found to be still open.
+    pub(crate) open: BTreeSet<TxnId>,
+}
 
 impl PushedTxns {
     /// Records a successful push: `txn` commits above the push timestamp, if there is one, and was not acknowledged
@@ -29,13 +33,13 @@ impl PushedTxns {
             PushKind::Uncertainty { limit } => (Timestamp::ZERO, limit),
             PushKind::End => return,
         };
-        let known = self.0.entry(txn).or_default();
+        let known = self.passed.entry(txn).or_default();
         *known = (known.0.max(above), known.1.max(limit));
     }
 
     /// Returns whether earlier pushes of `txn` make a push of this kind unnecessary.
     fn allow(&self, txn: TxnId, kind: PushKind) -> bool {
-        let Some((above, limit)) = self.0.get(&txn) else { return false };
+        let Some((above, limit)) = self.passed.get(&txn) else { return false };
         match kind {
             PushKind::Timestamp { above: wanted, limit: wanted_limit } => wanted <= *above && wanted_limit <= *limit,
             PushKind::Uncertainty { limit: wanted_limit } => wanted_limit <= *limit,

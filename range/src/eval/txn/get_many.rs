@@ -3,11 +3,13 @@
 //! Each key is read, and locked, exactly as by a single get. The batch is all or nothing: if a lock blocks one key, or
 //! one key has a version that is too new, the request acquires no lock and is evaluated again as a whole.
 
+use bytes::Bytes;
 use flotilla_types::{
     Key, RangeError, RangeReply, Reply, Row, ScanResult, Strength, Timestamp, TxnHeader, TxnOpResult, TxnRejection,
+    Wait,
 };
 
-use super::conflicts::BLOCKERS_MAX;
+use super::conflicts::{BLOCKERS_MAX, blocking_lock};
 use super::ops::Evaluation;
 use super::resolve;
 use crate::codec::command::Command;
@@ -23,6 +25,9 @@ impl Evaluation<'_> {
         lock: Option<Strength>,
         bytes_max: u64,
     ) -> Result<Evaluated, EvalError> {
+        if let Some(strength) = lock.filter(|_| self.header.wait == Wait::Skip) {
+            return self.find_locked(keys, strength);
+        }
         if lock.is_some() && !self.header.durable && self.locks.unreplicated.is_reserved_from(keys.len()) {
             let header = &TxnHeader { durable: true, ..self.header.clone() };
             return Evaluation { header, ..*self }.get_many(keys, lock, bytes_max);
@@ -80,6 +85,28 @@ impl Evaluation<'_> {
         // The upgrade of a replicated lock needs a command anyway, which then carries the other locks too.
         edits.extend(unreplicated.iter().map(|(key, lock)| Edit::put_lock(key, lock)));
         Ok(Evaluated::edit(edits, reply))
+    }
+
+    /// Returns an empty row for each of `keys` on which an open transaction has a lock that conflicts with `strength`.
+    /// Acquires no lock. Each holder blocks the request until one push has shown whether it is still open.
+    fn find_locked(&self, keys: &[Key], strength: Strength) -> Result<Evaluated, EvalError> {
+        let (mut found, mut blockers) = (ScanResult::default(), Vec::new());
+        for key in keys {
+            let (locks, me) = (self.locks.on_key(key)?, Some(self.header.meta.id));
+            let holders: Vec<_> = locks.iter().filter_map(|lock| blocking_lock(key, lock, me, strength)).collect();
+            if holders.iter().any(|holder| self.pushed_txns.open.contains(&holder.txn.id)) {
+                found.rows.push(Row { key: key.clone(), value: Bytes::new(), timestamp: self.read });
+            } else {
+                blockers.extend(holders);
+            }
+            if blockers.len() >= BLOCKERS_MAX {
+                break;
+            }
+        }
+        if !blockers.is_empty() {
+            return Ok(Evaluated::Blocked(blockers));
+        }
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Rows(found), None)))
     }
 }
 

@@ -530,6 +530,15 @@ impl LockWaits {
             }
             // The commit may have been acknowledged, and then the lock must not be reported as held.
             PushResult::Waiting { is_staged: true, .. } if waiter.pending.lock_wait.pushes < STAGED_PUSHES_MAX => None,
+            PushResult::Waiting { is_staged: false, .. } if finds_locked_keys(&waiter.pending) => {
+                waiter.pending.lock_wait.pushed_txns.open.insert(txn);
+                waiter.blockers.retain(|blocker| blocker.txn.id != txn);
+                self.by_blocker.remove(&(txn, arrival));
+                if !waiter.blockers.is_empty() {
+                    return None;
+                }
+                self.remove(arrival).map(LockWaitOutcome::Retry)
+            }
             PushResult::Waiting { .. } | PushResult::Indeterminate(_) if is_nowait(&waiter.pending) => {
                 let key = waiter.blockers.iter().find(|blocker| blocker.txn.id == txn)?.key.clone();
                 let pending = self.remove(arrival)?;
@@ -629,6 +638,9 @@ impl LockWaits {
         let own_txn = txn_of(&waiter.pending);
         // A request that will not wait cannot be part of a deadlock, so it adds no edge to the wait-for graph.
         let pusher = own_txn.filter(|_| !is_nowait(&waiter.pending));
+        // A search covers rows that its statement does not need, so it must not abort their holders.
+        let priority = own_txn.map_or(Priority::Normal, |txn| txn.priority);
+        let priority = if finds_locked_keys(&waiter.pending) { Priority::Low } else { priority };
         let mut pushes = BTreeMap::new();
         for (push_id, (txn, blockers)) in (first_push_id..).zip(by_txn) {
             let first = blockers[0];
@@ -637,7 +649,7 @@ impl LockWaits {
                 pushee: first.txn.clone(),
                 kind: first.kind,
                 pusher: pusher.filter(|_| !force).cloned(),
-                priority: own_txn.map_or(Priority::Normal, |txn| txn.priority),
+                priority,
                 lock_acquired_at: blockers.iter().map(|blocker| blocker.acquired_at).max().unwrap_or_default(),
                 force,
             };
@@ -723,6 +735,12 @@ fn forces_push(pending: &PendingRequest, blocker: &Blocker, now: Timestamp) -> b
 /// belong to a transaction that has ended.
 fn is_nowait(pending: &PendingRequest) -> bool {
     matches!(&pending.request.command, RangeCommand::Txn { header, .. } if header.wait != Wait::Block)
+}
+
+/// Returns whether the request only lists the keys that `SKIP LOCKED` would skip.
+fn finds_locked_keys(pending: &PendingRequest) -> bool {
+    let RangeCommand::Txn { header, op } = &pending.request.command else { return false };
+    header.wait == Wait::Skip && matches!(op, TxnOp::GetMany { lock: Some(_), .. })
 }
 
 const fn is_write(pending: &PendingRequest) -> bool {
