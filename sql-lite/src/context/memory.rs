@@ -12,6 +12,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use flotilla_system::auth::{ADMIN, ROOT};
 use flotilla_types::budget::{self, Budget, Consumer, Exhausted, Share};
@@ -29,10 +30,16 @@ const GRANULE_BYTES: usize = 4 << 10;
 /// never grow.
 const INITIAL_GRANULE_BYTES: usize = 512;
 /// The size of a stored row from which a statement gets further memory, in bytes.
-const LARGE_ROW_BYTES: usize = 1 << 20;
+pub(crate) const LARGE_ROW_BYTES: usize = 1 << 20;
 /// That memory, as a multiple of the row's size. Each scan, sort or join has several copies of its current row, which
 /// cannot spill.
 const ROW_COPIES: usize = 16;
+/// The copies that a query without sorts, joins and the like is expected to have.
+const STREAMED_ROW_COPIES: usize = 4;
+/// The time for which an admitted query counts even if it holds no large row, because it has yet to read it again.
+const ADMISSION_TIME_MIN: Duration = Duration::from_secs(1);
+/// The time after which it no longer counts, so that an idle cursor or a slow client does not keep others waiting.
+const ADMISSION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The memory of a node's SQL layer. Clones share the state.
 #[derive(Clone)]
@@ -47,6 +54,25 @@ pub(crate) struct NodeMemory {
     /// The part of `budget` that cached descriptors take, in bytes.
     catalog_bytes: Arc<AtomicUsize>,
     jobs: Arc<Mutex<Vec<Weak<JobMemory>>>>,
+    admissions: Arc<Mutex<Vec<Admission>>>,
+}
+
+/// A query that [`NodeMemory::try_admit`] has let work on large rows.
+struct Admission {
+    statement: Weak<Account>,
+    consumer: Consumer,
+    /// The memory that the query is expected to need.
+    bytes: usize,
+    since: Duration,
+}
+
+impl Admission {
+    fn counts(&self, now: Duration) -> bool {
+        let age = now.saturating_sub(self.since);
+        let is_active =
+            |account: Arc<Account>| age < ADMISSION_TIME_MIN || account.used.load(Ordering::Relaxed) >= LARGE_ROW_BYTES;
+        age < ADMISSION_TIME_MAX && self.statement.upgrade().is_some_and(is_active)
+    }
 }
 
 /// The memory of one step of a job.
@@ -78,7 +104,32 @@ impl NodeMemory {
     pub(crate) fn new(limit: usize, spill: SpillSpace) -> Self {
         let (budget, temporaries) = (Budget::new(limit), Budget::new(limit));
         let large_rows = Budget::new(limit.saturating_mul(2));
-        Self { budget, temporaries, large_rows, spill, catalog_bytes: Arc::default(), jobs: Arc::default() }
+        let (catalog_bytes, jobs, admissions) = Default::default();
+        Self { budget, temporaries, large_rows, spill, catalog_bytes, jobs, admissions }
+    }
+
+    /// Admits the query with the budget `statement` to work on rows of `row_bytes`, unless its user's other admitted
+    /// queries are expected to need that memory. This reserves nothing. `is_streamed` says that the query only filters
+    /// and returns its rows, and `now` is the monotonic time.
+    pub(crate) fn try_admit(
+        &self,
+        statement: &MemoryBudget,
+        row_bytes: usize,
+        is_streamed: bool,
+        now: Duration,
+    ) -> bool {
+        let copies = if is_streamed { STREAMED_ROW_COPIES } else { ROW_COPIES };
+        let (bytes, consumer) = (copies * row_bytes.min(ROW_BYTES_MAX), statement.consumer());
+        let mut admissions = self.admissions.lock();
+        // A statement that runs a plan again must not wait for itself.
+        admissions.retain(|it| it.statement.as_ptr() != Arc::as_ptr(&statement.0) && it.counts(now));
+        let held: usize = admissions.iter().filter(|it| it.consumer == consumer).map(|it| it.bytes).sum();
+        // One user gets three quarters of a budget.
+        let fits = held == 0 || held + bytes <= self.large_rows.limit() / 4 * 3;
+        if fits {
+            admissions.push(Admission { statement: Arc::downgrade(&statement.0), consumer, bytes, since: now });
+        }
+        fits
     }
 
     /// Creates the budget for everything that one session of `consumer` holds.
@@ -581,6 +632,23 @@ mod tests {
         drop((second, first, statement));
         assert_eq!(node.session_bytes(), 0);
         assert!(session.reserve_bytes(50 * MIB).is_err());
+    }
+
+    #[test]
+    fn a_user_runs_three_reads_or_one_sort_of_the_largest_rows_at_a_time() {
+        let node = NodeMemory::new(64 * MIB, SpillSpace::for_test());
+        let statement = |user: &str| node.begin_session(&Consumer::user(user, false)).for_statement(64 * MIB);
+        let admit = |statement: &MemoryBudget, is_streamed: bool, seconds: u64| {
+            node.try_admit(statement, 8 * MIB, is_streamed, Duration::from_secs(seconds))
+        };
+        let reads = ["ann", "ann", "ann", "ann", "bob"].map(statement);
+        assert_eq!(reads.each_ref().map(|read| admit(read, true, 0)), [true, true, true, false, true]);
+        let (sort, _row) = (statement("ann"), reads[0].reserve_bytes(8 * MIB).unwrap());
+        assert!(!admit(&sort, false, 9), "the first read still has its row");
+        assert!(admit(&sort, false, 10) && !admit(&reads[3], true, 10));
+        assert!(admit(&sort, false, 10), "a statement does not wait for itself");
+        drop(sort);
+        assert!(admit(&reads[3], true, 10));
     }
 
     #[test]

@@ -17,7 +17,9 @@ use std::task::Poll;
 
 pub(crate) use self::environment::{Environment, SessionState, SessionTable};
 pub(crate) use self::locks::{InOrder, KeyLock};
-pub(crate) use self::memory::{JobMemory, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
+pub(crate) use self::memory::{
+    JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer,
+};
 pub use self::privileges::Login;
 pub(crate) use self::privileges::{LaterCatalog, Subject};
 pub(crate) use self::progress::{Phase, Progress};

@@ -112,6 +112,7 @@ impl State {
 /// A step that may have to wait for a lock.
 enum Step<'a> {
     Get(GetManyRequest, Option<KeyLock>),
+    FindLocked(&'a [Key], Strength),
     /// The flag says whether the statement can be restarted.
     Scan(ScanRequest, bool),
     /// Keeps the result that it has taken from the scan, in case the check of the guards has to be repeated.
@@ -125,6 +126,7 @@ enum Step<'a> {
 
 enum Response {
     Rows(Vec<Option<Row>>),
+    Locked(Vec<Key>),
     /// The values exceed the limit of the request, which can be repeated with fewer keys.
     TooLarge,
     /// The flag says whether the scan has relied on being restartable.
@@ -149,6 +151,9 @@ impl Step<'_> {
                     Err(KvError::ResultTooLarge { .. }) if request.keys.len() > 1 => Response::TooLarge,
                     rows => Response::Rows(rows?),
                 }
+            }
+            Self::FindLocked(keys, strength) => {
+                return Box::pin(txn.find_locked(keys, *strength, deadline)).await.map(Response::Locked);
             }
             Self::Scan(request, _) if wait == Wait::Skip => {
                 Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?, false)
@@ -427,6 +432,14 @@ impl Transaction {
         wait: Wait,
     ) -> Result<Vec<Option<Bytes>>> {
         Ok(self.read_keys(keys, lock, None, wait).await?.into_iter().map(|row| row.map(|row| row.value)).collect())
+    }
+
+    /// Returns some of the sorted and distinct `keys` that `SKIP LOCKED` would skip; see [`Txn::find_locked`].
+    pub(crate) async fn find_locked(&self, keys: &[Key], strength: Strength) -> Result<Vec<Key>> {
+        let Response::Locked(locked) = self.run(Step::FindLocked(keys, strength), Wait::Skip).await? else {
+            return Err(mismatch());
+        };
+        Ok(locked)
     }
 
     /// Reads any number of keys, and locks those that `lock` selects, in no particular order.

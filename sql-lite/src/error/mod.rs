@@ -342,6 +342,9 @@ fn retry_error(reason: RetryReason, key: Option<Key>) -> SqlError {
         .with(|fields| fields.conflict_key = key)
 }
 
+const GC_TTL_HINT: &str = "Read at a later time, or start a new transaction. To keep old versions longer, raise the \
+                           setting gc.ttl, or the gc_ttl of the table's placement policy.";
+
 impl From<KvError> for SqlError {
     fn from(error: KvError) -> Self {
         let state = match &error {
@@ -370,9 +373,12 @@ impl From<KvError> for SqlError {
             KvError::OutOfMemory { .. } => SqlState::OUT_OF_MEMORY,
             KvError::DiskFull { .. } => SqlState::DISK_FULL,
             KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,
-            KvError::BelowGcThreshold { .. } | KvError::HistoryReset { .. } | KvError::TxnTooOld { .. } => {
-                SqlState::SNAPSHOT_TOO_OLD
+            KvError::BelowGcThreshold { .. } => {
+                return error!(SNAPSHOT_TOO_OLD, "snapshot too old: the data of that time has been garbage collected")
+                    .with_detail(error.to_string())
+                    .with_hint(GC_TTL_HINT);
             }
+            KvError::HistoryReset { .. } | KvError::TxnTooOld { .. } => SqlState::SNAPSHOT_TOO_OLD,
             KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
             KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
             KvError::Diverged { .. } => SqlState::DATA_CORRUPTED,
@@ -420,4 +426,18 @@ pub struct Notice {
     pub severity: Severity,
     /// The code and text, which have the same fields as an error.
     pub content: SqlError,
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_read_of_collected_data_says_what_to_do() {
+        let (timestamp, threshold) = (Timestamp::from_wall(1), Timestamp::from_wall(2));
+        let error = SqlError::from(KvError::BelowGcThreshold { timestamp, threshold });
+        assert_eq!((error.state.code(), error.hint.as_deref()), ("72000", Some(GC_TTL_HINT)));
+    }
 }

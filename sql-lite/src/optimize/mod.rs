@@ -33,6 +33,7 @@ use self::estimate::Estimator;
 pub(crate) use self::estimate::{Arguments, Assumptions, Estimate, Estimates};
 use self::physical::Planner;
 use self::rewrite::Rewriter;
+pub(crate) use self::rewrite::is_safe;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::{Body, Volatility};

@@ -14,6 +14,10 @@ use crate::error::Result;
 
 /// Maximum size of the two lengths of a record.
 pub(super) const HEADER_BYTES_MAX: usize = 20;
+/// A smaller file is freed only as a whole, which saves system calls.
+const RELEASE_FILE_BYTES_MIN: usize = 8 << 20;
+/// An extent is freed in steps of this size, which is a number of pages.
+const RELEASE_STEP_BYTES: u64 = 1 << 20;
 
 pub(super) fn write_record(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     for mut length in [key.len(), value.len()] {
@@ -139,6 +143,22 @@ impl SpillFile {
         }
         self.workspace.work.add(data.len());
         Ok(data)
+    }
+
+    /// Frees most of the space of the blocks before `index`, which must not be read again.
+    pub(super) fn release_before(&mut self, index: usize) {
+        if self.bytes < RELEASE_FILE_BYTES_MIN {
+            return;
+        }
+        // The extents are in the order of their blocks.
+        let (offset, account) = (self.blocks[index].offset, &self.workspace.account);
+        let Some(position) = self.extents.iter().position(|extent| extent.contains(&offset)) else { return };
+        self.extents.drain(..position).for_each(|extent| account.release(extent));
+        let (extent, end) = (&mut self.extents[0], offset / RELEASE_STEP_BYTES * RELEASE_STEP_BYTES);
+        if extent.start < end {
+            account.release(extent.start..end);
+            extent.start = end;
+        }
     }
 }
 

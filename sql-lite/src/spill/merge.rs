@@ -79,11 +79,14 @@ impl Cursor {
     }
 
     async fn read_block(&mut self) -> Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
+        let Some(file) = &mut self.file else { return Ok(()) };
         self.block = file.read(self.next_block).await?;
         self.next_block += 1;
         if self.next_block == file.blocks().len() {
             self.file = None;
+        } else {
+            // The output of a merge, or the next operator, can then use the same space.
+            file.release_before(self.next_block);
         }
         self.move_to(0);
         Ok(())

@@ -107,6 +107,26 @@ fn a_sorter_needs_no_memory_for_each_of_many_runs() {
 }
 
 #[test]
+fn a_merge_frees_the_space_of_what_it_has_read() {
+    let (mut env, space) = environment(10);
+    env.statement_memory = MemoryBudget::unlimited().for_statement(256 << 20);
+    let mut sorter = Sorter::new(&env);
+    for key in (0..10_u8).chain(0..10) {
+        sorter.push(&[key], &vec![key; 1 << 20]).unwrap();
+        block_on(sorter.flush()).unwrap();
+    }
+    assert!(space.quota().used() >= 20 << 20);
+    let mut sorted = block_on(sorter.finish()).unwrap();
+    for number in 0..20_u8 {
+        let (used, unread) = (space.quota().used(), usize::from(20 - number));
+        assert!(used < (unread + 2) << 20, "{used} bytes for {unread} records");
+        assert_eq!(sorted.peek().map(|(key, value)| (key[0], value[0])), Some((number / 2, number / 2)));
+        block_on(sorted.advance()).unwrap();
+    }
+    assert_eq!(space.quota().used(), 0);
+}
+
+#[test]
 fn a_damaged_block_is_detected() {
     let (env, _) = environment(1);
     let mut sorter = Sorter::new(&env);

@@ -9,8 +9,11 @@ use std::fmt::{self, Write};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{Numeric, check_value_size};
+use super::{Numeric, check_row_size, check_value_size};
 use crate::error::{Result, SqlError, error};
+
+/// Maximum number of the arrays, objects and commas of a value.
+const PARTS_MAX: usize = 1 << 20;
 
 /// A `jsonb` value. It is ordered as in PostgreSQL (manual, section 8.14.4), with strings in the collation "C".
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -43,6 +46,24 @@ impl Json {
     /// Fails if a value that was built from others is nested more deeply than [`Self::DEPTH_MAX`].
     pub(crate) fn check_depth(&self) -> Result<()> {
         if self.depth() > Self::DEPTH_MAX { Err(too_deep()) } else { Ok(()) }
+    }
+
+    /// Fails with SQLSTATE 54000 if a value that was built from others is too large, or has more parts than
+    /// [`Self::parse`] accepts. The limit is that of a row, because a value takes several times the size of its text.
+    pub(crate) fn check_size(&self) -> Result<()> {
+        check_row_size(self.size_bytes())?;
+        if self.parts() > PARTS_MAX {
+            return Err(error!(PROGRAM_LIMIT_EXCEEDED, "jsonb value has more than {PARTS_MAX} parts"));
+        }
+        Ok(())
+    }
+
+    fn parts(&self) -> usize {
+        match self {
+            Self::Array(elements) => elements.len().max(1) + elements.iter().map(Self::parts).sum::<usize>(),
+            Self::Object(members) => members.len().max(1) + members.iter().map(|it| it.1.parts()).sum::<usize>(),
+            _ => 0,
+        }
     }
 
     fn depth(&self) -> usize {
@@ -126,7 +147,6 @@ impl PartialOrd for Json {
 /// Fails if the value of `text` would take too much memory or time. A part takes many times more memory than its text,
 /// and a function that descends into the value may pass over it once for each array or object around it.
 fn check_shape(text: &str) -> Result<()> {
-    const PARTS_MAX: usize = 1 << 20;
     const SCANNED_BYTES_MAX: usize = 128 << 20;
     if text.len() <= PARTS_MAX {
         return Ok(());

@@ -123,7 +123,11 @@ impl SpillDisk for SpillFile {
     fn discard(&self, range: Range<u64>, end: u64) {
         let mut writes = self.writes.lock();
         while let Some(start) = writes.range(range.clone()).next().map(|(start, _)| *start) {
-            writes.remove(&start);
+            let data = writes.remove(&start).unwrap_or_default();
+            // A merge frees a large file while it reads it, so a range can end within a write.
+            if let Some(rest) = data.get((range.end - start) as usize..).filter(|rest| !rest.is_empty()) {
+                writes.insert(range.end, rest.to_vec());
+            }
         }
         assert!(writes.range(end..).next().is_none(), "data after {end} is still in use");
     }

@@ -66,7 +66,7 @@ impl Binder<'_> {
         self.scope.enter();
         self.scope.current().clause = Clause::Scalar("VALUES");
         let mut rows = ValueRows::default();
-        self.for_each_item(lists, &mut |binder, list| {
+        self.for_each_row(lists, &mut |binder, list| {
             let width = (!rows.is_empty()).then(|| rows.width());
             binder.add_row(&mut rows, |binder| {
                 let values = binder.value_list(&expect_node!(list, List)?.items)?;

@@ -105,7 +105,7 @@ impl Binder<'_> {
     pub(super) fn values(&mut self, lists: &[Node]) -> Result<(Plan, Vec<Column>)> {
         self.scope.current().clause = Clause::Scalar("VALUES");
         let mut untyped = ValueRows::default();
-        self.for_each_item(lists, &mut |binder, list| {
+        self.for_each_row(lists, &mut |binder, list| {
             binder.add_row(&mut untyped, |binder| binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists"))
         })?;
         let column_type = |position: usize| common_type(&untyped.types(position), "VALUES");
@@ -120,6 +120,23 @@ impl Binder<'_> {
         let columns: Vec<_> =
             types.iter().zip(1..).map(|(ty, n)| self.vars.add_column(&format!("column{n}"), *ty)).collect();
         Ok((Plan::Values { vars: vars_of(&columns), rows }, columns))
+    }
+
+    /// Calls `bind` for each row of a `VALUES` list. The subqueries of different rows lie side by side in the plan, so
+    /// only those of one row count towards its depth.
+    pub(crate) fn for_each_row(
+        &mut self,
+        lists: &[Node],
+        bind: &mut dyn FnMut(&mut Self, &Node) -> Result<()>,
+    ) -> Result<()> {
+        let operators = self.limits.operators();
+        self.for_each_item(lists, &mut |binder, list| {
+            let most = binder.limits.operators();
+            binder.limits.set_operators(operators);
+            bind(binder, list)?;
+            binder.limits.set_operators(most.max(binder.limits.operators()));
+            Ok(())
+        })
     }
 }
 

@@ -33,6 +33,8 @@ pub(super) struct Item<'a> {
     pub(super) properties: Vec<(&'static str, Value)>,
     pub(super) estimate: Option<Estimate>,
     pub(super) statistics: Option<&'a Statistics>,
+    /// Includes the plan nodes that are shown as parts of this one.
+    pub(super) spilled_bytes: u64,
     pub(super) children: Vec<Self>,
 }
 
@@ -103,6 +105,7 @@ impl<'a> Describer<'a> {
             }
         };
         (item.estimate, item.statistics) = (self.estimates.get(plan), self.profile.get(plan));
+        item.spilled_bytes += item.statistics.map_or(0, |statistics| statistics.spilled_bytes);
         let mut pending = plan.exprs();
         pending.reverse();
         while let Some(expr) = pending.pop() {

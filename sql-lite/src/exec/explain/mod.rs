@@ -150,8 +150,7 @@ fn write_item(item: &Item<'_>, mut indent: usize, options: ExplainOptions, lines
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         lines.push(format!("{:indent$}{name}: {value}", ""));
     }
-    let spilled = item.statistics.and_then(|statistics| spilled_kilobytes(statistics.spilled_bytes));
-    lines.extend(spilled.map(|size| format!("{:indent$}Spilled: {size} kB", "")));
+    lines.extend(spilled_kilobytes(item.spilled_bytes).map(|size| format!("{:indent$}Spilled: {size} kB", "")));
     for child in &item.children {
         write_item(child, indent, options, lines);
     }
@@ -187,8 +186,7 @@ fn json_item(item: &Item<'_>, options: ExplainOptions) -> Value {
         fields.extend([("Actual Rows", (*rows).into()), ("Actual Loops", (*loops).into())]);
         fields.extend(options.timing.then(|| ("Actual Total Time", milliseconds(*time).into())));
     }
-    let spilled = item.statistics.and_then(|statistics| spilled_kilobytes(statistics.spilled_bytes));
-    fields.extend(spilled.map(|size| ("Spilled", size.into())));
+    fields.extend(spilled_kilobytes(item.spilled_bytes).map(|size| ("Spilled", size.into())));
     if !item.children.is_empty() {
         fields.push(("Plans", item.children.iter().map(|child| json_item(child, options)).collect()));
     }

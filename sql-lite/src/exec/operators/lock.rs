@@ -16,14 +16,18 @@ use smallvec::SmallVec;
 
 use super::recheck::Recheck;
 use super::rows::Spool;
-use super::{BATCH_BYTES, Demand, Operator, Runtime};
+use super::{BATCH_BYTES, BATCH_ROWS, Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder};
 use crate::context::{InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::exec::moves::Moves;
 use crate::exec::output::Mode;
+use crate::optimize::is_safe;
 use crate::plan::{KeyRange, LockTarget, Node, Plan, Scan};
 use crate::value::Datum;
+
+/// The number of consecutive skipped rows from which `SKIP LOCKED` searches ahead for the end of the locked ones.
+const SKIPPED_BEFORE_SEARCH: usize = 16;
 
 pub(super) struct Lock<'p> {
     plan: &'p Plan,
@@ -46,6 +50,8 @@ pub(super) struct Lock<'p> {
     /// The memory of their newer versions.
     memory: Reservation,
     yielded: usize,
+    /// The number of consecutive rows that have been dropped, or `None` if no search for locked rows is allowed.
+    skipped: Option<usize>,
 }
 
 struct Target<'p> {
@@ -94,6 +100,18 @@ impl Versions {
         let value = if is_kept { Bytes::copy_from_slice(&row.value) } else { Bytes::new() };
         self.bytes += value.len();
         Row { key, value, timestamp: row.timestamp }
+    }
+}
+
+/// Returns whether reading more rows of `plan` than the statement needs can cause no error and no side effect.
+fn may_read_ahead(plan: &Plan) -> bool {
+    match plan {
+        // A sort has read all of its input before its first row.
+        Plan::Sort { .. } => true,
+        Plan::Scan(_) | Plan::Filter { .. } | Plan::Compute { .. } | Plan::Join(_) | Plan::Gather { .. } => {
+            plan.exprs().into_iter().all(is_safe) && plan.inputs().into_iter().all(may_read_ahead)
+        }
+        _ => false,
     }
 }
 
@@ -193,6 +211,10 @@ impl<'p> Lock<'p> {
         let txn = runtime.context.txn();
         let mut targets = locks.iter().map(|lock| Target::new(lock, source, txn)).collect::<Result<Vec<_>>>()?;
         targets.retain(|target| target.scan.lock_at(txn.isolation()) < Some(target.lock.strength));
+        // A search reads more of the input than will be yielded, and that must not lock anything.
+        let may_search = matches!(locks, [lock] if lock.wait == Wait::Skip)
+            && may_read_ahead(source)
+            && !Node::Plan(source).descendants().any(|node| matches!(node, Node::Plan(Plan::Lock { .. })));
         Ok(Self {
             plan,
             source,
@@ -207,11 +229,18 @@ impl<'p> Lock<'p> {
             locked: Vec::new().into_iter(),
             memory: runtime.memory().reserve(),
             yielded: 0,
+            skipped: may_search.then_some(0),
         })
     }
 
-    /// Reads the next rows to lock, and returns their positions in `input`. There are none at its end.
-    async fn read_batch(&mut self, runtime: &mut Runtime<'p>) -> Result<Range<usize>> {
+    /// Returns how many rows to lock at most in the next batch.
+    fn lock_size(&self, runtime: &Runtime<'p>) -> usize {
+        self.demand.lock_size(self.yielded).min(runtime.rows_to_lock(self.plan))
+    }
+
+    /// Reads the next rows to lock, but at least `rows_min` if they exist and fit, and returns their positions in
+    /// `input`. There are none at its end.
+    async fn read_batch(&mut self, rows_min: usize, runtime: &mut Runtime<'p>) -> Result<Range<usize>> {
         if self.position == self.input.len() {
             self.input.discard(runtime);
             self.position = 0;
@@ -219,7 +248,7 @@ impl<'p> Lock<'p> {
         loop {
             let detaches = runtime.is_ahead() && runtime.is_detached_by(self.plan);
             while detaches && runtime.is_ahead() && self.input.pull(runtime).await? {}
-            let end = self.position + self.demand.lock_size(self.yielded).min(runtime.rows_to_lock(self.plan));
+            let end = self.position + self.lock_size(runtime).max(rows_min);
             let mut bytes = 0;
             while self.input.len() < end && bytes < BATCH_BYTES && self.input.pull(runtime).await? {
                 bytes += self.input.vars.iter().map(|var| runtime.get(*var).size_bytes()).sum::<usize>();
@@ -239,12 +268,18 @@ impl<'p> Lock<'p> {
     /// Reads and locks the next batch. Returns false at the end of the input.
     async fn lock_batch(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         self.memory.clear();
-        let rows = self.read_batch(runtime).await?;
+        let search_after = self.skipped.filter(|skipped| *skipped >= SKIPPED_BEFORE_SEARCH);
+        let rows_min = search_after.map_or(0, |skipped| skipped.saturating_mul(8).min(BATCH_ROWS));
+        let rows = self.read_batch(rows_min, runtime).await?;
         if rows.is_empty() {
             return Ok(false);
         }
         self.position = rows.end;
         let mut candidates: Vec<_> = rows.map(|row| Candidate { row, newer: Vec::new(), is_dropped: false }).collect();
+        if search_after.is_some() {
+            Box::pin(self.drop_locked(&mut candidates, runtime)).await?;
+        }
+        let tried = candidates.len();
         // Locks that wait are taken row by row. Otherwise the order of the tables matters, because a row that is
         // skipped for one of them must not lock the next.
         let count = self.targets.len();
@@ -253,8 +288,36 @@ impl<'p> Lock<'p> {
             self.lock(first..first + group_size, &mut candidates, runtime).await?;
             candidates.retain(|candidate| !candidate.is_dropped);
         }
+        self.skipped = self.skipped.map(|skipped| if candidates.is_empty() { skipped + tried } else { 0 });
         self.locked = candidates.into_iter();
         Ok(true)
+    }
+
+    /// Drops the `candidates` that other transactions have locked, with one request for each range instead of one for
+    /// each row. Keeps no more of the others than may be locked now, and leaves the rest for the next batch.
+    async fn drop_locked(&mut self, candidates: &mut Vec<Candidate>, runtime: &mut Runtime<'p>) -> Result<()> {
+        let mut keys = Vec::with_capacity(candidates.len());
+        for row in self.position - candidates.len()..self.position {
+            self.input.load(row, runtime).await?;
+            keys.push(self.targets[0].request(runtime).await?.map(|(key, _)| key));
+        }
+        let mut sorted: Vec<Key> = keys.iter().flatten().cloned().collect();
+        sorted.sort_unstable();
+        sorted.dedup();
+        let (txn, lock) = (runtime.context.txn(), self.targets[0].lock);
+        let locked = runtime.request(self.plan, &lock.table, Box::pin(txn.find_locked(&sorted, lock.strength))).await?;
+        for (candidate, key) in candidates.iter_mut().zip(keys) {
+            candidate.is_dropped = key.is_some_and(|key| locked.binary_search(&key).is_ok());
+        }
+        candidates.retain(|candidate| !candidate.is_dropped);
+        let wanted = self.lock_size(runtime);
+        if let Some(next) = candidates.get(wanted) {
+            self.position = next.row;
+        }
+        candidates.truncate(wanted);
+        // Only a search that has found nothing but locked rows is followed by another one at once.
+        self.skipped = self.skipped.map(|skipped| if candidates.is_empty() { skipped + locked.len() } else { 0 });
+        Ok(())
     }
 
     /// Locks the table rows of `candidates` for the targets at the positions `group`, which have the same wait policy.
@@ -362,6 +425,7 @@ impl<'p> Lock<'p> {
 impl<'p> Operator<'p> for Lock<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
         (self.demand, self.locked, self.position, self.yielded) = (demand, Vec::new().into_iter(), 0, 0);
+        self.skipped = self.skipped.map(|_| 0);
         let drops_rows = self.is_read_committed || self.targets.iter().any(|target| target.lock.wait == Wait::Skip);
         self.input.open(runtime, if drops_rows { demand.loosened() } else { demand });
     }

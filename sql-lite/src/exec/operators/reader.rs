@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
-use flotilla_types::{Key, KeySpan, ScanOutput};
+use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput};
 
 use super::Runtime;
 use crate::codec::IndexCodec;
@@ -125,7 +125,15 @@ impl SpanReader {
         }
         let bytes = output.as_ref().map_or(0, ScanOutput::size_bytes);
         // A response exceeds its limit only by its last row.
-        runtime.memory().allow_for_row(bytes.saturating_sub(bytes_max));
+        let row_bytes = bytes.saturating_sub(bytes_max);
+        if !runtime.try_admit(row_bytes) {
+            drop(output);
+            self.scan.repeat_last();
+            self.memory.clear();
+            Box::pin(runtime.wait_for_admission(row_bytes)).await;
+            return Ok(Some(ScanOutput::Rows(PackedRows::default())));
+        }
+        runtime.memory().allow_for_row(row_bytes);
         self.memory.resize_exactly(bytes + self.scan.memory_bytes() as usize)?;
         Ok(output)
     }

@@ -12,7 +12,7 @@ use super::rows::Rows;
 use super::scan::Remaining;
 use super::subquery::{self, Subqueries};
 use crate::codec::RowDecoder;
-use crate::context::{Environment, MemoryBudget, Reservation};
+use crate::context::{Environment, LARGE_ROW_BYTES, MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
@@ -23,6 +23,9 @@ use crate::value::{Datum, check_row_size};
 
 /// The work of passing a row through an operator, apart from its values.
 const ROW_STEPS: usize = 2048;
+/// The longest wait for the memory for large rows, and the interval between two attempts to get it.
+const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(60);
+const ADMISSION_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
@@ -48,6 +51,9 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) is_restartable: bool,
     /// Whether a scan has relied on that, and has not waited for the uncertainty limit.
     pub(super) has_deferred_limit: bool,
+    /// Whether the statement may keep large rows without waiting. One that locks rows always may: an admitted query
+    /// then never waits for a lock, so the two kinds of waits cannot form a cycle.
+    is_admitted: bool,
     /// Set while rows go to the client as they are computed.
     pub(super) delivery: Option<Delivery<'p>>,
     /// Set for `EXPLAIN ANALYZE`.
@@ -109,6 +115,7 @@ impl<'p> Runtime<'p> {
             preloaded: None,
             is_restartable: context.is_restartable,
             has_deferred_limit: false,
+            is_admitted: statement.writes,
             delivery: None,
             profile: None,
         }
@@ -120,6 +127,35 @@ impl<'p> Runtime<'p> {
 
     pub(super) const fn memory(&self) -> &'p MemoryBudget {
         &self.context.memory
+    }
+
+    /// Returns whether the statement may keep a stored row of `bytes` that it has just received. If not, the caller
+    /// must drop the row, call [`Self::wait_for_admission`], and read the row again.
+    pub(super) fn try_admit(&mut self, bytes: usize) -> bool {
+        if bytes < LARGE_ROW_BYTES || self.is_admitted {
+            return true;
+        }
+        let is_streamed = crate::plan::Node::Plan(self.root).descendants().all(|node| match node {
+            crate::plan::Node::Plan(plan) => matches!(
+                plan,
+                Plan::Scan(_) | Plan::Filter { .. } | Plan::Compute { .. } | Plan::Limit { .. } | Plan::Gather { .. }
+            ),
+            crate::plan::Node::Expr(_) => true,
+        });
+        let (node, now) = (self.context.catalog.catalog().memory(), self.env().clock.mono());
+        self.is_admitted = node.try_admit(self.memory(), bytes, is_streamed, now);
+        self.is_admitted
+    }
+
+    /// Waits until [`Self::try_admit`] succeeds. After [`ADMISSION_WAIT_MAX`], the statement continues with whatever
+    /// memory is free.
+    pub(super) async fn wait_for_admission(&mut self, bytes: usize) {
+        let deadline = self.env().clock.mono() + ADMISSION_WAIT_MAX;
+        while !self.try_admit(bytes) && self.env().clock.mono() < deadline {
+            let pause = self.env().clock.sleep(ADMISSION_INTERVAL);
+            pause.await;
+        }
+        self.is_admitted = true;
     }
 
     /// Reserves the memory of an operator's lists of `count` variables. Each of many nested joins can list those

@@ -171,8 +171,16 @@ impl<'p> IndexScan<'p> {
                 return Ok(values);
             }
         }
-        let request = Box::pin(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
-        let rows = runtime.request(self.plan, &self.scan.table, request).await?;
+        let rows = loop {
+            let request = Box::pin(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
+            let rows = runtime.request(self.plan, &self.scan.table, request).await?;
+            let row_bytes = rows.iter().flatten().map(|row| row.value.len()).max().unwrap_or(0);
+            if runtime.try_admit(row_bytes) {
+                break rows;
+            }
+            drop(rows);
+            Box::pin(runtime.wait_for_admission(row_bytes)).await;
+        };
         if rows.len() == BATCH_ROWS {
             self.fetch_keys = self.fetch_keys.max(BATCH_ROWS + 1);
         }
@@ -297,6 +305,14 @@ impl<'p> IndexScan<'p> {
         if is_deferred {
             runtime.defer_limit();
         }
+        let row_bytes = chunk.rows.iter().map(|row| row.value.len()).max().unwrap_or(0);
+        if !runtime.try_admit(row_bytes) {
+            drop(chunk);
+            self.remaining.spans.push_front(span);
+            Box::pin(runtime.wait_for_admission(row_bytes)).await;
+            return Ok(());
+        }
+        runtime.memory().allow_for_row(row_bytes);
         self.full_requests += u32::from(chunk.rows.len() >= rows_max);
         if let Some(resume) = chunk.resume {
             *(if self.scan.reverse { &mut span.end } else { &mut span.start }) = resume;

@@ -42,7 +42,10 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = builders!("json" JSON "j
 
 fn finish(text: &str, ty: Type) -> Result<Datum> {
     let value = from_text(text, ty)?;
-    check_value_size(value.size_bytes())?;
+    match &value {
+        Datum::Jsonb(json) => json.check_size()?,
+        other => check_value_size(other.size_bytes())?,
+    }
     Ok(value)
 }
 

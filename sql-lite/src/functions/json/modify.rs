@@ -9,7 +9,7 @@ use crate::error::{Result, SqlError, SqlState, error};
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Args, Function};
-use crate::value::{Datum, Json, check_value_size};
+use crate::value::{Datum, Json};
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("||", &[JSONB, JSONB], JSONB, concatenate),
@@ -27,7 +27,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
 
 /// Applies the limits on size and nesting to a value that may have grown.
 fn checked(json: Json) -> Result<Datum> {
-    check_value_size(json.size_bytes())?;
+    json.check_size()?;
     json.check_depth()?;
     Ok(json.into())
 }

@@ -10,6 +10,7 @@
 //!    That works for any condition, and can use batches of index lookups.
 //!
 //! Their result is still computed in the place of the subquery, so an error in it occurs only where it did before.
+//! If a subquery in a branch of an `OR` or a `CASE` could fail, only the rows that take that branch are matched.
 //! Below a `Lock`, a recheck must run the subqueries for the new version of a row, so a filter also keeps its original
 //! form.
 
@@ -22,8 +23,8 @@ use super::access::Order;
 use super::physical::{Needs, Planner, as_scan};
 use super::rewrite::{copy_subquery, is_safe, rejects_null};
 use super::{
-    VarSet, as_integer, as_var, equated, has_effects, has_subquery, is_single_row, outputs, plans_in, take, uses_any,
-    visit_subqueries,
+    VarSet, as_integer, as_var, equated, has_effects, has_subquery, is_single_row, is_volatile, outputs, plans_in,
+    take, uses_any, visit_subqueries,
 };
 use crate::error::Result;
 use crate::functions::Volatility;
@@ -33,6 +34,10 @@ use crate::plan::{
 };
 use crate::value::Type;
 
+/// Maximum number of [`Outer::guards`] that are used, and the maximum size of each in bytes.
+const GUARDS_MAX: usize = 16;
+const GUARD_BYTES_MAX: usize = 8 << 10;
+
 /// The outer side of the subqueries of a node, which is that node's input.
 struct Outer {
     /// A finished plan.
@@ -41,6 +46,35 @@ struct Outer {
     later: VarSet,
     needs: Needs,
     has_joins: bool,
+    /// The conditions under which a row evaluates the current expression, in the order in which it tests them. `None`
+    /// stands for one that cannot be copied.
+    guards: Vec<Option<Expr>>,
+}
+
+impl Outer {
+    /// Adds the guard `test(operand)`.
+    fn push_guard(&mut self, operand: &Expr, test: impl FnOnce(Expr) -> Expr) {
+        let can_copy = self.guards.len() < GUARDS_MAX
+            && Node::Expr(operand).size_bytes() <= GUARD_BYTES_MAX
+            && !has_subquery(operand)
+            && !is_volatile(operand);
+        self.guards.push(can_copy.then(|| test(operand.clone())));
+    }
+
+    /// Returns the conjunction of the guards, if there are some and a join can evaluate them.
+    fn guard(&self) -> Option<Expr> {
+        let guards = self.guards.iter().cloned().collect::<Option<Vec<Expr>>>()?;
+        Expr::and(guards).filter(|guard| !uses_any(guard, &self.later))
+    }
+}
+
+/// How the operands of an expression decide whether the next one is evaluated.
+#[derive(Clone, Copy)]
+enum Branching {
+    /// `AND` stops at false, and `OR` at true.
+    StopsAt(bool),
+    Coalesce,
+    Case,
 }
 
 /// A plan that yields the outer rows with further variables, and the value of a subquery in terms of those.
@@ -56,17 +90,17 @@ impl Planner<'_> {
             return self.plan_subqueries(plan);
         }
         let later = plan.produced_vars().into_iter().collect();
-        let mut outer = Outer { plan: take(plan.inputs_mut().remove(0)), later, needs, has_joins: false };
+        let input = take(plan.inputs_mut().remove(0));
+        let mut outer = Outer { plan: input, later, needs, has_joins: false, guards: Vec::new() };
         let original = match &plan {
             Plan::Filter { predicate, .. } if self.rewriter().is_rechecked => Some(predicate.clone()),
             _ => None,
         };
-        let is_conditional = match &plan {
-            Plan::Aggregate { aggregates, .. } => aggregates.iter().any(|(_, aggregate)| aggregate.filter.is_some()),
-            _ => false,
-        };
+        if matches!(&plan, Plan::Aggregate { aggregates, .. } if aggregates.iter().any(|(_, it)| it.filter.is_some())) {
+            outer.guards.push(None);
+        }
         for expr in plan.exprs_mut() {
-            self.visit(expr, is_conditional, &mut outer)?;
+            self.visit(expr, &mut outer)?;
         }
         *plan.inputs_mut().remove(0) = outer.plan;
         if let (Plan::Filter { predicate, .. }, Some(mut original)) = (&mut plan, original.filter(|_| outer.has_joins))
@@ -98,23 +132,45 @@ impl Planner<'_> {
             && (reads_all || !is_lazy())
     }
 
-    /// Plans the subqueries in `expr`. `is_conditional` is set if it may not be evaluated for every row.
-    fn visit(&self, expr: &mut Expr, is_conditional: bool, outer: &mut Outer) -> Result<()> {
-        let first_conditional = match &expr.kind {
-            ExprKind::Case { .. } | ExprKind::Coalesce(_) | ExprKind::And(_) | ExprKind::Or(_) => 1,
+    /// Plans the subqueries in `expr`.
+    fn visit(&self, expr: &mut Expr, outer: &mut Outer) -> Result<()> {
+        if !has_subquery(expr) {
+            return Ok(());
+        }
+        let depth = outer.guards.len();
+        let branching = match &expr.kind {
+            ExprKind::And(_) => Some(Branching::StopsAt(false)),
+            ExprKind::Or(_) => Some(Branching::StopsAt(true)),
+            ExprKind::Coalesce(_) => Some(Branching::Coalesce),
+            ExprKind::Case { .. } => Some(Branching::Case),
             ExprKind::Subquery(subquery) => {
                 outer.later.extend(subquery.plan.output_vars());
-                0
+                // The test of an `ANY` runs only if the subquery has rows.
+                outer.guards.push(None);
+                None
             }
             ExprKind::Let { var, .. } => {
                 outer.later.insert(*var);
-                usize::MAX
+                None
             }
-            _ => usize::MAX,
+            _ => None,
         };
         for (position, operand) in expr.operands_mut().into_iter().enumerate() {
-            self.visit(operand, is_conditional || position >= first_conditional, outer)?;
+            self.visit(operand, outer)?;
+            match branching {
+                None => {}
+                Some(Branching::StopsAt(value)) => outer.push_guard(operand, |it| is_not(it, value)),
+                Some(Branching::Coalesce) => outer.push_guard(operand, is_null),
+                // A result needs its condition to be true, and the later branches need the opposite.
+                Some(Branching::Case) if position % 2 == 1 => {
+                    let is_taken = outer.guards.pop().flatten();
+                    outer.guards.push(is_taken.map(Expr::negate));
+                }
+                Some(Branching::Case) => outer.push_guard(operand, |it| is_not(it, true).negate()),
+            }
         }
+        outer.guards.truncate(depth);
+        let is_conditional = depth > 0;
         let is_candidate = self.is_candidate(expr, outer);
         let ExprKind::Subquery(subquery) = &mut expr.kind else { return Ok(()) };
         if !is_candidate {
@@ -122,7 +178,7 @@ impl Planner<'_> {
         }
         // A recheck runs the original while the join keeps its next row in the slots, so they share no variable.
         let copy = copy_subquery(subquery, &mut self.vars.borrow_mut());
-        let summary = self.summarize(&copy, &outputs(&outer.plan), is_conditional)?;
+        let summary = self.summarize(&copy, &outputs(&outer.plan), is_conditional, outer.guard())?;
         self.plan_subquery(&mut subquery.plan)?;
 
         let (rows, limit) = (self.estimator.estimate(&outer.plan)?, outer.needs.limit);
@@ -319,6 +375,12 @@ fn is_first(aggregate: &AggregateCall) -> bool {
 /// Returns whether the aggregate is 0 for no rows. All others are NULL then.
 fn is_count(aggregate: &AggregateCall) -> bool {
     aggregate.call.function.name.ends_with("count")
+}
+
+/// Returns `operand IS NOT TRUE` or `operand IS NOT FALSE`.
+fn is_not(operand: Expr, value: bool) -> Expr {
+    let (left, right) = (Box::new(operand), Box::new(Expr::constant(value, Type::BOOL)));
+    Expr::new(ExprKind::IsDistinct { left, right }, Type::BOOL)
 }
 
 fn or_zero(count: Expr) -> Expr {

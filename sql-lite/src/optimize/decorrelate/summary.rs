@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::functions::{CallKind, resolve};
 use crate::optimize::physical::Planner;
 use crate::optimize::rewrite::{existence_test, is_safe, pull_up};
-use crate::optimize::{VarSet, as_integer, has_subquery, outputs, plans_in, uses_any};
+use crate::optimize::{VarSet, as_integer, equated, has_subquery, outputs, plans_in, uses_any};
 use crate::plan::{AggregateCall, Call, Comparison, Expr, ExprKind, Node, Plan, Subquery, SubqueryKind, Var};
 use crate::value::{Datum, Type};
 
@@ -46,16 +46,45 @@ impl Summary {
         let mut functions = self.aggregates.iter().map(|(_, aggregate)| aggregate.call.function);
         functions.any(|function| function.stages.is_none() && function.name != FIRST.name)
     }
+
+    /// Lets only the outer rows that satisfy `guard` have matches, and evaluates nothing that can fail for the others.
+    fn restrict_to(&mut self, guard: &Expr) {
+        let inner_vars = outputs(&self.source);
+        let guarded = |expr: &Expr| case(vec![(guard.clone(), expr.clone())], expr.ty);
+        for condition in self.on.iter_mut().filter(|condition| !is_safe(condition)) {
+            // An equality stays one, so that it can be the key of a hash join or a lookup.
+            let key = equated(condition).find(|(inner, outer)| cannot_fail(inner) && !uses_any(outer, &inner_vars));
+            let restricted = match key {
+                Some((inner, outer)) => Expr::compare(Comparison::Equal, inner.clone(), guarded(outer)),
+                None => guarded(condition),
+            };
+            *condition = restricted;
+        }
+        // The `CASE` keeps the parts of the guard together and in their order.
+        self.on.push(guarded(&Expr::constant(true, Type::BOOL)));
+    }
+}
+
+/// Like [`is_safe`], but also accepts the members of `jsonb` values.
+fn cannot_fail(expr: &Expr) -> bool {
+    match &expr.kind {
+        ExprKind::Call(call) if matches!(call.function.name, "->" | "->>") && call.types[0] == Type::JSONB => {
+            call.args.iter().all(cannot_fail)
+        }
+        _ => is_safe(expr),
+    }
 }
 
 impl Planner<'_> {
     /// Returns the summary of an unfinished subquery without effects, if it has one. `is_conditional` is set if some
-    /// outer rows may not evaluate the subquery, so that nothing in it may fail for those.
+    /// outer rows may not evaluate the subquery, so that nothing in it may fail for those. `guard` is the condition
+    /// that the others satisfy, if it is known.
     pub(super) fn summarize(
         &self,
         subquery: &Subquery,
         outer_vars: &VarSet,
         is_conditional: bool,
+        guard: Option<Expr>,
     ) -> Result<Option<Summary>> {
         let summary = match &subquery.kind {
             SubqueryKind::Exists => {
@@ -81,8 +110,12 @@ impl Planner<'_> {
         let is_valid = Node::Plan(&summary.source).free_vars().is_disjoint(outer_vars)
             && !has_subquery(&summary.result)
             && !exprs().any(has_subquery)
-            && (!is_conditional || !summary.has_fallible_aggregate())
-            && (!is_conditional || exprs().chain(plans_in(&summary.source).flat_map(Plan::exprs)).all(is_safe));
+            && (!is_conditional || plans_in(&summary.source).flat_map(Plan::exprs).all(is_safe));
+        let may_fail = summary.has_fallible_aggregate() || !exprs().all(is_safe);
+        if is_valid && is_conditional && may_fail {
+            let Some(guard) = guard else { return Ok(None) };
+            summary.restrict_to(&guard);
+        }
         Ok(is_valid.then_some(summary))
     }
 

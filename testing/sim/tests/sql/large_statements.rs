@@ -165,6 +165,48 @@ fn rows_above_a_mebibyte_are_read_sorted_and_joined_with_little_memory() {
     });
 }
 
+/// The first eleven queries are expected to need almost all of the simulator's memory for one user's large rows.
+#[test]
+fn queries_on_large_rows_wait_for_memory_and_then_return_each_row_once() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (0, ''), (2, '')");
+        sql.run(&a, "INSERT INTO t VALUES (1, repeat('x', 2200000))");
+        let sessions: Vec<_> = (0..14).map(|_| sql.connect_with_settings(1, &[("flotilla.pushdown", "off")])).collect();
+        let slow = "SELECT count(pg_sleep(8 + 0 * octet_length(v)) IS NULL) FROM t WHERE id = 1";
+        let admitted: Vec<_> = sessions[..11].iter().map(|it| sql.start(it, slow, Recorder::default())).collect();
+        sql.cluster.run_for(Duration::from_secs(3));
+        let mut waiting = Vec::new();
+        for (session, (rest, rows)) in sessions[11..].iter().zip([("WHERE id = 1", "1"), ("", "3"), ("LIMIT 5", "3")]) {
+            let query = format!("SELECT count(v) FROM (SELECT v FROM t {rest}) s");
+            waiting.push((sql.start(session, &query, Recorder::default()), rows));
+        }
+        sql.cluster.run_for(Duration::from_secs(3));
+        for (query, _) in &waiting {
+            assert!(!query.is_complete());
+        }
+        for (query, rows) in &waiting {
+            assert_eq!(sql.wait(query).unwrap().rows()[0][0], *rows);
+        }
+        for query in &admitted {
+            sql.wait(query).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_jsonb_value_of_many_small_parts_can_be_changed() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        // Each element takes 32 bytes of memory, so the result exceeds the 16 MiB of other values.
+        let array = "('[' || repeat('true,', 270000) || 'true]')::jsonb";
+        let query = format!("SELECT jsonb_array_length(j || j) FROM (SELECT {array} j) t");
+        assert_eq!(sql.run(&a, &query), ["540002"]);
+    });
+}
+
 #[test]
 fn read_committed_checks_changed_rows_again_that_it_could_not_keep_in_memory() {
     with_stack(|| {

@@ -279,6 +279,9 @@ fn correlated_subqueries_take_no_round_trip_for_each_row() {
             " FROM authors a WHERE team IN (SELECT DISTINCT views FROM posts WHERE author = a.id)",
             " FROM posts p WHERE views > (SELECT avg(views) FROM posts WHERE author = p.author)",
             " FROM authors a WHERE team = 1 OR EXISTS (SELECT FROM posts WHERE author = a.id AND done)",
+            " FROM authors a WHERE team = 1 OR EXISTS (SELECT FROM posts WHERE views = a.id AND day * id > 5)",
+            " FROM authors a WHERE team = 1 OR EXISTS (SELECT FROM posts WHERE views = a.id + 1)",
+            ", CASE WHEN team > 1 THEN (SELECT sum(9 / id) FROM posts WHERE views = a.id) END FROM authors a",
             " FROM authors a WHERE team IN (SELECT views FROM posts WHERE author = a.id)",
             " FROM authors a WHERE team NOT IN (SELECT day FROM posts WHERE author = a.id)",
             " FROM authors a WHERE EXISTS (SELECT FROM posts p JOIN posts q ON p.day = q.id WHERE p.views = a.id)",
@@ -303,6 +306,47 @@ fn correlated_subqueries_take_no_round_trip_for_each_row() {
             let query = format!("SELECT count(CASE WHEN id < 0 THEN {unneeded} END) FROM authors a");
             assert_eq!(sql.run(&session, &query), ["0"]);
         }
+    });
+}
+
+#[test]
+fn a_subquery_in_a_branch_fails_only_for_the_rows_that_take_it() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (optimized, reference) = (sql.connect(1), sql.connect(1));
+        sql.run(&optimized, BLOG);
+        sql.run(&reference, "SET enable_optimizer = off");
+        // Each of these divides by zero for the author 3.
+        for subquery in [
+            "EXISTS (SELECT FROM posts WHERE views = 12 / (a.id - 3))",
+            "EXISTS (SELECT FROM posts WHERE views = a.id AND 12 / (a.id - 3) > day)",
+            "(SELECT sum(12 / (views - 3)) FROM posts WHERE views = a.id) > 0",
+        ] {
+            for form in [
+                "id = 3 OR $S",
+                "id <> 3 AND $S",
+                "coalesce(nullif(id = 3, false), $S)",
+                "CASE WHEN id <> 3 THEN $S END",
+                "CASE WHEN id = 3 THEN true WHEN team = 1 THEN false ELSE $S END",
+            ] {
+                let query = format!("SELECT id, {} FROM authors a ORDER BY id", form.replace("$S", subquery));
+                assert_eq!(sql.run(&optimized, &query), sql.run(&reference, &query), "{query}");
+            }
+            assert_eq!(sql.error(&optimized, &format!("SELECT id = 4 OR {subquery} FROM authors a")), "22012");
+        }
+    });
+}
+
+#[test]
+fn each_row_of_a_long_values_list_can_have_a_subquery() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE TABLE t (v int)");
+        let rows = vec!["((SELECT g FROM generate_series(2, 2) g))"; 1001].join(", ");
+        sql.run(&session, &format!("INSERT INTO t VALUES {rows}"));
+        assert_eq!(sql.run(&session, "SELECT sum(v) FROM t"), ["2002"]);
+        assert_eq!(sql.run(&session, &format!("SELECT count(*) FROM (VALUES {rows}) v")), ["1001"]);
     });
 }
 

@@ -1,6 +1,6 @@
 //! Tables that are used as queues.
 
-use super::harness::{SqlCluster, with_stack};
+use super::harness::{Connection, SqlCluster, with_stack};
 
 const SKIPPED: &str = "flotilla_scan_keys_skipped_total";
 
@@ -33,6 +33,59 @@ fn a_poll_skips_few_finished_jobs_except_the_first_one() {
             }
             sql.run(&slow, "COMMIT");
         }
+    });
+}
+
+/// Returns the number of range requests of `query`.
+fn requests(sql: &mut SqlCluster, session: &Connection, query: &str) -> u64 {
+    let plan = sql.run(session, &format!("EXPLAIN (ANALYZE, TIMING off) {query}"));
+    let counts = plan.iter().filter_map(|line| line.trim().strip_prefix("Range Requests: "));
+    counts.map(|count| count.parse::<u64>().unwrap()).sum()
+}
+
+#[test]
+fn a_small_limit_passes_own_deletions_in_few_requests() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect_with_settings(1, &[("write_batch_size", "256")]);
+        sql.run(&a, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 400)");
+        sql.run(&a, "BEGIN; DELETE FROM t WHERE id <= 300");
+        for rest in [
+            "ORDER BY id LIMIT 1",
+            "ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
+            "WHERE id < 100 OR id > 110 ORDER BY id LIMIT 1",
+        ] {
+            let query = format!("SELECT id FROM t {rest}");
+            assert_eq!(sql.run(&a, &query), ["301"]);
+            let count = requests(&mut sql, &a, &query);
+            assert!(count < 30, "{count} requests for {query}");
+        }
+    });
+}
+
+#[test]
+fn skip_locked_passes_many_locked_rows_in_few_requests_and_locks_only_its_result() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let [holder, worker, other] = [1, 2, 3].map(|node| sql.connect_read_committed(node));
+        sql.run(&holder, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 600)");
+        sql.run(&holder, "BEGIN");
+        sql.run(&holder, "SELECT id FROM t WHERE id <= 290 OR id > 310 FOR UPDATE");
+        let poll = |order: &str| format!("SELECT id FROM t ORDER BY id {order} LIMIT 1 FOR UPDATE SKIP LOCKED");
+        sql.run(&worker, "BEGIN");
+        for (order, first) in [("ASC", "291"), ("DESC", "310")] {
+            assert_eq!(sql.run(&worker, &poll(order)), [first]);
+            let count = requests(&mut sql, &worker, &poll(order));
+            assert!(count < 80, "{count} requests for {order}");
+        }
+        let free = "SELECT id FROM t WHERE id BETWEEN 292 AND 309 FOR UPDATE NOWAIT";
+        assert_eq!(sql.run(&other, free).len(), 18);
+        assert_eq!(sql.run(&other, &poll("ASC")), ["292"]);
+        // A condition with a side effect is not evaluated for the rows after the result.
+        sql.run(&other, "CREATE SEQUENCE s");
+        let counting = "SELECT id FROM t WHERE nextval('s') > 0 ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
+        assert_eq!(sql.run(&other, counting), ["292"]);
+        assert_eq!(sql.run(&other, "SELECT currval('s')"), ["292"]);
     });
 }
 

@@ -239,5 +239,7 @@ fn explain_analyze_attributes_the_spilled_bytes_to_their_node() {
         sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 20)");
         sql.run(&a, "SET flotilla.spill_rows = 3");
         assert!(spilled(&mut sql, "SELECT k, count(*) FROM t WHERE random() < 2 GROUP BY k").is_empty());
+        // The select list is shown as a part of the node below it.
+        assert_eq!(spilled(&mut sql, "SELECT -g, count(*) FROM generate_series(1, 20) g GROUP BY g").len(), 2);
     });
 }
