@@ -15,9 +15,10 @@ import transactions
 from cluster import run_script
 from large_cluster import MIB, LargeCluster
 
-# The wide rows come first, so that their backup has no other data.
+# The wide rows come first, so that their backups have little other data.
 CHECKS = {
     "wide": sizes.check_wide_rows,
+    "widest": sizes.check_widest_rows,
     "long": sizes.check_long_statements,
     "statements": statements.check_statements,
     "sql": transactions.check_sql,

@@ -6,21 +6,33 @@ import random
 from large_cluster import Watch
 from transactions import write_and_delete
 
-BODY_BYTES = 256 << 10
+WIDE_BYTES = 256 << 10
+# Just below the limit of 8 MiB for a row.
+WIDEST_BYTES, WIDEST_ROWS = 8_380_000, 12
 
 
-def body(number):
+def body(number, size):
     """Returns bytes that do not compress."""
-    return random.Random(number).randbytes(BODY_BYTES)
-
-
-def digests(numbers, suffix=b""):
-    return [(number, hashlib.md5(body(number) + suffix).hexdigest()) for number in numbers]
+    return random.Random(number).randbytes(size)
 
 
 def check_wide_rows(cluster, arguments):
     """Rows of 256 KiB are read through an index, locked, updated, watched, backed up and deleted."""
     ids = range(arguments.wide_rows)
+    check_rows(cluster, ids, WIDE_BYTES)
+    pairs = lambda: ((b"wide/%06d" % number, body(number, WIDE_BYTES)) for number in ids)
+    write_and_delete(cluster, "wide", pairs, len(ids), WIDE_BYTES)
+
+
+def check_widest_rows(cluster, _arguments):
+    """The same statements run on rows of the maximum size."""
+    check_rows(cluster, range(WIDEST_ROWS), WIDEST_BYTES)
+
+
+def check_rows(cluster, ids, size):
+    def digests(numbers, suffix=b""):
+        return [(number, hashlib.md5(body(number, size) + suffix).hexdigest()) for number in numbers]
+
     columns = "(id int PRIMARY KEY, kind int, label int, body bytea)"
     cluster.execute(f"CREATE TABLE wide {columns}; CREATE INDEX ON wide (kind)")
     narrow = [(number, -number) for number in ids]
@@ -29,7 +41,7 @@ def check_wide_rows(cluster, arguments):
             with cluster.session() as connection, connection.cursor().copy("COPY wide FROM STDIN BINARY") as copy:
                 copy.set_types(["int4", "int4", "int4", "bytea"])
                 for number in ids:
-                    copy.write_row([number, 1, -number, body(number)])
+                    copy.write_row([number, 1, -number, body(number, size)])
             watch.expect(len(ids))
         with cluster.step("statistics with which the optimizer reads wide rows through the index"):
             cluster.execute("""ALTER TABLE wide INJECT STATISTICS '{"rows": 1e6, "columns": {"kind": {}}}'""")
@@ -52,7 +64,7 @@ def check_wide_rows(cluster, arguments):
             cluster.expect("the rows", cluster.fetch("SELECT id, md5(body) FROM wide ORDER BY id"), digests(ids, b"!"))
             watch.expect(len(ids))
         with cluster.step("a backup and a restore of wide rows"):
-            directory = cluster.stores / "backup"
+            directory = cluster.stores / f"backup-{size}"
             cluster.cli("backup", "create", directory)
             cluster.cli("restore", directory, "--table", "wide", "--into", "restored")
             found = cluster.fetch("SELECT id, md5(body) FROM restored ORDER BY id")
@@ -61,8 +73,7 @@ def check_wide_rows(cluster, arguments):
             cluster.expect("the rows of DELETE", cluster.execute("DELETE FROM wide WHERE kind = 2"), len(ids))
             cluster.expect("the remaining rows", cluster.fetch("SELECT count(*) FROM wide"), [(0,)])
             watch.expect(len(ids))
-    pairs = lambda: ((b"wide/%06d" % number, body(number)) for number in ids)
-    write_and_delete(cluster, "wide", pairs, len(ids), BODY_BYTES)
+    cluster.execute("DROP TABLE IF EXISTS wide, restored")
 
 
 def check_long_statements(cluster, arguments):
