@@ -14,6 +14,7 @@ from sql_cluster import check_index, load, rows, say, value
 INITIAL_BALANCE = 1000
 # The ledger's rows are wide and its ranges small, so that it splits by size after a few hundred transfers.
 MEMO_BYTES = 400
+NOT_COMMITTED = "the statement that created the index did not commit"
 RANGE_SIZE = "128KiB"
 COMMITTED, REJECTED, AMBIGUOUS = "committed", "rejected", "ambiguous"
 # After these errors, the transaction had no effect and may be repeated: a conflict, a deadlock, an overloaded node.
@@ -272,7 +273,9 @@ def check(cluster, arguments):
         require(not missing, f"no range starts at {missing} after SPLIT AT: {starts('accounts')}")
         size_splits = len(starts("ledger"))
     cluster.query("settings", "reset", "range.max_size")
-    failed = [job for job in cluster.wait_for_jobs() if job["state"] != "succeeded"]
+    # A job is created before its CREATE INDEX commits, and a kill can prevent that commit.
+    jobs = [job for job in cluster.wait_for_jobs() if job.get("error") != NOT_COMMITTED]
+    failed = [job for job in jobs if job["state"] != "succeeded"]
     require(not failed, f"jobs have failed: {failed}")
     for node in cluster.nodes:
         with cluster.connect(node) as connection:
